@@ -1,4 +1,4 @@
-//! A connection, called in any order.
+//! Calls the methods of a `Connection` in any order.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,17 +9,17 @@ use tenure_core::time::Tick;
 
 use crate::Bytes;
 
-/// A request, as the caller remembers it.
+/// The model of a request that waits for replies.
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     tag: u32,
     replies: u8,
-    /// Where its bytes lie in all that was ever offered, purged ones left out.
+    /// The length of the encoded request.
     len: usize,
     sent: usize,
 }
 
-/// Calls of a connection: bytes that arrive, partial writes, requests, withdrawals, ends.
+/// Interprets the input as operations on a connection: received bytes, partial writes, new and withdrawn requests, and disconnects.
 pub fn conn_ops(data: &[u8]) {
     let mut bytes = Bytes::new(data);
     let first = bytes.byte();
@@ -31,7 +31,7 @@ pub fn conn_ops(data: &[u8]) {
         ..ConnectionConfig::default()
     };
     let mut connection: Connection<u32> = Connection::new(config);
-    let mut asked: VecDeque<Asked> = VecDeque::new();
+    let mut pending: VecDeque<PendingRequest> = VecDeque::new();
     let mut now = Tick::from_micros(1);
     let mut next = 0;
     while !bytes.is_empty() {
@@ -39,14 +39,14 @@ pub fn conn_ops(data: &[u8]) {
             0 => {
                 if connection.is_closed() {
                     connection.open();
-                    asked.clear();
+                    pending.clear();
                 }
             }
             1 | 2 => {
                 let len = usize::from(bytes.byte() % 64);
                 receive(&mut connection, bytes.slice(len));
             }
-            // A sensible answer, so that one gets further than the handshake.
+            // Valid replies help the fuzzer to get past the handshake.
             3 => {
                 let replies: [&[u8]; 8] = [
                     b"+OK\r\n",
@@ -70,7 +70,7 @@ pub fn conn_ops(data: &[u8]) {
                         encode_to(&[word.as_slice().into()], out);
                         replies
                     });
-                    asked.push_back(Asked {
+                    pending.push_back(PendingRequest {
                         tag: next,
                         replies,
                         len: connection.unsent_len() - before,
@@ -88,7 +88,7 @@ pub fn conn_ops(data: &[u8]) {
                 connection.transmitted(taken);
                 if connection.is_ready() {
                     let mut left = taken;
-                    for request in &mut asked {
+                    for request in &mut pending {
                         let part = left.min(request.len - request.sent);
                         request.sent += part;
                         left -= part;
@@ -97,16 +97,16 @@ pub fn conn_ops(data: &[u8]) {
             }
             7 => {
                 let tag = next.saturating_sub(u32::from(bytes.byte() % 4));
-                let known = asked.iter().position(|request| request.tag == tag);
+                let known = pending.iter().position(|request| request.tag == tag);
                 let before = connection.unsent_len();
-                let purged = connection.remove_unsent(|other| *other == tag);
+                let removed = connection.remove_unsent(|other| *other == tag);
                 match known {
-                    Some(at) if asked[at].sent == 0 => {
-                        assert!(purged, "not withdrawn, though nothing had left");
-                        assert_eq!(before - connection.unsent_len(), asked[at].len);
-                        asked.remove(at);
+                    Some(at) if pending[at].sent == 0 => {
+                        assert!(removed, "an unsent request was not removed");
+                        assert_eq!(before - connection.unsent_len(), pending[at].len);
+                        pending.remove(at);
                     }
-                    _ => assert!(!purged, "withdrawn, though bytes had left"),
+                    _ => assert!(!removed, "a request was removed after some of it was sent"),
                 }
             }
             8 => {
@@ -119,15 +119,15 @@ pub fn conn_ops(data: &[u8]) {
             }
             _ => {
                 if bytes.byte() < 64 {
-                    end(&mut connection, &mut asked);
+                    end(&mut connection, &mut pending);
                 }
             }
         }
-        if poll(&mut connection, &mut asked, now).is_err() {
-            end(&mut connection, &mut asked);
+        if poll(&mut connection, &mut pending, now).is_err() {
+            end(&mut connection, &mut pending);
         }
     }
-    end(&mut connection, &mut asked);
+    end(&mut connection, &mut pending);
 }
 
 fn receive(connection: &mut Connection<u32>, bytes: &[u8]) {
@@ -138,10 +138,10 @@ fn receive(connection: &mut Connection<u32>, bytes: &[u8]) {
     connection.received(len);
 }
 
-/// Takes all that has arrived.
+/// Processes and checks all received replies.
 fn poll(
     connection: &mut Connection<u32>,
-    asked: &mut VecDeque<Asked>,
+    pending: &mut VecDeque<PendingRequest>,
     now: Tick,
 ) -> Result<(), ()> {
     let ready = connection.is_ready();
@@ -149,20 +149,20 @@ fn poll(
         match connection.poll() {
             Ok(None) => return Ok(()),
             Ok(Some(Incoming::Ready(info))) => {
-                assert!(!ready && asked.is_empty());
+                assert!(!ready && pending.is_empty());
                 let _ = format!("{info:?}");
             }
             Ok(Some(Incoming::Push(value))) => drop(format!("{value:?}")),
             Ok(Some(Incoming::TrackingReply(refused))) => drop(format!("{refused:?}")),
             Ok(Some(Incoming::Response(reply))) => {
-                let request = asked.front_mut().expect("a reply to nothing");
+                let request = pending.front_mut().expect("a reply without a request");
                 assert_eq!(reply.tag, request.tag, "out of order");
                 assert_eq!(request.sent, request.len, "answered before it was sent");
                 request.replies -= 1;
                 assert_eq!(reply.remaining_replies, request.replies);
                 assert!(reply.sent_at <= now);
                 if request.replies == 0 {
-                    asked.pop_front();
+                    pending.pop_front();
                 }
             }
             Err(fault) => {
@@ -173,13 +173,15 @@ fn poll(
     }
 }
 
-/// Every request without its replies is told of, once and in order.
-fn end(connection: &mut Connection<u32>, asked: &mut VecDeque<Asked>) {
+/// Ends the connection. Every unanswered request must be reported once, in order.
+fn end(connection: &mut Connection<u32>, pending: &mut VecDeque<PendingRequest>) {
     connection.end(|orphan| {
-        let request = asked.pop_front().expect("nobody asked for that");
+        let request = pending
+            .pop_front()
+            .expect("an unknown request was reported");
         assert_eq!(orphan.tag, request.tag);
         assert_eq!(orphan.maybe_executed, request.sent > 0);
     });
-    assert!(asked.is_empty(), "forgotten: {asked:?}");
+    assert!(pending.is_empty(), "not reported: {pending:?}");
     assert!(connection.is_closed() && connection.unsent_len() == 0);
 }

@@ -1,15 +1,15 @@
-//! The codec.
+//! Fuzzes the RESP decoder.
 
 use tenure_core::resp::{Limits, ProtocolError, Scanner, Value, read};
 
-/// What a peer sends: scanned and read, also where no scanner accepted it.
+/// Scans and reads the input as RESP. Also reads bytes that the scanner has not accepted.
 pub fn decode(data: &[u8]) {
     let (found, _) = frames(data, usize::MAX, Limits::DEFAULT);
     for frame in found {
         assert!(frame.len() <= Limits::DEFAULT.frame);
         walk(read(frame), frame);
-        within(frame, Limits::DEFAULT);
-        // It ends nowhere sooner.
+        assert_within_limits(frame, Limits::DEFAULT);
+        // No prefix of a frame is a complete frame.
         if frame.len() < 256 {
             for len in 0..frame.len() {
                 assert_eq!(Scanner::new(Limits::DEFAULT).scan(&frame[..len]), Ok(None));
@@ -23,7 +23,7 @@ pub fn decode(data: &[u8]) {
     }
 }
 
-/// The first two bytes say how the others are cut: the frames and the error are the same.
+/// Checks that splitting the input changes neither the frames nor the error. The first two bytes select the chunk size and the limits.
 pub fn chunks(data: &[u8]) {
     let [piece, small, bytes @ ..] = data else {
         return;
@@ -38,14 +38,14 @@ pub fn chunks(data: &[u8]) {
     for limits in [Limits::DEFAULT, tight] {
         let whole = frames(bytes, usize::MAX, limits);
         for frame in &whole.0 {
-            within(frame, limits);
+            assert_within_limits(frame, limits);
         }
         assert_eq!(frames(bytes, piece, limits), whole);
         assert_eq!(frames(bytes, 1, limits), whole);
     }
 }
 
-/// The frames found when the bytes arrive in pieces of this size, and the error at the end.
+/// Scans the bytes in pieces of this size. Returns the frames, and the error if there is one.
 fn frames(bytes: &[u8], piece: usize, limits: Limits) -> (Vec<&[u8]>, Option<ProtocolError>) {
     let mut scanner = Scanner::new(limits);
     let mut found = Vec::new();
@@ -60,7 +60,7 @@ fn frames(bytes: &[u8], piece: usize, limits: Limits) -> (Vec<&[u8]>, Option<Pro
             Ok(None) if arrived == bytes.len() => return (found, None),
             Ok(None) => arrived = bytes.len().min(arrived.saturating_add(piece)),
             Err(error) => {
-                // It stays failed.
+                // After an error, the scanner keeps returning it.
                 assert_eq!(scanner.scan(&bytes[start..]), Err(error));
                 return (found, Some(error));
             }
@@ -68,8 +68,7 @@ fn frames(bytes: &[u8], piece: usize, limits: Limits) -> (Vec<&[u8]>, Option<Pro
     }
 }
 
-/// No frame is found that the limits forbid.
-fn within(frame: &[u8], limits: Limits) {
+fn assert_within_limits(frame: &[u8], limits: Limits) {
     assert!(frame.len() <= limits.frame);
     let (mut depth, mut elements) = (0, 0);
     count(read(frame), 0, &mut depth, &mut elements);
@@ -77,31 +76,31 @@ fn within(frame: &[u8], limits: Limits) {
     assert!(elements <= limits.elements as usize, "{elements} elements");
 }
 
-fn count(value: Value<'_>, around: usize, depth: &mut usize, elements: &mut usize) {
-    let inside: Vec<Value<'_>> = match value {
+fn count(value: Value<'_>, level: usize, depth: &mut usize, elements: &mut usize) {
+    let children: Vec<Value<'_>> = match value {
         Value::Array(items) | Value::Set(items) | Value::Push(items) | Value::Map(items) => {
             items.iter().collect()
         }
         _ => return,
     };
-    *depth = (*depth).max(around + 1);
-    *elements += inside.len();
-    for value in inside {
-        count(value, around + 1, depth, elements);
+    *depth = (*depth).max(level + 1);
+    *elements += children.len();
+    for value in children {
+        count(value, level + 1, depth, elements);
     }
 }
 
-/// Uses everything a value has to offer. Gives the number of values.
-fn walk(value: Value<'_>, within: &[u8]) -> usize {
+/// Calls every accessor of a value and of its elements. Returns the number of values.
+fn walk(value: Value<'_>, input: &[u8]) -> usize {
     assert!(format!("{value:?}").len() < 8192);
     let _ = (value.as_int(), value.is_null(), value.as_items());
     for bytes in [value.as_bytes(), value.error()].into_iter().flatten() {
-        assert!(bytes.len() <= within.len());
+        assert!(bytes.len() <= input.len());
     }
     match value {
         Value::Array(items) | Value::Set(items) | Value::Push(items) | Value::Map(items) => {
             assert_eq!(items.iter().count(), items.len());
-            1 + items.iter().map(|item| walk(item, within)).sum::<usize>()
+            1 + items.iter().map(|item| walk(item, input)).sum::<usize>()
         }
         _ => 1,
     }

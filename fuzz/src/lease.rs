@@ -1,4 +1,4 @@
-//! Many leases, against a model of what it is to hold one.
+//! Compares a `LeaseTable` with a simple model of when a lock is held.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::Bytes;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// What a caller knows of a lease. It is held if and only if `now` is before the end of validity of the latest confirmed
-/// hand-out, and it was neither let go nor told lost.
+/// What a caller knows of a lease. The lock is held exactly if it was granted, has not ended, and is still valid. The validity begins at
+/// the latest confirmed `sent_at`.
 #[derive(Default)]
 struct Model {
     validity: Duration,
@@ -23,11 +23,11 @@ struct Model {
     acquired: u8,
     refused: u8,
     ended: u8,
-    let_go: bool,
+    is_over: bool,
     dropped: bool,
 }
 
-/// Calls of many leases and their times.
+/// Interprets the input as calls of a lease table and as changes of the time.
 pub fn lease_ops(data: &[u8]) {
     let mut bytes = Bytes::new(data);
     let names = Names::new("lock:", "fuzz").expect("a good label");
@@ -74,24 +74,24 @@ pub fn lease_ops(data: &[u8]) {
             }
             (2, Some(id)) => {
                 leases.release(now, id);
-                let_go(&mut models, id);
+                end_hold(&mut models, id);
             }
             (3, Some(id)) => {
                 leases.drop_guard(now, id);
-                let_go(&mut models, id);
+                end_hold(&mut models, id);
                 if let Some(model) = models.get_mut(&id.to_bits()) {
                     model.dropped = true;
-                    model.let_go = true;
+                    model.is_over = true;
                 }
             }
             (4, Some(id)) if arg & 1 > 0 => {
                 leases.abandon(now, id);
-                let_go(&mut models, id);
+                end_hold(&mut models, id);
             }
             (4, Some(id)) => leases.renew_now(now, id),
             (5, _) => now = now + MS * u32::from(arg),
             (6, _) => now = now + Duration::from_micros(u64::from(arg)) * 997,
-            // The clock goes back: that counts as no change.
+            // A time in the past must change nothing.
             (7, _) => leases.handle_timeout(now - MS * u32::from(arg)),
             (8, _) => {
                 if let Some(at) = leases.timer().at(now) {
@@ -111,7 +111,7 @@ pub fn lease_ops(data: &[u8]) {
                     leases.close(now);
                     closed = true;
                     for id in &ids {
-                        let_go(&mut models, *id);
+                        end_hold(&mut models, *id);
                     }
                 }
                 _ if arg > 240 => leases.handle_all_changed(now),
@@ -124,9 +124,9 @@ pub fn lease_ops(data: &[u8]) {
                 if let Some(op) = leases.poll_op(now) {
                     let model = models
                         .get(&op.id.to_bits())
-                        .expect("an operation of nobody");
+                        .expect("an operation of an unknown lease");
                     assert!(
-                        op.kind == OpKind::Clear || !model.let_go,
+                        op.kind == OpKind::Clear || !model.is_over,
                         "{op:?} after the end"
                     );
                     ops.push((op, now));
@@ -134,13 +134,13 @@ pub fn lease_ops(data: &[u8]) {
             }
             _ if !ops.is_empty() => {
                 let (op, sent_at) = ops.remove(usize::from(arg >> 4) % ops.len());
-                let wanted = leases
+                let is_awaited = leases
                     .lease(op.id)
                     .is_some_and(|lease| lease.awaits(op.seq));
                 let outcome = outcome(op.kind, arg & 15, sent_at);
                 leases.handle_outcome(now, op.id, op.seq, outcome);
                 let model = models.get_mut(&op.id.to_bits()).expect("known");
-                if wanted && matches!(outcome, Outcome::Granted { .. }) {
+                if is_awaited && matches!(outcome, Outcome::Granted { .. }) {
                     let until = sent_at + model.validity;
                     model.valid_until = model.valid_until.max(Some(until));
                 }
@@ -148,7 +148,7 @@ pub fn lease_ops(data: &[u8]) {
             _ => {}
         }
         while let Some(op) = leases.poll_cancelled() {
-            // Half of them had not left yet.
+            // In half of the cases, the operation was not sent yet.
             let before = ops.len();
             if arg & 1 > 0 {
                 ops.retain(|(other, _)| (other.id, other.seq) != (op.id, op.seq));
@@ -158,7 +158,7 @@ pub fn lease_ops(data: &[u8]) {
             }
         }
         while let Some(event) = leases.poll_event() {
-            told(
+            record_event(
                 models.get_mut(&event.id.to_bits()).expect("known"),
                 &event.kind,
             );
@@ -166,14 +166,14 @@ pub fn lease_ops(data: &[u8]) {
         for id in &ids {
             let model = &models[&id.to_bits()];
             let valid = model.valid_until.is_some_and(|until| now < until);
-            let held = model.acquired == 1 && valid && !model.let_go;
+            let held = model.acquired == 1 && valid && !model.is_over;
             assert_eq!(
                 leases.holds_at(*id, now),
                 held,
                 "{id:?} at {now:?}: {leases:?}"
             );
             if let Some(until) = model.valid_until.filter(|_| held) {
-                // To the microsecond.
+                // The validity is exact to the microsecond.
                 assert_eq!(
                     leases.lease(*id).and_then(|lease| lease.valid_until()),
                     Some(until)
@@ -184,7 +184,7 @@ pub fn lease_ops(data: &[u8]) {
         }
         ids.retain(|id| leases.lease(*id).is_some());
     }
-    // Nobody wants anything any more, and no store is there: all ends by itself.
+    // After all guards are dropped, every lease must end, even without a connection.
     for id in ids {
         leases.drop_guard(now, id);
     }
@@ -209,10 +209,10 @@ pub fn lease_ops(data: &[u8]) {
 
 type LeaseIdBits = u64;
 
-fn let_go(models: &mut BTreeMap<LeaseIdBits, Model>, id: LeaseId) {
+fn end_hold(models: &mut BTreeMap<LeaseIdBits, Model>, id: LeaseId) {
     if let Some(model) = models.get_mut(&id.to_bits()) {
-        // What is let go before it is granted is a request that goes on, unless it is dropped or closed.
-        model.let_go |= model.acquired == 1;
+        // A release before the grant does not end the request. Only a drop or `close` does.
+        model.is_over |= model.acquired == 1;
     }
 }
 
@@ -250,8 +250,8 @@ fn outcome(kind: OpKind, arg: u8, sent_at: Tick) -> Outcome {
     }
 }
 
-fn told(model: &mut Model, kind: &EventKind) {
-    assert!(!model.dropped, "told after the drop: {kind:?}");
+fn record_event(model: &mut Model, kind: &EventKind) {
+    assert!(!model.dropped, "an event after the drop: {kind:?}");
     match kind {
         EventKind::Acquired { .. } => model.acquired += 1,
         EventKind::HeldByOther(_) | EventKind::TimedOut(_) | EventKind::Failed(_) => {
@@ -264,7 +264,7 @@ fn told(model: &mut Model, kind: &EventKind) {
             model.ended += 1
         }
     }
-    model.let_go |= model.refused + model.ended > 0;
+    model.is_over |= model.refused + model.ended > 0;
     assert!(
         model.acquired + model.refused <= 1 && model.ended <= model.acquired,
         "a second end: {kind:?}"

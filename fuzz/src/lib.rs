@@ -1,12 +1,12 @@
-//! The fuzz targets as plain functions over bytes. Each panics when something is not as it must be.
+//! The fuzz targets, as plain functions that take bytes. Each one panics if an invariant is violated.
 //!
-//! | target | what the bytes are | what must be true |
+//! | target | input | invariants |
 //! |---|---|---|
-//! | [`decode`] | what a peer sends | no panic, no runaway, what is read lies in the bytes |
-//! | [`chunks`] | how it is cut, and what a peer sends | the same frames and the same error in whatever pieces |
-//! | [`conn_ops`] | calls of a connection | every request gets its replies in order or an end, once; offered bytes are never changed once one of them has left |
-//! | [`lease_ops`] | calls of many leases and their times | a lock is held as a model of ten lines says; every request and every hold ends once |
-//! | [`world`] | a history of the simulated world | the checker has nothing to say |
+//! | [`decode`] | bytes from a peer | no panic; the number and size of the values are bounded by the input |
+//! | [`chunks`] | a chunk size, and bytes from a peer | the frames and the error do not depend on the chunk size |
+//! | [`conn_ops`] | calls of a connection | each request is answered in order or fails, once; a partly sent one is never removed |
+//! | [`lease_ops`] | calls of a lease table, and times | a lock is held exactly when a model says so; each request and lock ends once |
+//! | [`world`] | a simulated history | the checker reports no violation |
 
 mod conn;
 mod decode;
@@ -18,7 +18,7 @@ pub use decode::{chunks, decode};
 pub use lease::lease_ops;
 pub use world::world;
 
-/// Takes bytes off the front; zeros when there are no more.
+/// Reads the input from the front. Returns zeros after its end.
 pub(crate) struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {

@@ -1,4 +1,4 @@
-//! A history of the simulated world, told by bytes: two real clients, a server, and what goes wrong.
+//! Interprets the input as a simulated history with two clients, a server, and faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,22 +10,21 @@ use tenure_sim::{Client, Link, ServerMode, ServerModel, Sim, World};
 
 use crate::Bytes;
 
-/// So long is what a history may be.
-const MOST_STEPS: usize = 60;
+const MAX_STEPS: usize = 60;
 const MS: Duration = Duration::from_millis(1);
 
-/// Only faults that break no assumption but that about late commands: nothing is excused.
+/// Runs the history and checks all guarantees. The faults violate no assumption, except that commands may arrive late (A7).
 pub fn world(data: &[u8]) {
     let mut bytes = Bytes::new(data);
     let mut sim = Sim::new(u64::from(bytes.byte()));
-    let dialects = [
+    let server_models = [
         ServerModel::Redis8,
         ServerModel::Valkey9,
         ServerModel::Redis7,
     ];
-    let server_model = dialects[usize::from(bytes.byte() % 3)];
+    let server_model = server_models[usize::from(bytes.byte() % 3)];
     let mut steps = Vec::new();
-    while !bytes.is_empty() && steps.len() < MOST_STEPS {
+    while !bytes.is_empty() && steps.len() < MAX_STEPS {
         steps.push((bytes.byte(), bytes.byte()));
     }
     let world = sim.world();
@@ -50,7 +49,7 @@ pub fn world(data: &[u8]) {
             let span = MS * u32::from(arg) * 4;
             match kind % 16 {
                 0..=3 => {
-                    let stage = (
+                    let context = (
                         world.clone(),
                         checker.clone(),
                         victim.clone(),
@@ -59,7 +58,7 @@ pub fn world(data: &[u8]) {
                     let busy = Arc::clone(&busy);
                     victim.spawn(async move {
                         let _busy = busy;
-                        ask(stage, kind >> 4 & 7, arg).await;
+                        use_lock(context, kind >> 4 & 7, arg).await;
                     });
                 }
                 4 => victim.cut(&server),
@@ -98,7 +97,7 @@ pub fn world(data: &[u8]) {
             }
             checker.probe();
         }
-        // Everything is well again, and all comes to its end.
+        // End all faults, and wait until all requests have finished.
         server.heal();
         for client in &clients {
             client.link(&server, |link| *link = Link::default());
@@ -114,7 +113,7 @@ pub fn world(data: &[u8]) {
         assert_eq!(
             Arc::strong_count(&busy),
             1,
-            "a request or a release has no end"
+            "a request or a release never completed"
         );
         drop(locks);
         world.sleep(Duration::from_secs(4)).await;
@@ -124,10 +123,14 @@ pub fn world(data: &[u8]) {
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// A request, a hold for a while, and one of its ends.
-async fn ask((world, checker, client, locks): (World, Checker, Client, Locks), how: u8, arg: u8) {
+/// Acquires a lock, holds it for a while, and releases or drops it.
+async fn use_lock(
+    (world, checker, client, locks): (World, Checker, Client, Locks),
+    mode: u8,
+    arg: u8,
+) {
     let lease = MS * [300, 900][usize::from(arg & 1)];
-    let want = match how & 3 {
+    let want = match mode & 3 {
         0 => Want::a_try(lease),
         1 => Want::wait(lease, Wait::For(MS * 40)),
         _ => Want::wait(lease, Wait::For(MS * 1_500)),
@@ -139,7 +142,7 @@ async fn ask((world, checker, client, locks): (World, Checker, Client, Locks), h
         Ok(lock) => {
             let guard = ask.acquired(lock);
             world.sleep(MS * u32::from(arg >> 2) * 20).await;
-            match how >> 2 {
+            match mode >> 2 {
                 0 => drop(guard.release().await),
                 _ => drop(guard),
             }

@@ -1,4 +1,4 @@
-//! Every file of the corpus through its target: without nightly, without instrumentation.
+//! Runs every file of the corpus through its target. This needs neither nightly Rust nor instrumentation.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ fn replay(target: &str, function: fn(&[u8])) {
     files.sort();
     assert!(files.len() >= 10, "{target} has lost its corpus");
     for file in &files {
-        // The name comes first: a panic says the rest.
+        // Print the name first, so that it is shown if the target panics.
         println!("{}", file.display());
         function(&fs::read(file).expect("a file that can be read"));
     }

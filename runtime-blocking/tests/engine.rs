@@ -81,7 +81,7 @@ fn slow_thread_leaves_jobs_of_other_threads_to_the_worker_thread() -> Result<(),
     let slow = thread::spawn(move || done.send(client.acquire("slow")));
     slow_has_started
         .recv_timeout(TIMEOUT)
-        .expect("it is asked for");
+        .expect("the store receives the request");
     let client = locks.clone();
     let stuck = thread::spawn(move || client.acquire("stuck").map(drop));
     let answer = is_done.recv_timeout(TIMEOUT / 2);

@@ -24,7 +24,11 @@ fn s18_loss_callback_set_in_a_forked_process_runs_at_once() {
             lock.on_lost(move |_| called.store(true, Ordering::SeqCst));
             process::exit(i32::from(!was_called.load(Ordering::SeqCst)));
         }
-        Fork::Parent(child) => assert_eq!(waitpid(child).unwrap(), 0, "it was not told"),
+        Fork::Parent(child) => assert_eq!(
+            waitpid(child).unwrap(),
+            0,
+            "the child did not report the loss"
+        ),
     }
     assert!(lock.release().unwrap().confirmed);
 }

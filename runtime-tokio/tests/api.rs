@@ -52,7 +52,7 @@ async fn request_is_not_sent_before_its_future_is_polled() {
         .await
         .unwrap()
         .acquired()
-        .expect("nobody has asked yet");
+        .expect("no other request has started");
     drop(acquiring);
     assert!(lock.is_held());
 }
@@ -244,9 +244,9 @@ async fn maximum_hold_time_ends_the_lock_with_its_own_cause() {
     assert!(window > Duration::ZERO, "there is time to stop");
     assert!(
         begin.elapsed() + window <= 60 * SECOND,
-        "the hold ends by then"
+        "the lock was held for too long"
     );
-    assert!(begin.elapsed() >= 45 * SECOND, "and not long before");
+    assert!(begin.elapsed() >= 45 * SECOND, "the lock ended too early");
     assert!(matches!(lock.release().await, Err(Error::Lost(_))));
 }
 
@@ -271,7 +271,7 @@ async fn every_task_that_waits_for_the_loss_is_notified() {
     }
     for task in waiting {
         let result = tokio::time::timeout(10 * SECOND, task).await;
-        let lost = result.expect("everybody is told").unwrap();
+        let lost = result.expect("every task learns of the loss").unwrap();
         assert!(matches!(lost.cause, Cause::Expired { .. }));
     }
     assert!(matches!(lock.check(), Err(Error::Lost(_))));
@@ -298,7 +298,7 @@ async fn lost_lock_can_be_acquired_again() {
         .unwrap();
     assert!(again.is_held() && !lost.is_held());
     drop(lost);
-    assert!(again.is_held(), "the late guard takes nothing away");
+    assert!(again.is_held(), "dropping the old guard ended the new lock");
     again.release().await.unwrap();
 }
 
@@ -520,7 +520,7 @@ async fn renewal_beyond_the_maximum_hold_time_is_an_error() {
     let error = lock.renew_now().await.unwrap_err();
     assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
     assert!(error.to_string().contains("max_hold"), "{error}");
-    assert!(lock.is_held(), "the hold goes on");
+    assert!(lock.is_held(), "the lock should still be held");
 }
 
 #[tokio::test(start_paused = true)]
@@ -531,7 +531,7 @@ async fn observer_that_panicked_still_receives_the_next_event() {
             if let Event::Acquired { .. } = event {
                 assert!(
                     self.0.fetch_add(1, Ordering::Relaxed) > 0,
-                    "the first one is too much"
+                    "the observer panics on purpose"
                 );
             }
         }

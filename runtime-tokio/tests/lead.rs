@@ -169,7 +169,7 @@ async fn at_most_one_leader_works_despite_losses_shutdowns_and_panics() {
     assert_eq!(
         work.overlaps.load(Ordering::SeqCst),
         0,
-        "two have led at once"
+        "two leaders at the same time"
     );
 }
 

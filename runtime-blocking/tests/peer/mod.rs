@@ -48,7 +48,7 @@ impl Peer {
     }
 
     /// Returns everything that clients have sent.
-    #[allow(dead_code, reason = "not every test asks")]
+    #[allow(dead_code, reason = "only some tests use it")]
     pub(crate) fn sent(&self) -> String {
         String::from_utf8_lossy(&self.sent.lock().unwrap()).into_owned()
     }

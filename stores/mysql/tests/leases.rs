@@ -1,4 +1,4 @@
-//! Everything that a lock can do, in a table of a real server.
+//! Tests of locks that are stored in a table, on real servers.
 
 mod common;
 
@@ -27,15 +27,15 @@ fn second_client_waits_until_the_first_releases_the_lock() {
     on_both(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         for fair in [false, true] {
-            let ask = |locks: &Locks| match fair {
+            let request_on = |locks: &Locks| match fair {
                 true => locks.lock("a").fenced().fair(),
                 false => locks.lock("a").fenced(),
             };
-            let held = ask(&ours).acquire().unwrap();
-            let other = ask(&theirs).try_acquire().unwrap();
+            let held = request_on(&ours).acquire().unwrap();
+            let other = request_on(&theirs).try_acquire().unwrap();
             assert!(other.holder().is_some());
             thread::scope(|scope| {
-                let waiting = scope.spawn(|| ask(&theirs).acquire().unwrap());
+                let waiting = scope.spawn(|| request_on(&theirs).acquire().unwrap());
                 let first = held.fence();
                 assert!(held.release().unwrap().confirmed);
                 let next = waiting.join().unwrap();
@@ -52,7 +52,7 @@ fn second_client_waits_until_the_first_releases_the_lock() {
     });
 }
 
-/// A thread of tokio must not wait for another runtime, and this store has one.
+/// The store has its own tokio runtime, and must not block on it from a thread of the caller's runtime.
 #[tokio::test]
 async fn store_works_on_a_tokio_runtime() {
     for kind in ServerKind::SQL {
@@ -87,28 +87,28 @@ fn min_hold_keeps_a_released_lock_taken() {
 #[test]
 fn fair_lock_is_granted_in_order_and_a_full_queue_refuses_waiters() {
     on_both(|server| {
-        let ask = |locks: &Locks| locks.lock("a").fair().max_waiters(2);
-        let held = ask(&server.connect()).acquire().unwrap();
-        let (came, order) = (Barrier::new(3), std::sync::Mutex::new(Vec::new()));
+        let request_on = |locks: &Locks| locks.lock("a").fair().max_waiters(2);
+        let held = request_on(&server.connect()).acquire().unwrap();
+        let (barrier, order) = (Barrier::new(3), std::sync::Mutex::new(Vec::new()));
         thread::scope(|scope| {
             for place in 0..2 {
-                let (came, order) = (&came, &order);
+                let (barrier, order) = (&barrier, &order);
                 scope.spawn(move || {
                     let locks = server.connect();
                     wait_for_waiters(server, place);
                     thread::scope(|scope| {
                         scope.spawn(|| {
-                            let lock = ask(&locks).acquire().unwrap();
+                            let lock = request_on(&locks).acquire().unwrap();
                             order.lock().unwrap().push(place);
                             lock.release().unwrap();
                         });
-                        came.wait();
+                        barrier.wait();
                     });
                 });
             }
             wait_for_waiters(server, 2);
-            came.wait();
-            let third = ask(&server.connect()).acquire();
+            barrier.wait();
+            let third = request_on(&server.connect()).acquire();
             assert_eq!(third.unwrap_err(), Error::QueueFull);
             held.release().unwrap();
         });
@@ -163,7 +163,7 @@ fn simultaneous_renewals_share_one_statement() {
         let first_end = "select min(until_us) from tenure_locks";
         let last_end = server.sql("select max(until_us) from tenure_locks");
         let before = count(server, "update");
-        // After that the client renews all its locks.
+        // After a reconnect, the client renews all its locks at once.
         server.kill_connections();
         while server.sql(first_end) <= last_end {
             assert!(held.iter().all(|lock| lock.is_held()));
@@ -174,11 +174,11 @@ fn simultaneous_renewals_share_one_statement() {
     });
 }
 
-/// The driver does not say whether the connection has ended meanwhile.
+/// `mysql_async` does not report whether an idle connection has ended. The client must not add a statement to find out.
 #[test]
 fn acquire_after_an_idle_time_sends_no_extra_statement() {
     on_both(|server| {
-        // The client looks for no changes, which would be counted.
+        // Checks for changes would be counted as statements, so disable them.
         let config = Config::from_url(&server.url()).unwrap().polling_only();
         let locks = open_with(&config, tenure_mysql::open).unwrap();
         locks.ready().unwrap();
@@ -205,13 +205,13 @@ fn abandoned_lock_is_free_when_its_lease_ends() {
         let (ours, theirs) = (server.connect(), server.connect());
         let lease = Duration::from_secs(2);
         for fair in [false, true] {
-            let ask = |locks: &Locks| match fair {
+            let request_on = |locks: &Locks| match fair {
                 true => locks.lock("a").fair().lease(lease),
                 false => locks.lock("a").lease(lease),
             };
-            ask(&ours).acquire().unwrap().abandon();
+            request_on(&ours).acquire().unwrap().abandon();
             assert!(held_by_another(&theirs, "a"));
-            ask(&theirs).acquire().unwrap().release().unwrap();
+            request_on(&theirs).acquire().unwrap().release().unwrap();
         }
     });
 }

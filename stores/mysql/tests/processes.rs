@@ -1,4 +1,4 @@
-//! Ten processes race for one lock, and ten for a thousand, on each of both servers.
+//! Ten processes race for one lock, and ten for a thousand locks, on MariaDB and on MySQL.
 
 mod common;
 #[path = "../../postgres/tests/common/processes.rs"]

@@ -1,4 +1,4 @@
-//! Session locks: those of a server that other programs use as well.
+//! Tests of session locks, which use `GET_LOCK` and are shared with other programs.
 
 mod common;
 #[path = "../../postgres/tests/common/witness.rs"]
@@ -43,33 +43,33 @@ fn session_lock_excludes_other_sessions() {
     });
 }
 
-/// With the very statements of that library.
+/// Uses the exact statements of the .NET library.
 #[test]
 fn the_dotnet_library_and_tenure_exclude_each_other() {
     let long = "tenant-100:billing:generate-annual-report-batch-2026-09-04-priority-alpha";
     let hash = "2C1412BB0A848BB5B5FC1D07DFA819660CF54B85201C7370B1EF6C1E8D7AC326";
     on_both(|server| {
         let (ours, mut theirs) = (connect(server), server.session());
-        let mut ask = |sql: String| theirs.sql(&format!("SELECT CAST({sql} AS CHAR);"))[0] == "1";
+        let mut succeeds =
+            |sql: String| theirs.sql(&format!("SELECT CAST({sql} AS CHAR);"))[0] == "1";
         for (name, theirs) in [
             ("order:42", "order:42"),
             ("tenant:ü:日本", "tenant:ü:日本"),
             (long, hash),
         ] {
-            assert!(ask(format!("GET_LOCK('{theirs}', 0)")));
+            assert!(succeeds(format!("GET_LOCK('{theirs}', 0)")));
             assert!(is_taken(&ours, name));
             thread::scope(|scope| {
                 let waiting = scope.spawn(|| ours.lock(name).wait(LONG).acquire().unwrap());
-                assert!(ask(format!("RELEASE_LOCK('{theirs}')")));
+                assert!(succeeds(format!("RELEASE_LOCK('{theirs}')")));
                 let held = waiting.join().unwrap();
-                assert!(!ask(format!("GET_LOCK('{theirs}', 0)")));
+                assert!(!succeeds(format!("GET_LOCK('{theirs}', 0)")));
                 held.release().unwrap();
             });
         }
     });
 }
 
-/// MySQL takes names that differ in their case for the same.
 #[test]
 fn session_lock_names_ignore_case_only_on_mysql() {
     on_both(|server| {
@@ -99,7 +99,7 @@ fn inspect_shows_which_session_holds_a_lock() {
     });
 }
 
-/// The statement is interrupted, or never begun.
+/// `KILL QUERY` interrupts the statement, or prevents it from starting.
 #[test]
 fn killed_acquire_statement_leaves_no_lock_behind() {
     on_both(|server| {
@@ -112,7 +112,7 @@ fn killed_acquire_statement_leaves_no_lock_behind() {
                     "select id from information_schema.processlist where db = 'tenure' and id != connection_id()",
                 );
                 while !is_over.load(Ordering::Relaxed) {
-                    // One of them may have ended.
+                    // A session may have ended in the meantime.
                     ids.iter().for_each(|id| session.try_sql(&format!("kill query {id}")));
                 }
             });
@@ -144,7 +144,7 @@ fn s14_racing_clients_never_hold_the_same_lock_at_once() {
     });
 }
 
-/// The driver does not say that the connection has ended.
+/// `mysql_async` does not report that the connection has ended.
 #[test]
 fn idle_session_that_ended_is_replaced() {
     on_both(|server| {
@@ -184,6 +184,6 @@ fn locks_are_lost_when_their_session_ends() {
                 next.release().unwrap();
             });
         }
-        println!("the loss was told within {slowest:?}");
+        println!("the loss was reported within {slowest:?}");
     });
 }

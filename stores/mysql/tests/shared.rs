@@ -1,4 +1,4 @@
-//! Readers and permits in the tables of a real server.
+//! Tests of shared locks and semaphores on real servers.
 
 mod common;
 
@@ -9,16 +9,15 @@ use std::time::{Duration, Instant};
 use common::{Server, on_both};
 use tenure_blocking::{Cause, Locks, Request};
 
-/// Nothing takes this long, unless it never comes.
+/// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);
-/// Nothing expires before a test would have failed.
+/// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);
 
 fn reader(locks: &Locks) -> Request {
     locks.lock("a").lease(LEASE).wait(LONG).shared()
 }
 
-/// Waits until so many requests are in the queue.
 fn wait_for_waiters(server: &Server, count: usize) {
     while server.sql("select token from tenure_queue").len() != count {
         thread::sleep(Duration::from_millis(5));
@@ -59,12 +58,15 @@ fn waiting_readers_get_the_lock_together() {
                 let wait = || reader(locks).acquire().unwrap();
                 scope.spawn(wait)
             });
-            // The first client has its own one wait, and asks for it after the release.
+            // The reader of the holder's client waits locally, and is not in the server's queue.
             wait_for_waiters(server, 3);
             let released = Instant::now();
             writer.release().unwrap();
             let readers = readers.map(|reader| reader.join().unwrap());
-            println!("{:?} after the release all read", released.elapsed());
+            println!(
+                "all readers had the lock {:?} after the release",
+                released.elapsed()
+            );
             assert!(readers.iter().all(|lock| lock.is_held()));
         });
     });
@@ -72,15 +74,15 @@ fn waiting_readers_get_the_lock_together() {
 
 #[test]
 fn s20_number_of_permits_never_exceeds_the_limit() {
-    const MOST: u32 = 3;
+    const LIMIT: u32 = 3;
     on_both(|server| {
         let (holders, granted) = (AtomicU32::new(0), AtomicU32::new(0));
         let until = Instant::now() + Duration::from_secs(3);
         let work = || {
             let locks = server.connect();
             while Instant::now() < until {
-                let permit = locks.lock("a").lease(LEASE).limit(MOST).acquire().unwrap();
-                assert!(holders.fetch_add(1, Ordering::SeqCst) < MOST);
+                let permit = locks.lock("a").lease(LEASE).limit(LIMIT).acquire().unwrap();
+                assert!(holders.fetch_add(1, Ordering::SeqCst) < LIMIT);
                 thread::yield_now();
                 holders.fetch_sub(1, Ordering::SeqCst);
                 assert!(permit.release().unwrap().confirmed);
@@ -114,7 +116,7 @@ fn force_release_ends_the_locks_of_all_shared_holders() {
             .map(|label| server.connect_by(&format!("{}&label={label}", server.url())));
         let hold = |locks| reader(locks).lease(Duration::from_secs(3)).acquire();
         let held = clients.each_ref().map(|locks| hold(locks).unwrap());
-        // One of them, and then the others.
+        // Release first one holder by its token, and then all others by force.
         let token = held[0].token().unwrap();
         assert!(clients[1].release_by_token("a", &token).unwrap().is_some());
         assert_eq!(held[0].lost_timeout(LONG).unwrap().cause, Cause::Forced);
@@ -133,21 +135,21 @@ fn force_release_ends_the_locks_of_all_shared_holders() {
     });
 }
 
-/// It did not queue, because somebody else held the lock alone.
+/// An unfair writer does not join the queue while the lock is held exclusively.
 #[test]
 fn waiting_writer_joins_the_queue_when_readers_get_the_lock() {
     on_both(|server| {
         let clients = [(); 3].map(|()| server.connect());
         let [first, reads, writes] = &clients;
         // Its release hands the lock over to the reader.
-        let alone = first.lock("a").lease(LEASE).fair().acquire().unwrap();
+        let exclusive = first.lock("a").lease(LEASE).fair().acquire().unwrap();
         thread::scope(|scope| {
             let reading = scope.spawn(|| reader(reads).acquire().unwrap());
             wait_for_waiters(server, 1);
             let writer = scope.spawn(|| writes.lock("a").wait(LONG).acquire().unwrap());
-            // It makes an attempt, which nobody sees.
+            // Give the writer time for an attempt, which leaves no row to wait for.
             thread::sleep(Duration::from_millis(100));
-            alone.release().unwrap();
+            exclusive.release().unwrap();
             let held = reading.join().unwrap();
             wait_for_waiters(server, 1);
             assert!(reader(first).try_acquire().unwrap().acquired().is_none());

@@ -17,7 +17,7 @@ async fn connect(server: &Server) -> Conn {
 
 fn prepare(server: &Server) {
     server.sql(tenure_mysql::CREATE_TABLES);
-    // Twice changes nothing.
+    // Creating the tables again changes nothing.
     server.sql(tenure_mysql::CREATE_TABLES);
     let rows = server.sql("select cast(count(*) as char) from tenure_transactions");
     assert_eq!(rows, ["16384"]);
@@ -52,7 +52,7 @@ fn lock_is_released_when_its_transaction_ends() {
                 };
                 let (locked, ()) = tokio::join!(waiting, end);
                 locked.unwrap();
-                // It sees what the previous holder has written, though it began before.
+                // The second transaction sees the previous holder's write, although it began before the commit.
                 let total: Option<i32> =
                     second.query_first("select value from total").await.unwrap();
                 assert_eq!(total, Some(1));
@@ -93,7 +93,7 @@ fn concurrent_transactions_do_not_deadlock() {
                     granted.fetch_add(1, Ordering::Relaxed);
                     assert!(
                         !is_held[name].swap(true, Ordering::SeqCst),
-                        "two hold {name}"
+                        "{name} has two holders"
                     );
                     own.query_drop("select 1").await.unwrap();
                     is_held[name].store(false, Ordering::SeqCst);

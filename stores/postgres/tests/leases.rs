@@ -1,4 +1,4 @@
-//! Leases in a table of a real server: everything that a store has to offer.
+//! Tests of locks that are stored in a table, on a real server.
 
 mod common;
 
@@ -25,14 +25,20 @@ fn second_client_waits_until_the_first_releases_the_lock() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
     for fair in [false, true] {
-        let ask = |locks: &Locks| match fair {
+        let request_on = |locks: &Locks| match fair {
             true => locks.lock("a").fenced().fair(),
             false => locks.lock("a").fenced(),
         };
-        let held = ask(&ours).acquire().unwrap();
-        assert!(ask(&theirs).try_acquire().unwrap().acquired().is_none());
+        let held = request_on(&ours).acquire().unwrap();
+        assert!(
+            request_on(&theirs)
+                .try_acquire()
+                .unwrap()
+                .acquired()
+                .is_none()
+        );
         thread::scope(|scope| {
-            let waiting = scope.spawn(|| ask(&theirs).acquire().unwrap());
+            let waiting = scope.spawn(|| request_on(&theirs).acquire().unwrap());
             let first = held.fence();
             assert!(held.release().unwrap().confirmed);
             let next = waiting.join().unwrap();
@@ -63,7 +69,7 @@ fn s14_fences_grow_across_clients_and_respect_fence_above() {
         assert!(fence > last, "{round}");
         last = fence;
         lock.release().unwrap();
-        // One without a fence does not touch it.
+        // A lock without a fence does not change the counter.
         clients[round % 2].acquire("a").unwrap().release().unwrap();
     }
     // The fences that follow are ahead of the clock.
@@ -99,7 +105,9 @@ fn s6_lock_stays_taken_until_its_minimum_hold_time_ends() {
     let lock = ours.lock("a").min_hold(minimum).acquire().unwrap();
     assert!(lock.release().unwrap().confirmed);
     let refused = theirs.try_acquire("a").unwrap();
-    let holder = refused.holder().expect("its minimum is not over");
+    let holder = refused
+        .holder()
+        .expect("the minimum hold time has not ended");
     assert!(holder.released_early, "{holder:?}");
     let next = theirs.acquire("a").unwrap();
     assert!(began.elapsed() >= minimum);
@@ -110,8 +118,8 @@ fn s6_lock_stays_taken_until_its_minimum_hold_time_ends() {
 fn s19_full_queue_accepts_a_waiter_after_another_gives_up() {
     let database = database();
     let clients: Vec<Locks> = (0..4).map(|_| database.connect()).collect();
-    let people = database.session();
-    let waiting = || people.number("select count(*) from tenure_queue");
+    let admin = database.session();
+    let waiting = || admin.number("select count(*) from tenure_queue");
     let held = clients[0].lock("a").fair().acquire().unwrap();
     let (sender, granted) = channel();
     let wait = |client: &Locks, wait: Duration, number: u32| {
@@ -128,7 +136,7 @@ fn s19_full_queue_accepts_a_waiter_after_another_gives_up() {
     wait_until("the second one waits", || waiting() == 2);
     let refused = clients[3].lock("a").max_waiters(2).acquire().unwrap_err();
     assert!(matches!(refused, Error::QueueFull), "{refused}");
-    // The first one has waited long enough.
+    // The first waiter times out.
     let gone = first.join().unwrap().unwrap_err();
     assert!(matches!(gone, Error::TimedOut { .. }), "{gone}");
     wait_until("it has left the queue", || waiting() == 1);
@@ -145,50 +153,50 @@ fn s19_full_queue_accepts_a_waiter_after_another_gives_up() {
 fn s19_dead_waiter_does_not_block_the_queue() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
-    let people = database.session();
+    let admin = database.session();
     let held = ours.lock("a").fair().lease(LEASE).acquire().unwrap();
-    // It came first and never comes back: after 100 ms its place, or what it was handed, is free again.
-    people.run(
+    // Insert a dead waiter at the front of the queue. Its entry, or a lock that is handed over to it, expires after 100 ms.
+    admin.run(
         "insert into tenure_queue select key, 'dead', 1, (extract(epoch from now()) * 1000000)::bigint + 100000, 100000
          from tenure_locks",
     );
     let waiting = thread::spawn(move || theirs.lock("a").fair().acquire().unwrap().release());
     wait_until("it waits", || {
-        people.number("select count(*) from tenure_queue where token <> 'dead'") == 1
+        admin.number("select count(*) from tenure_queue where token <> 'dead'") == 1
     });
     held.release().unwrap();
     waiting.join().unwrap().unwrap();
-    assert_eq!(people.number("select count(*) from tenure_queue"), 0);
+    assert_eq!(admin.number("select count(*) from tenure_queue"), 0);
 }
 
 #[test]
 fn operator_can_inspect_list_and_force_release_locks() {
     let database = database();
     let ours = database.connect_with("label=worker-7").unwrap();
-    let people = database.connect_with("label=operator").unwrap();
+    let admin = database.connect_with("label=operator").unwrap();
     let names = ["jobs:1", "jobs:2", "jobs;", "other"];
     let held = names.map(|name| ours.lock(name).fenced().acquire().unwrap());
-    let seen = people.inspect("jobs:1").unwrap().unwrap();
+    let seen = admin.inspect("jobs:1").unwrap().unwrap();
     assert_eq!(seen.label.as_deref(), Some("worker-7"));
-    let listed = people.list("jobs:").unwrap().names;
+    let listed = admin.list("jobs:").unwrap().names;
     let listed: Vec<&[u8]> = listed.iter().map(|(name, _)| &**name).collect();
     assert_eq!(listed, [&b"jobs:1"[..], b"jobs:2"]);
-    assert_eq!(people.list("").unwrap().names.len(), 4);
-    // The holder is told who did it, long before its next renewal.
+    assert_eq!(admin.list("").unwrap().names.len(), 4);
+    // The holder learns who forced the release, long before its next renewal.
     let began = Instant::now();
-    assert!(people.force_release("jobs:1").unwrap().is_some());
+    assert!(admin.force_release("jobs:1").unwrap().is_some());
     let lost = held[0]
         .lost_timeout(LONG)
         .expect("it was released by force");
     assert!(began.elapsed() < LEASE / 4, "{:?}", began.elapsed());
     assert_eq!(lost.cause, Cause::Forced);
     assert_eq!(lost.by.as_deref(), Some("operator"));
-    assert!(people.force_release("jobs:1").unwrap().is_none());
+    assert!(admin.force_release("jobs:1").unwrap().is_none());
     assert!(held[1].is_held());
     let token = held[1].token().unwrap();
-    assert!(people.release_by_token("jobs:2", &token).unwrap().is_some());
-    assert!(people.release_by_token("other", &token).unwrap().is_none());
-    assert!(held[3].is_held() && is_held(&people, "other"));
+    assert!(admin.release_by_token("jobs:2", &token).unwrap().is_some());
+    assert!(admin.release_by_token("other", &token).unwrap().is_none());
+    assert!(held[3].is_held() && is_held(&admin, "other"));
 }
 
 #[test]
@@ -212,12 +220,10 @@ fn clients_listen_for_releases_only_while_they_wait() {
     assert_eq!(count("listen"), 0);
     let held = ours.acquire("a").unwrap();
     let waiting = thread::spawn(move || theirs.acquire("a").unwrap());
-    wait_until("who is refused listens", || count("listen") == 1);
+    wait_until("the waiter listens", || count("listen") == 1);
     held.release().unwrap();
     let _lock = waiting.join().unwrap();
-    wait_until("who waits no longer ignores releases", || {
-        count("unlisten") == 1
-    });
+    wait_until("the client stops listening", || count("unlisten") == 1);
     assert_eq!(count("listen"), 1);
 }
 
@@ -225,7 +231,7 @@ fn clients_listen_for_releases_only_while_they_wait() {
 fn s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
-    let mut all = Vec::new();
+    let mut delays = Vec::new();
     for _ in 0..20 {
         let held = ours.acquire("a").unwrap();
         let (sender, has_begun) = channel();
@@ -238,42 +244,42 @@ fn s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
             at
         });
         has_begun.recv().unwrap();
-        // So that it is refused before that, mostly.
+        // This is usually enough for the waiter's first attempt to be refused.
         thread::sleep(Duration::from_millis(15));
         let released = Instant::now();
         held.release().unwrap();
         let took = waiting.join().unwrap().saturating_duration_since(released);
-        all.push(took);
+        delays.push(took);
     }
-    all.sort();
+    delays.sort();
     println!(
         "half of them within {:?}, all within {:?}",
-        all[10], all[19]
+        delays[10], delays[19]
     );
-    // Without notifications a waiter looks again after seconds.
-    assert!(all[10] < Duration::from_secs(2), "{all:?}");
+    // Without notifications, the next attempt would come only after seconds.
+    assert!(delays[10] < Duration::from_secs(2), "{delays:?}");
 }
 
 #[test]
 fn a_thousand_locks_of_one_client_are_renewed_by_one_statement() {
     let database = database();
     let locks = database.connect();
-    let people = database.session();
-    // No renewal is due by itself, however slow the machine is.
+    let admin = database.session();
+    // Long enough that no regular renewal is due, even on a slow machine.
     let hold = |at| locks.lock(format!("{at}")).lease(20 * LEASE).acquire();
     let held: Vec<_> = (0..1_000).map(|at| hold(at).unwrap()).collect();
     let marked = "update tenure_locks set note_until_us = until_us";
-    people.run(marked);
+    admin.run(marked);
     // After a reconnect every lock is renewed at once.
     let log = database.server.log().len();
-    database.cut_connections(&people);
+    database.cut_connections(&admin);
     wait_until("all are renewed", || {
-        people.number("select count(*) from tenure_locks where until_us > note_until_us") == 1_000
+        admin.number("select count(*) from tenure_locks where until_us > note_until_us") == 1_000
     });
     assert!(held.iter().all(|lock| lock.is_held()));
     let renewals = database.statements(log, "update tenure_locks l set until_us");
     let singles = database.statements(log, "update tenure_locks l set token = $3");
-    // The first ones may go before the others are due.
+    // The first renewals may be sent before the others are due.
     assert!((1..=3).contains(&renewals), "{renewals} statements");
     assert!(singles <= 1, "{singles} single renewals");
 }
@@ -292,7 +298,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
     tokio::spawn(driver);
     runtime.block_on(locks.ready()).unwrap();
     let log = database.server.log().len();
-    // While this one waits, the others come together.
+    // While this request is blocked, the others collect into a batch.
     program.run("begin; select * from tenure_locks where key = 'lock:stuck' for update");
     let stuck = tokio::spawn(locks.acquire("stuck"));
     runtime.block_on(tokio::task::yield_now());
@@ -301,7 +307,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
     });
     let tasks = (0..300).map(|name| tokio::spawn(locks.acquire(format!("{name}"))));
     let tasks: Vec<_> = tasks.collect();
-    // There is one thread, so that all of them have asked by then.
+    // The runtime has one thread, so all requests have started after this yield.
     runtime.block_on(tokio::task::yield_now());
     program.run("commit");
     theirs.release().unwrap();

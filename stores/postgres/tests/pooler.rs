@@ -1,4 +1,4 @@
-//! Through PgBouncer in transaction mode, where each statement may be served by another session and nobody is notified.
+//! Tests through PgBouncer in transaction mode. Each statement may use a different session, and notifications do not work.
 
 mod common;
 
@@ -23,7 +23,7 @@ struct Pooler {
 impl Pooler {
     fn start(database: &Database<'_>) -> Pooler {
         let folder = database.server.folder();
-        // Only a part of the name of its socket.
+        // The port is used only in the name of the Unix socket.
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = port.local_addr().unwrap().port();
         let settings = format!(
@@ -31,7 +31,7 @@ impl Pooler {
              listen_port = {port}\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 3\nuser = nobody\n",
             folder = folder.display()
         );
-        // With `auth_type = any` everybody is this user.
+        // With `auth_type = any`, all clients connect as this user.
         let settings = settings.replace("port=5432", "port=5432 user=tenure");
         let file = folder.join(format!("{port}.ini"));
         fs::write(&file, settings).unwrap();
@@ -75,12 +75,12 @@ fn clients_with_and_without_a_pooler_exclude_each_other() {
     let in_order = |request: Request| request.fenced().fair();
     let three = |request: Request| request.fenced().limit(3);
     for names in [1, 20] {
-        for with in [
+        for options in [
             (1, Request::fenced as fn(_) -> _),
             (1, in_order),
             (3, three),
         ] {
-            let granted = race(&clients, names, with, Duration::from_secs(1));
+            let granted = race(&clients, names, options, Duration::from_secs(1));
             println!("{granted} locks of {names} granted");
         }
     }
@@ -123,16 +123,16 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
     let database = Server::shared().database();
     let pooler = Pooler::start(&database);
     let (ours, theirs) = (pooler.connect(), pooler.connect());
-    let mut all = Vec::new();
+    let mut delays = Vec::new();
     for round in 0..10 {
-        let ask = |locks: &Locks| match round % 3 {
+        let request_on = |locks: &Locks| match round % 3 {
             0 => locks.lock("a"),
             1 => locks.lock("a").fair(),
             _ => locks.lock("a").limit(2),
         };
-        let _others = (round % 3 == 2).then(|| ask(&ours).acquire().unwrap());
-        let held = ask(&ours).acquire().unwrap();
-        let request = ask(&theirs);
+        let _others = (round % 3 == 2).then(|| request_on(&ours).acquire().unwrap());
+        let held = request_on(&ours).acquire().unwrap();
+        let request = request_on(&theirs);
         let waiting = thread::spawn(move || {
             let lock = request.acquire().unwrap();
             (lock, Instant::now())
@@ -141,11 +141,14 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
         let released = Instant::now();
         held.release().unwrap();
         let (_lock, at) = waiting.join().unwrap();
-        all.push(at.saturating_duration_since(released));
+        delays.push(at.saturating_duration_since(released));
     }
-    all.sort();
-    println!("half of them within {:?}, all within {:?}", all[5], all[9]);
-    assert!(all[5] < Duration::from_secs(2), "{all:?}");
+    delays.sort();
+    println!(
+        "half of them within {:?}, all within {:?}",
+        delays[5], delays[9]
+    );
+    assert!(delays[5] < Duration::from_secs(2), "{delays:?}");
     // A holder learns of a forced release with its next renewal.
     let held = ours
         .lock("b")

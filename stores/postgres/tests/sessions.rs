@@ -1,4 +1,4 @@
-//! Session locks: those of a server that other programs use as well.
+//! Tests of session locks, which use advisory locks and are shared with other programs.
 
 mod common;
 
@@ -73,25 +73,26 @@ fn s14_racing_clients_never_hold_the_same_lock_at_once() {
     }
 }
 
-/// With the very statements of that library.
+/// Uses the exact statements of the .NET library.
 #[test]
 fn the_dotnet_library_and_tenure_exclude_each_other() {
     let database = Server::shared().database();
     let (ours, theirs) = (open(&database), database.session());
-    let ask = |function: &str, id: i64| theirs.run(&format!("SELECT {function}({id});"))[0] == "t";
+    let succeeds =
+        |function: &str, id: i64| theirs.run(&format!("SELECT {function}({id});"))[0] == "t";
     for (name, id) in NAMES {
-        assert!(ask("pg_try_advisory_lock", id));
+        assert!(succeeds("pg_try_advisory_lock", id));
         assert!(is_taken(&ours, name));
         thread::scope(|scope| {
             let waiting = scope.spawn(|| ours.lock(name).wait(LONG).acquire().unwrap());
-            assert!(ask("pg_advisory_unlock", id));
+            assert!(succeeds("pg_advisory_unlock", id));
             let held = waiting.join().unwrap();
-            assert!(!ask("pg_try_advisory_lock", id));
-            assert!(!ask("pg_try_advisory_xact_lock", id));
+            assert!(!succeeds("pg_try_advisory_lock", id));
+            assert!(!succeeds("pg_try_advisory_xact_lock", id));
             held.release().unwrap();
         });
         theirs.run("begin");
-        assert!(ask("pg_try_advisory_xact_lock", id));
+        assert!(succeeds("pg_try_advisory_xact_lock", id));
         assert!(is_taken(&ours, name));
         theirs.run("rollback");
         assert!(!is_taken(&ours, name));
@@ -121,7 +122,7 @@ fn locks_are_lost_when_their_session_ends() {
             next.release().unwrap();
         });
     }
-    println!("the loss was told within {slowest:?}");
+    println!("the loss was reported within {slowest:?}");
     let held = ours.lock("a").wait(LONG).acquire().unwrap();
     assert!(held.release().unwrap().confirmed);
 }
@@ -152,7 +153,7 @@ impl Drop for Holder {
 }
 
 #[test]
-#[ignore = "a part of the next tests"]
+#[ignore = "other tests run this as a child process"]
 fn holder() {
     let locks = connect(&env::var("TENURE_URL").unwrap(), "mode=session").unwrap();
     let _held = locks.lock("a").lease(LEASE).acquire().unwrap();
@@ -185,7 +186,7 @@ fn the_lock_of_a_killed_process_is_free_at_once() {
     assert!(fastest < LEASE / 2);
 }
 
-/// It keeps its connection, so only the server can end the session.
+/// A frozen process keeps its connection, so the server has to end the session.
 #[test]
 fn the_lock_of_a_frozen_process_is_free_after_its_lease() {
     let database = Server::shared().database();
@@ -195,7 +196,7 @@ fn the_lock_of_a_frozen_process_is_free_after_its_lease() {
     signal("-STOP", &[holder.0.id().to_string()]);
     let lock = ours.lock("a").wait(LONG).acquire().unwrap();
     println!("free after {:?}", frozen.elapsed());
-    // It may have renewed its lease a fifth of that time before.
+    // The last renewal may have been a fifth of a lease before the freeze.
     assert!(frozen.elapsed() > LEASE / 2);
     lock.release().unwrap();
 }
@@ -258,7 +259,7 @@ fn a_standby_is_refused() {
         server: &server.start_standby(),
         name: "postgres".to_owned(),
     };
-    // It would grant locks that nobody else sees.
+    // Locks on a standby would be invisible on the primary.
     let error = database.connect_with("mode=session").unwrap_err();
     assert!(
         error.to_string().contains("connect to the primary"),
@@ -293,11 +294,11 @@ fn inspect_shows_which_session_holds_a_lock() {
     assert!(ours.force_release("a").unwrap().is_none());
     let error = ours.list("").unwrap_err().to_string();
     assert!(error.contains("inspect each name"), "{error}");
-    // Nothing of this has disturbed the client.
+    // The client still works after these errors.
     assert!(ours.acquire("a").unwrap().release().unwrap().confirmed);
 }
 
-/// The server grants a lock now and then although the statement was cancelled.
+/// The server sometimes grants a lock although the statement was cancelled.
 #[test]
 fn cancelled_acquire_leaves_no_session_lock_behind() {
     const ROUNDS: u64 = 2_000;
@@ -320,7 +321,7 @@ fn cancelled_acquire_leaves_no_session_lock_behind() {
         });
         runtime.block_on(async {
             let mut random = 1_u64;
-            // Half of the time the session has to go on, because somebody else holds a lock.
+            // In half of the rounds, the session holds another lock, so the client cannot simply close it.
             let mut kept = None;
             for round in 0..ROUNDS {
                 match round % 500 {
@@ -331,9 +332,9 @@ fn cancelled_acquire_leaves_no_session_lock_behind() {
                 random = random
                     .wrapping_mul(6_364_136_223_846_793_005)
                     .wrapping_add(1_442_695_040_888_963_407);
-                let patience = Duration::from_micros((random >> 33) % 5_000);
+                let max_wait = Duration::from_micros((random >> 33) % 5_000);
                 let acquire = locks.acquire(format!("{}", random >> 62));
-                match timeout(patience, acquire).await {
+                match timeout(max_wait, acquire).await {
                     Ok(Ok(lock)) => {
                         granted += 1;
                         drop(lock);

@@ -1,4 +1,4 @@
-//! Readers and permits in the tables of a real server.
+//! Tests of shared locks and semaphores on a real server.
 
 mod common;
 
@@ -9,33 +9,32 @@ use common::witness::race;
 use common::{LONG, Server, wait_until};
 use tenure_blocking::{Cause, Lock, Locks, Request};
 
-/// Nothing expires before a test would have failed.
+/// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);
 
 fn reader(locks: &Locks) -> Request {
     locks.lock("a").lease(LEASE).shared()
 }
 
-/// Waits for a lock on a thread of its own.
-fn wait_for(request: Request) -> thread::JoinHandle<Lock> {
+fn spawn_waiter(request: Request) -> thread::JoinHandle<Lock> {
     thread::spawn(move || request.acquire().unwrap())
 }
 
 #[test]
 fn writer_waits_for_all_readers_and_new_readers_wait_behind_it() {
     let database = Server::shared().database();
-    let (ours, theirs, people) = (database.connect(), database.connect(), database.session());
-    let waiting = |count| {
+    let (ours, theirs, admin) = (database.connect(), database.connect(), database.session());
+    let wait_for_waiters = |count| {
         wait_until("they wait", || {
-            people.number("select count(*) from tenure_queue") == count
+            admin.number("select count(*) from tenure_queue") == count
         });
     };
     let readers = [&ours, &ours, &theirs].map(|locks| reader(locks).acquire().unwrap());
-    let writer = wait_for(theirs.lock("a").lease(LEASE));
-    waiting(1);
+    let writer = spawn_waiter(theirs.lock("a").lease(LEASE));
+    wait_for_waiters(1);
     assert!(reader(&ours).try_acquire().unwrap().acquired().is_none());
-    let late = wait_for(reader(&ours));
-    waiting(2);
+    let late = spawn_waiter(reader(&ours));
+    wait_for_waiters(2);
     for lock in readers {
         assert!(!writer.is_finished() && !late.is_finished());
         assert!(lock.release().unwrap().confirmed);
@@ -44,7 +43,7 @@ fn writer_waits_for_all_readers_and_new_readers_wait_behind_it() {
     assert!(!late.is_finished());
     writer.release().unwrap();
     late.join().unwrap().release().unwrap();
-    assert_eq!(people.number("select count(*) from tenure_holders"), 0);
+    assert_eq!(admin.number("select count(*) from tenure_holders"), 0);
 }
 
 #[test]
@@ -81,7 +80,7 @@ fn force_release_ends_the_locks_of_all_shared_holders() {
     });
     let hold = |locks| reader(locks).lease(Duration::from_secs(3)).acquire();
     let held = clients.each_ref().map(|locks| hold(locks).unwrap());
-    // One of them, and then the others.
+    // Release first one holder by its token, and then all others by force.
     let token = held[0].token().unwrap();
     assert!(clients[1].release_by_token("a", &token).unwrap().is_some());
     assert_eq!(held[0].lost_timeout(LONG).unwrap().cause, Cause::Forced);
@@ -103,39 +102,42 @@ fn force_release_ends_the_locks_of_all_shared_holders() {
 fn s9_one_release_wakes_all_waiting_readers() {
     let database = Server::shared().database();
     let clients: Vec<Locks> = (0..4).map(|_| database.connect()).collect();
-    let people = database.session();
-    let mut all = Vec::new();
+    let admin = database.session();
+    let mut delays = Vec::new();
     for _ in 0..10 {
         let writer = clients[0].lock("a").lease(LEASE).acquire().unwrap();
-        let readers = clients.iter().map(|locks| wait_for(reader(locks)));
+        let readers = clients.iter().map(|locks| spawn_waiter(reader(locks)));
         let readers: Vec<_> = readers.collect();
-        // The first client has its own one wait, and asks for it after the release.
+        // The reader of the holder's client waits locally, and is not in the server's queue.
         wait_until("they wait", || {
-            people.number("select count(*) from tenure_queue") >= 3
+            admin.number("select count(*) from tenure_queue") >= 3
         });
         let released = Instant::now();
         writer.release().unwrap();
         let readers: Vec<Lock> = readers.into_iter().map(|one| one.join().unwrap()).collect();
-        all.push(released.elapsed());
+        delays.push(released.elapsed());
         assert!(readers.iter().all(|lock| lock.is_held()));
         readers.into_iter().for_each(|lock| drop(lock.release()));
     }
-    all.sort();
-    println!("half of them within {:?}, all within {:?}", all[5], all[9]);
-    // Without notifications a waiter looks again after seconds.
-    assert!(all[5] < Duration::from_secs(1), "{all:?}");
+    delays.sort();
+    println!(
+        "half of them within {:?}, all within {:?}",
+        delays[5], delays[9]
+    );
+    // Without notifications, the next attempt would come only after seconds.
+    assert!(delays[5] < Duration::from_secs(1), "{delays:?}");
 }
 
 #[test]
 fn shared_locks_of_one_client_are_renewed_together() {
     let database = Server::shared().database();
-    let (locks, people) = (database.connect(), database.session());
+    let (locks, admin) = (database.connect(), database.session());
     let hold = |name: u32| locks.lock(format!("{name}")).shared().acquire().unwrap();
     let held: Vec<Lock> = (0..200).map(hold).collect();
-    let until = || people.number("select min(until_us) from tenure_holders");
+    let until = || admin.number("select min(until_us) from tenure_holders");
     let (before, log) = (until(), database.server.log().len());
     // After a reconnect every lock is renewed at once.
-    database.cut_connections(&people);
+    database.cut_connections(&admin);
     wait_until("all are renewed", || until() > before);
     assert!(held.iter().all(|lock| lock.is_held()));
     let renewals = database.statements(log, "update tenure_holders h set");

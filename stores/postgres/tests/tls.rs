@@ -1,4 +1,4 @@
-//! TLS: the certificate of the server is checked in full, whatever the URL calls that.
+//! Tests that the server's certificate is fully verified with `require`, `verify-ca` and `verify-full`.
 
 mod common;
 
@@ -38,7 +38,7 @@ fn s10_server_with_an_invalid_certificate_is_refused() {
         &format!("port={port}"),
     ]);
     let database = server.database();
-    let ask = |host: &str, parameters: &str| {
+    let connect_to = |host: &str, parameters: &str| {
         let name = &database.name;
         let url = format!("postgres://tenure@{host}:{port}/{name}");
         connect(&url, parameters)
@@ -46,7 +46,7 @@ fn s10_server_with_an_invalid_certificate_is_refused() {
     let trusted = format!("sslrootcert={}", certificate.display());
     for mode in ["require", "verify-ca", "verify-full"] {
         let parameters = format!("sslmode={mode}&{trusted}");
-        let locks = ask("localhost", &parameters).unwrap();
+        let locks = connect_to("localhost", &parameters).unwrap();
         locks.acquire("a").unwrap().release().unwrap();
         let encrypted = "select count(*) from pg_stat_ssl join pg_stat_activity using (pid)
             where ssl and datname = current_database()";
@@ -55,12 +55,12 @@ fn s10_server_with_an_invalid_certificate_is_refused() {
             locks.store_info().unwrap().fact("notifications"),
             Some("yes")
         );
-        // Another name, and an authority that nobody knows.
+        // A wrong host name and an unknown authority are both refused.
         for (host, parameters) in [
             ("127.0.0.1", parameters.as_str()),
             ("localhost", &format!("sslmode={mode}")),
         ] {
-            let error = ask(host, parameters).unwrap_err();
+            let error = connect_to(host, parameters).unwrap_err();
             assert!(matches!(error, Error::Misconfigured(_)), "{error}");
             assert!(error.to_string().contains("certificate"), "{error}");
         }

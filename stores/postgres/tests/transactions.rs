@@ -19,8 +19,8 @@ async fn connect(database: &Database<'_>) -> Client {
 #[test]
 fn lock_is_released_when_its_transaction_ends() {
     let database = Server::shared().database();
-    let people = database.session();
-    people.run("create table total (value int); insert into total values (0)");
+    let admin = database.session();
+    admin.run("create table total (value int); insert into total values (0)");
     let sessions = database.connect_with("mode=session").unwrap();
     let is_taken = || matches!(sessions.try_acquire("a").unwrap(), Attempt::Held(_));
     Runtime::new().unwrap().block_on(async {
@@ -45,7 +45,7 @@ fn lock_is_released_when_its_transaction_ends() {
             };
             let (locked, ()) = tokio::join!(waiting, end);
             locked.unwrap();
-            // It sees what the previous holder has written.
+            // The second transaction sees the previous holder's write.
             let row = second
                 .query_one("select value from total", &[])
                 .await
@@ -59,9 +59,9 @@ fn lock_is_released_when_its_transaction_ends() {
         assert!(!transaction::try_lock(&first, "a").await.unwrap());
         tokio::task::block_in_place(|| held.release().unwrap());
         assert!(transaction::try_lock(&first, "a").await.unwrap());
-        // So does the .NET library.
+        // The statement of the .NET library also finds the lock taken.
         let sql = format!("SELECT pg_try_advisory_xact_lock({});", lock_id("a"));
-        assert_eq!(tokio::task::block_in_place(|| people.run(&sql)), ["f"]);
+        assert_eq!(tokio::task::block_in_place(|| admin.run(&sql)), ["f"]);
     });
 }
 

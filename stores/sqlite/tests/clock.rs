@@ -1,4 +1,4 @@
-//! What happens when the wall clock is set, in virtual time.
+//! Tests of changes to the wall clock, in simulated time.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,16 +11,16 @@ use tenure_sim::{Client, Sim, World};
 const LEASE: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The wall clock of the machine on which all clients are: when the world began, and by how much it was set since.
+/// The wall clock that all clients share. It stores its offset from the simulated time, in microseconds.
 #[derive(Clone, Default)]
-struct Wall(Arc<AtomicI64>);
+struct WallClock(Arc<AtomicI64>);
 
-impl Wall {
-    fn set(&self, by: i64) {
+impl WallClock {
+    fn shift(&self, by: i64) {
         self.0.fetch_add(by, Ordering::Relaxed);
     }
 
-    fn of(&self, world: &World) -> impl Fn() -> u64 + Send + 'static {
+    fn reader(&self, world: &World) -> impl Fn() -> u64 + Send + 'static {
         let (wall, world) = (self.clone(), world.clone());
         move || {
             let began = 1_800_000_000_000_000_i64;
@@ -30,18 +30,18 @@ impl Wall {
     }
 }
 
-/// What was told, in words.
+/// Records the text of each `Event::ClockStepped`.
 #[derive(Clone, Default)]
-struct Observed(Arc<Mutex<Vec<String>>>);
+struct ClockSteps(Arc<Mutex<Vec<String>>>);
 
-impl Observed {
+impl ClockSteps {
     fn steps(&self) -> Vec<String> {
-        let mut told = self.0.lock().unwrap();
-        std::mem::take(&mut *told)
+        let mut recorded = self.0.lock().unwrap();
+        std::mem::take(&mut *recorded)
     }
 }
 
-impl Observer for Observed {
+impl Observer for ClockSteps {
     fn event(&self, event: &Event<'_>) {
         if let Event::ClockStepped(step) = event {
             self.0.lock().unwrap().push(step.to_string());
@@ -49,61 +49,63 @@ impl Observer for Observed {
     }
 }
 
-struct Place {
+struct Fixture {
     folder: TempDir,
     world: World,
-    wall: Wall,
+    wall: WallClock,
 }
 
-impl Place {
-    fn new(world: World) -> Place {
-        Place {
+impl Fixture {
+    fn new(world: World) -> Fixture {
+        Fixture {
             folder: TempDir::new().unwrap(),
             world,
-            wall: Wall::default(),
+            wall: WallClock::default(),
         }
     }
 
-    async fn client(&self) -> (Locks, Observed, Client) {
+    async fn client(&self) -> (Locks, ClockSteps, Client) {
         let client = self.world.client();
-        let told = Observed::default();
+        let recorded = ClockSteps::default();
         let config = Config::in_file(self.folder.path().join("locks.db"))
-            .observe(told.clone())
+            .observe(recorded.clone())
             .defaults_for_locks(LockOptions::new().lease(LEASE));
-        let clock = self.wall.of(&self.world);
+        let clock = self.wall.reader(&self.world);
         let (locks, driver) =
             tenure_sqlite::open_by_clock(client.runtime(), &config, clock).unwrap();
         client.spawn(driver);
         locks.ready().await.unwrap();
-        (locks, told, client)
+        (locks, recorded, client)
     }
 }
 
-fn play<F: Future<Output = ()> + Send + 'static>(show: impl FnOnce(Place) -> F) {
+fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Fixture) -> F) {
     let mut sim = Sim::new(7);
-    let place = Place::new(sim.world());
-    sim.block_on(show(place));
+    let fixture = Fixture::new(sim.world());
+    sim.block_on(test(fixture));
 }
 
 #[test]
 fn s12_clock_change_is_reported_and_the_lock_is_kept() {
-    for (by, says) in [(HOUR, "forwards by"), (HOUR, "back by")] {
-        play(|place| async move {
-            let (locks, told, _) = place.client().await;
+    for (by, expected) in [(HOUR, "forwards by"), (HOUR, "back by")] {
+        simulate(|fixture| async move {
+            let (locks, recorded, _) = fixture.client().await;
             let lock = locks.acquire("a").await.unwrap();
-            place.world.sleep(LEASE * 3).await;
-            assert_eq!(told.steps(), Vec::<String>::new());
+            fixture.world.sleep(LEASE * 3).await;
+            assert_eq!(recorded.steps(), Vec::<String>::new());
             let by = i64::try_from(by.as_micros()).unwrap();
-            place.wall.set(if says == "back by" { -by } else { by });
-            place.world.sleep(LEASE * 3).await;
-            let steps = told.steps();
+            fixture
+                .wall
+                .shift(if expected == "back by" { -by } else { by });
+            fixture.world.sleep(LEASE * 3).await;
+            let steps = recorded.steps();
             assert!(
-                matches!(&steps[..], [step] if step.contains(says)),
+                matches!(&steps[..], [step] if step.contains(expected)),
                 "{steps:?}"
             );
             assert!(lock.is_held());
-            // Renewed by the clock as it is: others are refused, and not for longer than one lease.
-            let (others, ..) = place.client().await;
+            // Renewals use the new time, so the lock is still taken, and for at most one lease.
+            let (others, ..) = fixture.client().await;
             let holder = others.try_acquire("a").await.unwrap();
             let remaining = holder.holder().expect("it is held").remaining.unwrap();
             assert!(remaining <= LEASE, "{remaining:?}");
@@ -114,45 +116,45 @@ fn s12_clock_change_is_reported_and_the_lock_is_kept() {
 
 #[test]
 fn s12_clock_change_without_a_lock_is_not_reported() {
-    play(|place| async move {
-        let (locks, told, _) = place.client().await;
+    simulate(|fixture| async move {
+        let (locks, recorded, _) = fixture.client().await;
         locks.acquire("a").await.unwrap().release().await.unwrap();
-        place.wall.set(3_600_000_000);
+        fixture.wall.shift(3_600_000_000);
         locks.acquire("a").await.unwrap().release().await.unwrap();
-        assert_eq!(told.steps(), Vec::<String>::new());
+        assert_eq!(recorded.steps(), Vec::<String>::new());
     });
 }
 
 #[test]
 fn s12_lock_taken_over_early_is_reported_lost_at_the_next_renewal() {
-    play(|place| async move {
-        let (locks, ..) = place.client().await;
-        let (others, ..) = place.client().await;
+    simulate(|fixture| async move {
+        let (locks, ..) = fixture.client().await;
+        let (others, ..) = fixture.client().await;
         let lock = locks.lock("a").fenced().acquire().await.unwrap();
-        place.wall.set(3_600_000_000);
+        fixture.wall.shift(3_600_000_000);
         let next = others.lock("a").fenced().acquire().await.unwrap();
         assert!(next.fence() > lock.fence());
         let lost = lock.lost().await;
         assert_eq!(lost.cause, Cause::Replaced);
-        assert!(place.world.now() < LEASE);
+        assert!(fixture.world.now() < LEASE);
         assert!(next.is_held() && !lock.is_held());
     });
 }
 
 #[test]
 fn s14_fences_grow_even_if_the_clock_is_set_back() {
-    play(|place| async move {
-        let (locks, ..) = place.client().await;
+    simulate(|fixture| async move {
+        let (locks, ..) = fixture.client().await;
         let mut last = None;
         for _ in 0..5 {
             let lock = locks.lock("a").fenced().acquire().await.unwrap();
             assert!(lock.fence() > last);
             last = lock.fence();
             lock.release().await.unwrap();
-            place.wall.set(-3_600_000_000);
+            fixture.wall.shift(-3_600_000_000);
         }
-        // A day and more ahead of the clock is a mistake.
-        place.wall.set(-90_000_000_000);
+        // A counter that is more than a day ahead of the clock is an error.
+        fixture.wall.shift(-90_000_000_000);
         let refused = locks.lock("a").fenced().try_acquire().await;
         assert!(
             matches!(refused, Err(Error::Misconfigured(_))),
@@ -163,14 +165,14 @@ fn s14_fences_grow_even_if_the_clock_is_set_back() {
 
 #[test]
 fn s6_lock_of_a_dead_process_is_free_when_its_lease_ends() {
-    play(|place| async move {
-        let (locks, _, client) = place.client().await;
-        let (others, ..) = place.client().await;
+    simulate(|fixture| async move {
+        let (locks, _, client) = fixture.client().await;
+        let (others, ..) = fixture.client().await;
         let lock = locks.lock("a").no_renew().acquire().await.unwrap();
-        let began = place.world.now();
+        let began = fixture.world.now();
         client.kill();
         let next = others.acquire("a").await.unwrap();
-        let took = place.world.now() - began;
+        let took = fixture.world.now() - began;
         assert!(took >= LEASE - Duration::from_millis(1), "{took:?}");
         assert!(took < LEASE + Duration::from_secs(1), "{took:?}");
         assert!(!lock.is_held() && next.is_held());
@@ -179,21 +181,21 @@ fn s6_lock_of_a_dead_process_is_free_when_its_lease_ends() {
 
 #[test]
 fn s9_waiter_gets_a_lock_released_by_another_process_within_one_poll() {
-    play(|place| async move {
-        let (locks, ..) = place.client().await;
-        let (others, ..) = place.client().await;
+    simulate(|fixture| async move {
+        let (locks, ..) = fixture.client().await;
+        let (others, ..) = fixture.client().await;
         let lock = locks.acquire("a").await.unwrap();
-        let world = place.world.clone();
+        let world = fixture.world.clone();
         let waiting = others.acquire("a");
         let freed = Arc::new(Mutex::new(Duration::ZERO));
         let at = Arc::clone(&freed);
-        place.world.spawn(async move {
+        fixture.world.spawn(async move {
             world.sleep(Duration::from_secs(100)).await;
             *at.lock().unwrap() = world.now();
             lock.release().await.unwrap();
         });
         let next = waiting.await.unwrap();
-        let took = place.world.now() - *freed.lock().unwrap();
+        let took = fixture.world.now() - *freed.lock().unwrap();
         assert!(took <= Duration::from_millis(30), "{took:?}");
         next.release().await.unwrap();
     });
@@ -201,27 +203,27 @@ fn s9_waiter_gets_a_lock_released_by_another_process_within_one_poll() {
 
 #[test]
 fn s19_fair_waiters_in_other_processes_get_their_turn_within_one_poll() {
-    play(|place| async move {
+    simulate(|fixture| async move {
         let mut clients = Vec::new();
         for _ in 0..4 {
-            clients.push(place.client().await.0);
+            clients.push(fixture.client().await.0);
         }
         let order = Arc::new(Mutex::new(Vec::new()));
         let first = clients[0].lock("a").fair().acquire().await.unwrap();
         for (turn, locks) in clients.iter().enumerate().skip(1) {
             let (locks, order) = (locks.clone(), Arc::clone(&order));
-            place.world.spawn(async move {
+            fixture.world.spawn(async move {
                 let lock = locks.lock("a").fair().acquire().await.unwrap();
                 order.lock().unwrap().push(turn);
                 lock.release().await.unwrap();
             });
-            place.world.sleep(Duration::from_millis(200)).await;
+            fixture.world.sleep(Duration::from_millis(200)).await;
         }
-        let began = place.world.now();
+        let began = fixture.world.now();
         first.release().await.unwrap();
         while order.lock().unwrap().len() < 3 {
-            place.world.sleep(Duration::from_millis(1)).await;
-            assert!(place.world.now() - began < Duration::from_millis(200));
+            fixture.world.sleep(Duration::from_millis(1)).await;
+            assert!(fixture.world.now() - began < Duration::from_millis(200));
         }
         assert_eq!(*order.lock().unwrap(), [1, 2, 3]);
     });
@@ -229,24 +231,24 @@ fn s19_fair_waiters_in_other_processes_get_their_turn_within_one_poll() {
 
 #[test]
 fn s19_full_queue_refuses_a_waiter_from_another_process() {
-    play(|place| async move {
+    simulate(|fixture| async move {
         let mut clients = Vec::new();
         for _ in 0..3 {
-            clients.push(place.client().await.0);
+            clients.push(fixture.client().await.0);
         }
-        let runs = clients[0].lock("a").fair().acquire().await.unwrap();
+        let held = clients[0].lock("a").fair().acquire().await.unwrap();
         let waiting = Arc::new(Mutex::new(false));
         let (locks, served) = (clients[1].clone(), Arc::clone(&waiting));
-        place.world.spawn(async move {
+        fixture.world.spawn(async move {
             let lock = locks.lock("a").max_waiters(1).acquire().await.unwrap();
             *served.lock().unwrap() = true;
             lock.release().await.unwrap();
         });
-        place.world.sleep(Duration::from_secs(1)).await;
+        fixture.world.sleep(Duration::from_secs(1)).await;
         let refused = clients[2].lock("a").max_waiters(1).acquire().await;
         assert!(matches!(refused, Err(Error::QueueFull)), "{refused:?}");
-        runs.release().await.unwrap();
-        place.world.sleep(Duration::from_secs(1)).await;
+        held.release().await.unwrap();
+        fixture.world.sleep(Duration::from_secs(1)).await;
         assert!(*waiting.lock().unwrap());
         let lock = clients[2].lock("a").max_waiters(1).acquire().await.unwrap();
         assert!(lock.is_held());
@@ -255,26 +257,26 @@ fn s19_full_queue_refuses_a_waiter_from_another_process() {
 
 #[test]
 fn expired_rows_are_deleted_after_a_day() {
-    play(|place| async move {
-        let (locks, ..) = place.client().await;
+    simulate(|fixture| async move {
+        let (locks, ..) = fixture.client().await;
         for index in 0..20 {
             let request = locks.lock(format!("name {index}")).fenced();
             request.acquire().await.unwrap().abandon();
         }
-        let rows = |place: &Place| {
-            let file = rusqlite::Connection::open(place.folder.path().join("locks.db")).unwrap();
+        let rows = |fixture: &Fixture| {
+            let file = rusqlite::Connection::open(fixture.folder.path().join("locks.db")).unwrap();
             ["tenure_locks", "tenure_fences"].map(|table| {
                 let count = format!("select count(*) from {table}");
                 file.query_row(&count, [], |row| row.get::<_, i64>(0))
                     .unwrap()
             })
         };
-        // Whoever comes next within a day leaves them: a clock that was set may be the only reason.
-        place.world.sleep(HOUR).await;
-        place.client().await;
-        assert_eq!(rows(&place), [20, 20]);
-        place.world.sleep(25 * HOUR).await;
-        place.client().await;
-        assert_eq!(rows(&place), [0, 0]);
+        // A new client keeps rows that expired less than a day ago, because the clock may just be wrong.
+        fixture.world.sleep(HOUR).await;
+        fixture.client().await;
+        assert_eq!(rows(&fixture), [20, 20]);
+        fixture.world.sleep(25 * HOUR).await;
+        fixture.client().await;
+        assert_eq!(rows(&fixture), [0, 0]);
     });
 }

@@ -1,4 +1,4 @@
-//! A table that is shared with programs of the .NET library, whose statements are sent here as it sends them.
+//! Tests of a table that is shared with the .NET library. The tests send the exact statements of that library.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use tenure_blocking::{Attempt, Config, Locks, open_with};
 const TABLE: &str = "__distributed_locks";
 const LEASE: Duration = Duration::from_secs(30);
 
-/// The table as the provider makes it.
+/// The table that the library's provider creates.
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS __distributed_locks (resource_id TEXT PRIMARY KEY, owner_id TEXT NOT NULL, \
     acquired_at TEXT NOT NULL, expires_at TEXT NOT NULL DEFAULT (datetime('now', '+60 seconds')));";
-/// And as its extension for transactions does.
+/// The table that the library's extension for transactions creates.
 const CREATE_OLDER: &str = "CREATE TABLE IF NOT EXISTS __distributed_locks (resource_id TEXT PRIMARY KEY, owner_id TEXT NOT NULL, \
     acquired_at TEXT NOT NULL);";
 const ACQUIRE: &str = "INSERT INTO __distributed_locks (resource_id, owner_id, acquired_at, expires_at) \
@@ -27,13 +27,13 @@ const RELEASE: &str =
 const INSERT_IN_TRANSACTION: &str = "INSERT INTO __distributed_locks (resource_id, owner_id, acquired_at) \
     VALUES (@ResourceId, @OwnerId, datetime('now'));";
 
-/// A program of theirs.
-struct Theirs {
+/// Simulates a program that uses the .NET library.
+struct DotnetClient {
     connection: Connection,
     owner: &'static str,
 }
 
-impl Theirs {
+impl DotnetClient {
     fn acquire(&self, name: &str, seconds: i64) -> bool {
         self.connection
             .execute(
@@ -59,8 +59,8 @@ impl Theirs {
         self.connection.execute(RELEASE, named).unwrap() == 1
     }
 
-    /// When the row ends, in milliseconds of Unix time.
-    fn ends(&self, name: &str) -> i64 {
+    /// Returns the expiry of a row, as Unix time in milliseconds.
+    fn expires_at(&self, name: &str) -> i64 {
         let get =
             "select unixepoch(expires_at) * 1000 from __distributed_locks where resource_id = ?1";
         self.connection
@@ -76,33 +76,33 @@ impl Theirs {
     }
 }
 
-struct Place {
+struct Fixture {
     _folder: TempDir,
     path: PathBuf,
 }
 
-impl Place {
-    fn new() -> Place {
+impl Fixture {
+    fn new() -> Fixture {
         let folder = TempDir::new().unwrap();
         let path = folder.path().join("app.db");
-        Place {
+        Fixture {
             _folder: folder,
             path,
         }
     }
 
-    fn ours(&self) -> Locks {
+    fn tenure(&self) -> Locks {
         let config = Config::in_file(&self.path).share_table(TABLE);
         let locks = open_with(&config, tenure_sqlite::open).unwrap();
         locks.ready().unwrap();
         locks
     }
 
-    fn theirs(&self, create: &str) -> Theirs {
+    fn dotnet(&self, create: &str) -> DotnetClient {
         let connection = Connection::open(&self.path).unwrap();
         connection.busy_timeout(LEASE).unwrap();
         connection.execute_batch(create).unwrap();
-        Theirs {
+        DotnetClient {
             connection,
             owner: "0123456789abcdef0123456789abcdef",
         }
@@ -115,84 +115,84 @@ fn is_refused(locks: &Locks, name: &str) -> bool {
 
 #[test]
 fn dotnet_programs_and_tenure_exclude_each_other() {
-    let place = Place::new();
-    let theirs = place.theirs(CREATE);
-    let ours = place.ours();
-    assert!(theirs.acquire("a", 60));
-    let holder = ours.try_acquire("a").unwrap();
-    let holder = holder.holder().expect("it is theirs");
-    // Nothing of what is theirs is shown, but how long it lasts.
+    let fixture = Fixture::new();
+    let dotnet = fixture.dotnet(CREATE);
+    let tenure = fixture.tenure();
+    assert!(dotnet.acquire("a", 60));
+    let holder = tenure.try_acquire("a").unwrap();
+    let holder = holder.holder().expect("the .NET program holds it");
+    // For a foreign lock, only the remaining time is shown.
     assert_eq!(holder.label, None);
     assert!(holder.remaining.unwrap() > Duration::from_secs(58));
-    assert!(theirs.renew("a", 90) && theirs.release("a"));
+    assert!(dotnet.renew("a", 90) && dotnet.release("a"));
     for fenced in [false, true] {
-        let request = ours.lock("a").lease(LEASE);
+        let request = tenure.lock("a").lease(LEASE);
         let request = if fenced { request.fenced() } else { request };
         let lock = request.acquire().unwrap();
-        assert!(!theirs.acquire("a", 60));
-        assert!(!theirs.renew("a", 60) && !theirs.release("a"));
+        assert!(!dotnet.acquire("a", 60));
+        assert!(!dotnet.renew("a", 60) && !dotnet.release("a"));
         lock.renew_now().unwrap();
         assert!(lock.release().unwrap().confirmed);
-        assert!(theirs.acquire("a", 60) && theirs.release("a"));
+        assert!(dotnet.acquire("a", 60) && dotnet.release("a"));
     }
 }
 
 #[test]
 fn table_created_by_tenure_works_for_dotnet_programs() {
-    let place = Place::new();
-    let ours = place.ours();
-    let theirs = place.theirs(CREATE);
-    let lock = ours.acquire("a").unwrap();
-    assert!(!theirs.acquire("a", 60) && theirs.acquire("b", 60));
-    assert!(is_refused(&ours, "b"));
+    let fixture = Fixture::new();
+    let tenure = fixture.tenure();
+    let dotnet = fixture.dotnet(CREATE);
+    let lock = tenure.acquire("a").unwrap();
+    assert!(!dotnet.acquire("a", 60) && dotnet.acquire("b", 60));
+    assert!(is_refused(&tenure, "b"));
     drop(lock);
-    assert!(theirs.acquire("a", 60));
+    assert!(dotnet.acquire("a", 60));
 }
 
 #[test]
 fn older_dotnet_table_is_upgraded_and_rows_without_expiry_are_kept() {
-    let place = Place::new();
-    let theirs = place.theirs(CREATE_OLDER);
-    let named = named_params! { "@ResourceId": "old", "@OwnerId": theirs.owner };
-    theirs
+    let fixture = Fixture::new();
+    let dotnet = fixture.dotnet(CREATE_OLDER);
+    let named = named_params! { "@ResourceId": "old", "@OwnerId": dotnet.owner };
+    dotnet
         .connection
         .execute(INSERT_IN_TRANSACTION, named)
         .unwrap();
-    let ours = place.ours();
-    assert!(is_refused(&ours, "old"));
-    assert_eq!(ours.inspect("old").unwrap().unwrap().remaining, None);
-    // It stays until it is deleted, as with them; both of their forms go on working.
-    assert!(theirs.acquire("a", 60) && is_refused(&ours, "a"));
-    let named = named_params! { "@ResourceId": "b", "@OwnerId": theirs.owner };
-    theirs
+    let tenure = fixture.tenure();
+    assert!(is_refused(&tenure, "old"));
+    assert_eq!(tenure.inspect("old").unwrap().unwrap().remaining, None);
+    // As in the .NET library, such a row stays until it is deleted. Both of the library's insert statements still work.
+    assert!(dotnet.acquire("a", 60) && is_refused(&tenure, "a"));
+    let named = named_params! { "@ResourceId": "b", "@OwnerId": dotnet.owner };
+    dotnet
         .connection
         .execute(INSERT_IN_TRANSACTION, named)
         .unwrap();
-    assert!(is_refused(&ours, "b"));
-    assert!(theirs.release("old") && theirs.release("b"));
-    drop(ours.acquire("old").unwrap());
-    // Repaired once.
-    let again = place.ours();
+    assert!(is_refused(&tenure, "b"));
+    assert!(dotnet.release("old") && dotnet.release("b"));
+    drop(tenure.acquire("old").unwrap());
+    // A second client can use the upgraded table.
+    let again = fixture.tenure();
     assert!(is_refused(&again, "a"));
 }
 
-/// The times of the table are whole seconds: a row of ours must not end before the lease does.
+/// The table stores whole seconds, so the expiry must be rounded up.
 #[test]
 fn s1_row_in_a_dotnet_table_expires_at_most_a_second_after_the_lease() {
-    let place = Place::new();
-    let theirs = place.theirs(CREATE);
-    let ours = place.ours();
+    let fixture = Fixture::new();
+    let dotnet = fixture.dotnet(CREATE);
+    let tenure = fixture.tenure();
     for millis in [300, 500, 999, 1_000, 1_001, 2_345] {
         let lease = Duration::from_millis(millis);
-        let before = theirs.now();
-        let lock = ours.lock("a").lease(lease).no_renew().acquire().unwrap();
-        let (after, ends) = (theirs.now(), theirs.ends("a"));
+        let before = dotnet.now();
+        let lock = tenure.lock("a").lease(lease).no_renew().acquire().unwrap();
+        let (after, expires_at) = (dotnet.now(), dotnet.expires_at("a"));
         let lease = i64::try_from(millis).unwrap();
-        assert!(ends >= before + lease, "{millis}");
-        assert!(ends < after + lease + 1_000, "{millis}");
+        assert!(expires_at >= before + lease, "{millis}");
+        assert!(expires_at < after + lease + 1_000, "{millis}");
         drop(lock);
-        // A short one may be over before it is dropped.
-        theirs
+        // A short lease may end before the drop, which would leave its row behind.
+        dotnet
             .connection
             .execute_batch("delete from __distributed_locks")
             .unwrap();
@@ -201,36 +201,36 @@ fn s1_row_in_a_dotnet_table_expires_at_most_a_second_after_the_lease() {
 
 #[test]
 fn lock_of_a_dead_dotnet_program_is_free_when_its_row_expires() {
-    let place = Place::new();
-    let theirs = place.theirs(CREATE);
-    let ours = place.ours();
-    assert!(theirs.acquire("a", 1));
-    let ends = theirs.ends("a");
+    let fixture = Fixture::new();
+    let dotnet = fixture.dotnet(CREATE);
+    let tenure = fixture.tenure();
+    assert!(dotnet.acquire("a", 1));
+    let expires_at = dotnet.expires_at("a");
     let began = Instant::now();
-    let lock = ours.acquire("a").unwrap();
-    assert!(theirs.now() >= ends);
+    let lock = tenure.acquire("a").unwrap();
+    assert!(dotnet.now() >= expires_at);
     assert!(began.elapsed() < LEASE);
     drop(lock);
 }
 
 #[test]
 fn sharing_a_database_file_only_adds_tables() {
-    let place = Place::new();
-    let theirs = place.theirs(CREATE);
-    theirs
+    let fixture = Fixture::new();
+    let dotnet = fixture.dotnet(CREATE);
+    dotnet
         .connection
         .execute_batch("pragma user_version = 7; pragma application_id = 42; create table app (a)")
         .unwrap();
-    let ours = place.ours();
-    drop(ours.acquire("a").unwrap());
+    let tenure = fixture.tenure();
+    drop(tenure.acquire("a").unwrap());
     let pragma = |name: &str| {
-        let value = theirs
+        let value = dotnet
             .connection
             .pragma_query_value(None, name, |row| row.get::<_, i64>(0));
         value.unwrap()
     };
     assert_eq!((pragma("user_version"), pragma("application_id")), (7, 42));
-    let mode = theirs
+    let mode = dotnet
         .connection
         .pragma_query_value(None, "journal_mode", |row| row.get::<_, String>(0));
     assert_eq!(mode.unwrap(), "delete");
@@ -238,18 +238,18 @@ fn sharing_a_database_file_only_adds_tables() {
 
 #[test]
 fn fair_locks_and_operator_commands_work_with_a_dotnet_table() {
-    let place = Place::new();
-    let (a, b) = (place.ours(), place.ours());
+    let fixture = Fixture::new();
+    let (a, b) = (fixture.tenure(), fixture.tenure());
     let lock = a.lock("n").fair().acquire().unwrap();
     let waiting = std::thread::spawn({
         let b = b.clone();
         move || b.lock("n").fair().acquire().unwrap().release().unwrap()
     });
-    // It is in the queue.
-    let theirs = place.theirs(CREATE);
+    // Wait until the request is in the queue.
+    let dotnet = fixture.dotnet(CREATE);
     let queue = "select count(*) from tenure_queue";
     let until = Instant::now() + LEASE;
-    while theirs
+    while dotnet
         .connection
         .query_row(queue, [], |row| row.get::<_, i64>(0))
         .unwrap()

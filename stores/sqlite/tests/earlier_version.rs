@@ -1,4 +1,5 @@
-//! Programs of an earlier version, which knows exclusive locks only, use the same file. Their statements are sent here as they send them.
+//! Tests of a file that is shared with an earlier version, which has only exclusive locks. The tests send the exact statements of that
+//! version.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -7,7 +8,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 use tempfile::TempDir;
 use tenure_blocking::{Config, Locks, Request, open_with};
 
-/// The tables as it makes them.
+/// The tables that the earlier version creates.
 const CREATE: &str = "pragma journal_mode = wal; pragma application_id = 0x746e7231; pragma user_version = 1;
     create table tenure_locks (key blob primary key not null, value blob not null, until_ms integer not null) strict, without rowid;
     create table tenure_fences (key blob primary key not null, fence integer not null) strict, without rowid;
@@ -26,14 +27,14 @@ const WAITING: &[u8] = b"tn1:w:0:earlier.0123456789abcdef0123456789abcdef.0";
 const LEASE_MS: i64 = 300_000;
 const LONG: Duration = Duration::from_secs(20);
 
-struct Earlier(Connection);
+struct EarlierVersion(Connection);
 
-impl Earlier {
-    fn new(path: &Path) -> Earlier {
+impl EarlierVersion {
+    fn new(path: &Path) -> EarlierVersion {
         let connection = Connection::open(path).unwrap();
         connection.busy_timeout(LONG).unwrap();
         connection.execute_batch(CREATE).unwrap();
-        Earlier(connection)
+        EarlierVersion(connection)
     }
 
     fn now(&self) -> i64 {
@@ -70,23 +71,23 @@ impl Earlier {
     }
 }
 
-struct Place {
+struct Fixture {
     _folder: TempDir,
     path: PathBuf,
 }
 
-impl Place {
+impl Fixture {
     /// A file that the earlier version has made.
-    fn new() -> (Place, Earlier, Locks) {
+    fn new() -> (Fixture, EarlierVersion, Locks) {
         let folder = TempDir::new().unwrap();
         let path = folder.path().join("locks.db");
-        let earlier = Earlier::new(&path);
-        let place = Place {
+        let earlier = EarlierVersion::new(&path);
+        let fixture = Fixture {
             _folder: folder,
             path,
         };
-        let ours = place.ours();
-        (place, earlier, ours)
+        let ours = fixture.ours();
+        (fixture, earlier, ours)
     }
 
     fn ours(&self) -> Locks {
@@ -106,12 +107,12 @@ fn is_free(request: Request) -> bool {
 
 #[test]
 fn earlier_version_cannot_acquire_until_the_last_reader_releases() {
-    let (place, earlier, ours) = Place::new();
+    let (fixture, earlier, ours) = Fixture::new();
     assert!(earlier.acquire());
     assert!(!is_free(readers(&ours)));
     earlier.release();
     let one = readers(&ours).acquire().unwrap();
-    let other = readers(&place.ours()).acquire().unwrap();
+    let other = readers(&fixture.ours()).acquire().unwrap();
     assert!(!earlier.acquire());
     one.release().unwrap();
     assert!(!earlier.acquire());
@@ -121,7 +122,7 @@ fn earlier_version_cannot_acquire_until_the_last_reader_releases() {
 
 #[test]
 fn expired_reader_is_removed_after_an_earlier_version_held_the_lock() {
-    let (_place, earlier, ours) = Place::new();
+    let (_place, earlier, ours) = Fixture::new();
     let short = readers(&ours).lease(Duration::from_millis(100));
     short.no_renew().acquire().unwrap().abandon();
     let until = Instant::now() + LONG;
@@ -130,15 +131,15 @@ fn expired_reader_is_removed_after_an_earlier_version_held_the_lock() {
     }
     earlier.release();
     let reader = readers(&ours).acquire().unwrap();
-    let places = "select count(*) from tenure_holders";
-    let places = earlier.0.query_row(places, [], |row| row.get::<_, i64>(0));
-    assert_eq!(places, Ok(1));
+    let holders = "select count(*) from tenure_holders";
+    let holders = earlier.0.query_row(holders, [], |row| row.get::<_, i64>(0));
+    assert_eq!(holders, Ok(1));
     assert!(reader.release().unwrap().confirmed);
 }
 
 #[test]
 fn earlier_version_gets_the_lock_in_queue_order() {
-    let (_place, earlier, ours) = Place::new();
+    let (_place, earlier, ours) = Fixture::new();
     let reader = readers(&ours).acquire().unwrap();
     earlier.join_queue();
     assert!(!is_free(readers(&ours)));

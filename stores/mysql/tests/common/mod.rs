@@ -1,6 +1,6 @@
-//! A MariaDB or MySQL server of its own for each test that asks for one.
+//! Starts a separate MariaDB or MySQL server for each test.
 
-// Every file of tests uses a part of this.
+// Each test file uses only a part of this module.
 #![allow(dead_code, unreachable_pub)]
 
 use std::fs::{self, File};
@@ -23,7 +23,6 @@ pub struct Server {
     pub kind: ServerKind,
     folder: TempDir,
     process: Mutex<Child>,
-    /// The options of this server.
     options: Vec<String>,
 }
 
@@ -33,7 +32,7 @@ pub struct Session {
     conn: Conn,
 }
 
-/// Runs a test on both servers.
+/// Runs a test on MariaDB and on MySQL.
 pub fn on_both(test: impl Fn(&Server)) {
     for kind in ServerKind::SQL {
         println!("on {kind}");
@@ -64,7 +63,7 @@ impl Server {
         server
     }
 
-    /// Ends the server at once, as a power failure does.
+    /// Kills the server with `SIGKILL`.
     pub fn kill(&self) {
         let mut process = self.process.lock().unwrap();
         process.kill().unwrap();
@@ -77,12 +76,12 @@ impl Server {
         self.wait_until_up();
     }
 
-    /// Stops the server in its tracks (`STOP`), or lets it go on (`CONT`).
+    /// Suspends (`STOP`) or resumes (`CONT`) the server.
     pub fn signal(&self, name: &str) {
         let process = self.process.lock().unwrap().id().to_string();
         let sent = Command::new("kill").args(["-s", name, &process]).status();
         assert!(sent.unwrap().success());
-        // Each thread stops when it gets to run.
+        // A thread stops only when it is next scheduled.
         let is_stopped = |thread: &str| thread.contains(") T ") || thread.is_empty();
         while name == "STOP" && !threads(&process).iter().all(|thread| is_stopped(thread)) {
             thread::sleep(Duration::from_millis(1));
@@ -96,7 +95,7 @@ impl Server {
             "select id from information_schema.processlist where db = 'tenure' and id != connection_id()",
         );
         for id in others {
-            // It may have ended by itself.
+            // The connection may have ended in the meantime.
             session.try_sql(&format!("kill {id}"));
         }
     }
@@ -105,7 +104,7 @@ impl Server {
         self.session_in("tenure")
     }
 
-    /// A session in another database than that of the tests.
+    /// Opens a session in the given database.
     pub fn session_in(&self, database: &str) -> Session {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let server = Opts::from_url(&self.url_of("root", database)).unwrap();
@@ -113,7 +112,7 @@ impl Server {
         Session { runtime, conn }
     }
 
-    /// Executes statements, and returns the last column of what the first one returns.
+    /// Executes statements. Returns the last column of the first result.
     pub fn sql(&self, statements: &str) -> Vec<String> {
         self.session().sql(statements)
     }
@@ -192,7 +191,7 @@ fn launch(kind: ServerKind, folder: &Path, options: &[String]) -> Child {
     command.spawn().unwrap()
 }
 
-/// The server program with what every start of it needs.
+/// Returns the server command with the options that are always needed.
 fn program(kind: ServerKind, data: &Path) -> Command {
     let entry = entry(kind);
     let (program, arguments) = entry.argv.split_first().unwrap();
@@ -204,11 +203,11 @@ fn program(kind: ServerKind, data: &Path) -> Command {
         .arg(format!("--lc-messages-dir={}", share(&entry).display()))
         .arg(format!("--datadir={}", data.display()))
         .args(["--user=root", "--innodb-buffer-pool-size=32M"])
-        // Survives the death of the server, though not that of the machine.
+        // Commits survive a killed server, but not a crash of the machine.
         .arg("--innodb-flush-log-at-trx-commit=2");
     match kind {
         ServerKind::MariaDb => command.args(["--innodb-log-file-size=16M"]),
-        // Nobody reads this log, and it would need more flushes.
+        // The binary log is disabled, because it causes additional flushes.
         _ => command.args([
             "--secure-file-priv=NULL",
             "--mysqlx=OFF",
@@ -220,7 +219,7 @@ fn program(kind: ServerKind, data: &Path) -> Command {
     command
 }
 
-/// A data folder with the system tables, which is made once.
+/// Returns a data folder with the system tables. It is created only once.
 fn template(kind: ServerKind) -> PathBuf {
     let entry = entry(kind);
     let parent = xtask::servers::folder().unwrap().join("data");
@@ -256,7 +255,10 @@ fn template(kind: ServerKind) -> PathBuf {
     if let Some(mut input) = process.stdin.take() {
         input.write_all(statements.as_bytes()).unwrap();
     }
-    assert!(process.wait().unwrap().success(), "{kind} makes no tables");
+    assert!(
+        process.wait().unwrap().success(),
+        "{kind} failed to create its system tables"
+    );
     fs::rename(&new, &done).unwrap();
     done
 }
@@ -289,7 +291,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What the system says of each thread of a process.
+/// Returns the `stat` line of each thread of a process.
 fn threads(process: &str) -> Vec<String> {
     let threads = fs::read_dir(format!("/proc/{process}/task")).unwrap();
     let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat"));

@@ -1,6 +1,6 @@
-//! Servers for tests, each in a temporary folder, and the SQL sessions of people and other programs.
+//! Starts PostgreSQL servers in temporary folders, and opens SQL sessions that bypass Tenure.
 
-// Each file of tests uses some of it.
+// Each test file uses only a part of this module.
 #![allow(dead_code)]
 
 pub(crate) mod witness;
@@ -19,13 +19,13 @@ use tenure_blocking::{Config, Error, Locks, open_with};
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-/// Longer than anything takes that happens at all.
+/// The timeout for anything that a test expects to happen.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 /// The user `nobody`: PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65_534;
 
-/// Runs a server until the test process has ended, however it ends: then its end of the pipe is closed.
+/// A script that runs the server until its input has a line or is closed. The input closes even if the test process is killed.
 const GUARD: &str = r#"trap "" INT TERM; "$@" </dev/null 2>>"$FOLDER/log" & server=$!; echo $server >"$FOLDER/pid"
 read -r end; kill -QUIT $server; kill -CONT $server; wait $server; [ "$end" = stay ] || rm -rf "$FOLDER""#;
 
@@ -52,14 +52,11 @@ impl Server {
             .arg(folder.join("data"))
             .status()
             .unwrap();
-        assert!(
-            copied.success(),
-            "the files of a new cluster are not copied"
-        );
+        assert!(copied.success(), "copying the template cluster failed");
         Server::start_in(folder, settings)
     }
 
-    /// Starts a server that follows this one.
+    /// Starts a standby of this server.
     pub(crate) fn start_standby(&self) -> Server {
         let folder = new_folder();
         let copied = as_nobody(program("pg_basebackup"))
@@ -86,7 +83,7 @@ impl Server {
         server
     }
 
-    /// Ends the server at once, and leaves its data.
+    /// Stops the server immediately, and keeps its data.
     pub(crate) fn kill(&mut self) {
         let _ = std::io::Write::write_all(self.guard.stdin.as_mut().unwrap(), b"stay\n");
         self.guard.wait().unwrap();
@@ -123,21 +120,21 @@ impl Server {
         &self.folder
     }
 
-    /// What the server has logged.
+    /// Returns the content of the log file.
     pub(crate) fn log(&self) -> String {
         let log = fs::read(self.folder.join("log")).unwrap();
         String::from_utf8_lossy(&log).into_owned()
     }
 
-    /// Stops all that serves clients, until what this returns is dropped.
+    /// Suspends the main process and all client backends, until the result is dropped.
     pub(crate) fn freeze(&self) -> Frozen {
         let first = fs::read_to_string(self.folder.join("pid")).unwrap();
         let clients = "select pid from pg_stat_activity where backend_type = 'client backend'";
         let mut processes = self.session("tenure", "postgres").run(clients);
         processes.push(first.trim().to_owned());
         signal("-STOP", &processes);
-        // Each stops when it gets to run. One that has just ended stays as it is, since its parent has stopped.
-        wait_until("the server stands still", || {
+        // A process stops only when it is next scheduled. One that has just exited stays a zombie, because its parent is stopped.
+        wait_until("the server is suspended", || {
             let stat = |process| fs::read_to_string(format!("/proc/{process}/stat"));
             let mut stats = processes.iter().map(stat).map(Result::unwrap_or_default);
             stats.all(|stat| stat.is_empty() || stat.contains(") T ") || stat.contains(") Z "))
@@ -164,12 +161,12 @@ impl Drop for Server {
     fn drop(&mut self) {
         drop(self.guard.stdin.take());
         let _ = self.guard.wait();
-        // One that was killed has left it.
+        // After `kill`, the script has not removed the folder.
         let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
-/// Processes that go on when this is dropped.
+/// Suspended processes, which resume when this value is dropped.
 pub(crate) struct Frozen(Vec<String>);
 
 impl Drop for Frozen {
@@ -178,7 +175,7 @@ impl Drop for Frozen {
     }
 }
 
-/// A process may have ended by now.
+/// Sends a signal to processes. Ignores those that have ended.
 pub(crate) fn signal(which: &str, processes: &[String]) {
     let mut kill = Command::new("kill");
     kill.arg(which).args(processes).stderr(Stdio::null());
@@ -202,7 +199,7 @@ impl Database<'_> {
         format!("postgres://{user}@{folder}/{}", self.name)
     }
 
-    /// A client that has reached the server.
+    /// Returns a connected client.
     pub(crate) fn connect(&self) -> Locks {
         self.connect_with("").unwrap()
     }
@@ -211,15 +208,15 @@ impl Database<'_> {
         connect(&self.url(), parameters)
     }
 
-    /// Ends the connections of all clients but one.
-    pub(crate) fn cut_connections(&self, but: &Session) {
-        but.run(
+    /// Ends all other connections to this database.
+    pub(crate) fn cut_connections(&self, except: &Session) {
+        except.run(
             "select pg_terminate_backend(pid) from pg_stat_activity
             where datname = current_database() and pid <> pg_backend_pid()",
         );
     }
 
-    /// How many statements with this text were executed here since the log was so long.
+    /// Counts the statements of this database that contain `text`, from byte `since` of the log.
     pub(crate) fn statements(&self, since: usize, text: &str) -> usize {
         let log = self.server.log();
         let start = format!("{} ", self.name);
@@ -228,13 +225,13 @@ impl Database<'_> {
         entries.count()
     }
 
-    /// A session beside the locks.
+    /// Opens a session that bypasses Tenure.
     pub(crate) fn session(&self) -> Session {
         self.server.session("tenure", &self.name)
     }
 }
 
-/// A client that has reached the server. `parameters` are those of the URL.
+/// Returns a connected client. `parameters` is the query string of the URL.
 pub(crate) fn connect(url: &str, parameters: &str) -> Result<Locks, Error> {
     let config = Config::from_url(&format!("{url}?{parameters}"))?;
     let locks = open_with(&config, tenure_postgres::open)?;
@@ -279,15 +276,18 @@ impl Session {
     }
 }
 
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let until = Instant::now() + LONG;
-    while !is_so() {
-        assert!(Instant::now() < until, "not in time: {what}");
+    while !condition() {
+        assert!(
+            Instant::now() < until,
+            "timed out while waiting until {what}"
+        );
         thread::sleep(Duration::from_millis(2));
     }
 }
 
-/// The files of a server that has never run. They are made once, because that takes seconds of a processor, and then copied.
+/// Returns a template data folder for new servers to copy. It is created only once, because `initdb` takes seconds.
 fn new_cluster() -> PathBuf {
     let initdb = program("initdb");
     let version = Path::new(initdb.get_program()).iter().rev().nth(2);
@@ -302,11 +302,11 @@ fn new_cluster() -> PathBuf {
             .status()
             .unwrap();
         assert!(made.success(), "initdb failed");
-        // One user needs a password.
+        // The user `secret` needs a password.
         let rights = folder.join("data/pg_hba.conf");
         let others = fs::read_to_string(&rights).unwrap();
         fs::write(&rights, format!("local all secret scram-sha-256\n{others}")).unwrap();
-        // Another process may have been faster.
+        // Another process may have created the template in the meantime.
         let _ = fs::rename(folder.join("data"), &cluster);
         let _ = fs::remove_dir_all(folder);
     }
@@ -332,7 +332,7 @@ fn run(folder: &Path, settings: &[String]) -> Child {
         .arg(folder.join("data"))
         .arg("-k")
         .arg(folder)
-        // What a server has written outlives its processes without that.
+        // Written data survives a killed server even without `fsync`.
         .args(["-c", "listen_addresses=", "-c", "fsync=off"]);
     for setting in settings {
         command.args(["-c", setting]);

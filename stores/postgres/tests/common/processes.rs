@@ -1,6 +1,6 @@
-//! Processes that race for locks, and a witness that is no part of Tenure: a file to which each process appends when it holds a lock.
+//! Processes that race for locks. Each holder appends to a file, the witness, which is checked independently of Tenure.
 //!
-//! Some processes are killed while they hold a lock. It must be free when its lease ends, not earlier and soon after.
+//! Some processes are killed while they hold a lock. Such a lock must become free soon after its lease ends, and not earlier.
 
 use std::collections::{HashMap, HashSet};
 use std::env;
@@ -18,19 +18,19 @@ use tenure_blocking::Locks;
 
 /// Long enough for a busy machine to renew a lock, and short enough for many processes to die.
 const LEASE: Duration = Duration::from_millis(500);
-/// What a process of a race is told.
+/// The environment variable that passes the parameters to a child process.
 const VARIABLE: &str = "TENURE_RACE";
-/// Far more than a lock needs to be acquired after the end of a lease.
+/// Much longer than a waiter needs to acquire an expired lock.
 const SOON: Duration = Duration::from_secs(3);
 const NEVER: Duration = Duration::from_micros(u64::MAX);
 
 pub(crate) struct Race<'a> {
-    /// The name of the calling test. Each process is this program again, and runs only this test, which calls [`compete`].
+    /// The name of the calling test. Each child process runs only this test, which must call [`compete`].
     pub(crate) test: &'static str,
-    /// The store of each process.
+    /// One URL for each process.
     pub(crate) urls: &'a [String],
     pub(crate) names: usize,
-    /// In the second half, locks are fair.
+    /// The duration of the race. In its second half, requests are fair.
     pub(crate) time: Duration,
 }
 
@@ -38,36 +38,36 @@ impl Race<'_> {
     /// Runs the processes. All but one are killed, one after another, and started again.
     ///
     /// # Panics
-    /// If two processes held a name at once, if a fence was no higher than one before, and if a lock of a killed process was free too early
-    /// or, in most cases, too late.
+    /// If a lock had two holders, or a fence did not increase. Also if a lock of a killed process became free too early, or most of them
+    /// too late.
     pub(crate) fn run(&self) {
         let folder = tempfile::tempdir().unwrap();
         let witness = folder.path().join("witness");
         File::create(&witness).unwrap();
         let start = now();
         thread::scope(|scope| {
-            for (place, url) in (1..).zip(self.urls) {
+            for (number, url) in (1..).zip(self.urls) {
                 let witness = &witness;
                 scope.spawn(move || {
-                    let mut dies = start + self.time * place / self.urls.len() as u32;
-                    while self.is_killed(url, witness, [start, dies]) {
-                        dies = NEVER;
+                    let mut dies_at = start + self.time * number / self.urls.len() as u32;
+                    while self.is_killed(url, witness, [start, dies_at]) {
+                        dies_at = NEVER;
                     }
                 });
             }
         });
-        let seen = fs::read_to_string(witness).unwrap();
-        println!("{} names: {}", self.names, judge(&seen));
+        let log = fs::read_to_string(witness).unwrap();
+        println!("{} names: {}", self.names, check_log(&log));
     }
 
-    /// Runs a process to its end.
+    /// Runs a child process to its end. Returns whether it was killed.
     fn is_killed(&self, url: &str, witness: &Path, times: [Duration; 2]) -> bool {
-        let [start, dies] = times.map(|time| time.as_micros());
+        let [start, dies_at] = times.map(|time| time.as_micros());
         let (names, time, witness) = (self.names, self.time.as_micros(), witness.display());
-        let order = format!("{url} {witness} {names} {start} {time} {dies}");
+        let parameters = format!("{url} {witness} {names} {start} {time} {dies_at}");
         let status = Command::new(env::current_exe().unwrap())
             .args([self.test, "--exact", "--nocapture"])
-            .env(VARIABLE, order)
+            .env(VARIABLE, parameters)
             .stdout(Stdio::null())
             .status()
             .unwrap();
@@ -77,20 +77,20 @@ impl Race<'_> {
     }
 }
 
-/// Takes part in a race if this process was started for that, and returns whether it was.
+/// If this process is a child of a race, runs its part and returns `true`.
 pub(crate) fn compete(connect: impl Fn(&str) -> Locks) -> bool {
-    let Ok(order) = env::var(VARIABLE) else {
+    let Ok(parameters) = env::var(VARIABLE) else {
         return false;
     };
-    let words: Vec<&str> = order.split(' ').collect();
+    let words: Vec<&str> = parameters.split(' ').collect();
     let names: u64 = words[2].parse().unwrap();
-    let [start, time, dies] = [3, 4, 5].map(|at| duration(words[at]));
+    let [start, time, dies_at] = [3, 4, 5].map(|at| duration(words[at]));
     let locks = connect(words[0]);
     let mut witness = File::options().append(true).open(words[1]).unwrap();
     let mut write = |line: String| witness.write_all(line.as_bytes()).unwrap();
     loop {
-        let asked = now();
-        let left = (start + time).saturating_sub(asked);
+        let requested_at = now();
+        let left = (start + time).saturating_sub(requested_at);
         if left.is_zero() {
             return true;
         }
@@ -112,38 +112,41 @@ pub(crate) fn compete(connect: impl Fn(&str) -> Locks) -> bool {
         };
         let hold = format!("{name}/{}", lock.fence().unwrap());
         let taken = now();
-        let ends = (asked + LEASE).max(taken + lock.remaining());
-        let times = [asked, taken, ends].map(|time| time.as_micros().to_string());
+        let ends = (requested_at + LEASE).max(taken + lock.remaining());
+        let times = [requested_at, taken, ends].map(|time| time.as_micros().to_string());
         write(format!("took {hold} {}\n", times.join(" ")));
-        if taken > dies && lock.is_held() {
+        if taken > dies_at && lock.is_held() {
             kill_process(getpid(), Signal::KILL).unwrap();
         }
         write(format!("left {hold}\n"));
         if !lock.is_held() {
-            // This process did not run for the length of a lease, and may have written too late.
+            // The process has stalled for a whole lease, so its lines may be out of order.
             write(format!("lost {hold}\n"));
         }
         let _ = lock.release();
     }
 }
 
-/// What the processes have written of a name, up to a line.
+/// The state of one lock name while the log is read.
 #[derive(Default)]
-struct Name<'a> {
+struct NameState<'a> {
     fence: u64,
-    /// The hold that has not ended, and the end of its lease.
+    /// The current holder, and the end of its lease.
     held: Option<(&'a str, Duration)>,
 }
 
 /// Checks what the processes have written, and returns a summary.
-fn judge(seen: &str) -> String {
-    let holds = |verb| seen.lines().filter_map(move |line| line.strip_prefix(verb));
+fn check_log(log: &str) -> String {
+    let holds = |prefix| {
+        log.lines()
+            .filter_map(move |line| line.strip_prefix(prefix))
+    };
     let left: HashSet<&str> = holds("left ").collect();
     let lost: HashSet<&str> = holds("lost ").collect();
-    let mut names: HashMap<&str, Name<'_>> = HashMap::new();
+    let mut names: HashMap<&str, NameState<'_>> = HashMap::new();
     let mut granted = 0;
     let mut delays = Vec::new();
-    for line in seen.lines() {
+    for line in log.lines() {
         let words: Vec<&str> = line.split(' ').collect();
         let hold = words[1];
         if lost.contains(hold) {
@@ -155,16 +158,16 @@ fn judge(seen: &str) -> String {
             name.held = None;
             continue;
         }
-        let [asked, taken, ends] = [2, 3, 4].map(|at| duration(words[at]));
+        let [requested_at, taken, ends] = [2, 3, 4].map(|at| duration(words[at]));
         if let Some((other, free)) = name.held {
-            // Who was killed has not left.
+            // The previous holder must have been killed, so it must have no `left` line.
             assert!(!left.contains(other), "{other} and {hold} are held at once");
             assert!(taken >= free, "{hold} came {:?} too early", free - taken);
-            delays.push(taken - free.max(asked));
+            delays.push(taken - free.max(requested_at));
         }
         let fence = fence.parse().unwrap();
         assert!(fence > name.fence, "{hold} came after {}", name.fence);
-        *name = Name {
+        *name = NameState {
             fence,
             held: Some((hold, ends)),
         };
@@ -183,7 +186,7 @@ fn judge(seen: &str) -> String {
     )
 }
 
-/// The time on the clock by which leases end.
+/// Returns the time of the wall clock, which the server uses for leases.
 fn now() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap()
 }

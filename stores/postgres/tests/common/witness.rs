@@ -1,4 +1,4 @@
-//! Clients that race for locks, and a witness that is no part of Tenure.
+//! Clients that race for locks. Atomic counters check the holders independently of Tenure.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::thread;
@@ -6,27 +6,28 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{Locks, Request};
 
-/// What the witness knows of a name.
 #[derive(Default)]
-struct Seen {
+struct NameState {
     holders: AtomicU32,
     last_fence: AtomicU64,
 }
 
-/// Has every client lock and release random names, until `span` is over. `with` sets the options of a request. Panics if more than `most`
-/// of them hold a name at once, or if a fence is no higher than that of a holder before. Returns how many locks were granted.
+/// Lets every client acquire and release random locks for `span`. `configure` sets the options of each request. Returns the number of
+/// grants.
+///
+/// Panics if a lock has more than `max_holders` holders, or if its fences do not increase.
 pub(crate) fn race(
     clients: &[Locks],
     names: usize,
-    (most, with): (u32, fn(Request) -> Request),
+    (max_holders, configure): (u32, fn(Request) -> Request),
     span: Duration,
 ) -> u64 {
-    let seen: Vec<Seen> = (0..names).map(|_| Seen::default()).collect();
+    let state: Vec<NameState> = (0..names).map(|_| NameState::default()).collect();
     let until = Instant::now() + span;
     let granted = AtomicU64::new(0);
     thread::scope(|scope| {
         for (number, locks) in clients.iter().enumerate() {
-            let (seen, granted) = (&seen, &granted);
+            let (state, granted) = (&state, &granted);
             scope.spawn(move || {
                 let mut random = number as u64 + 1;
                 while Instant::now() < until {
@@ -37,8 +38,8 @@ pub(crate) fn race(
                     hold(
                         locks,
                         random % names,
-                        &seen[random % names],
-                        (most, with),
+                        &state[random % names],
+                        (max_holders, configure),
                         random % 500 < 1,
                     );
                     granted.fetch_add(1, Ordering::Relaxed);
@@ -52,37 +53,39 @@ pub(crate) fn race(
 fn hold(
     locks: &Locks,
     name: usize,
-    seen: &Seen,
-    (most, with): (u32, fn(Request) -> Request),
+    state: &NameState,
+    (max_holders, configure): (u32, fn(Request) -> Request),
     abandon: bool,
 ) {
-    let request = with(locks.lock(format!("{name}")));
+    let request = configure(locks.lock(format!("{name}")));
     let request = match abandon {
         true => request.lease(Duration::from_secs(1)),
         false => request,
     };
     let lock = request.acquire().unwrap();
     let fence = lock.fence();
-    let others = seen.holders.fetch_add(1, Ordering::SeqCst);
-    let last = seen
+    let others = state.holders.fetch_add(1, Ordering::SeqCst);
+    let last = state
         .last_fence
         .swap(fence.unwrap_or_default(), Ordering::SeqCst);
-    match most {
+    match max_holders {
         1 => thread::yield_now(),
-        // So that they meet.
+        // Hold shared locks long enough for their holders to overlap.
         _ => thread::sleep(Duration::from_millis(10)),
     }
     let is_valid = lock.is_held();
-    seen.holders.fetch_sub(1, Ordering::SeqCst);
-    // On a machine that stands still for the length of a lease the lock is lost, which it says.
-    assert!(others < most || !is_valid, "{others} others hold {name}");
+    state.holders.fetch_sub(1, Ordering::SeqCst);
+    // If the machine stalls for a whole lease, the lock is lost, and `is_held` shows that.
+    assert!(
+        others < max_holders || !is_valid,
+        "{others} others hold {name}"
+    );
     if let Some(fence) = fence {
-        // Those who hold a lock together have the same one.
-        let is_right = fence > last || (fence == last && most > 1);
+        // Concurrent holders of a shared lock have the same fence.
+        let is_right = fence > last || (fence == last && max_holders > 1);
         assert!(is_right, "the fence {fence} of {name} follows {last}");
     }
     match abandon {
-        // Its lease ends by itself.
         true => lock.abandon(),
         false => drop(lock.release()),
     }

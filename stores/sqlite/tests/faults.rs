@@ -1,4 +1,4 @@
-//! What is wrong with a file is said, with what to do about it; and what passes is waited for.
+//! Tests that the client waits out temporary problems with the file, and reports permanent ones with advice on what to do.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tenure_blocking::{Cause, Config, Error, Locks, open_with};
 
 const LEASE: Duration = Duration::from_secs(3);
-/// Longer than anything takes that happens at all.
+/// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
 
 fn connect(path: &Path) -> Result<Locks, Error> {
@@ -25,29 +25,32 @@ fn folder() -> (TempDir, PathBuf) {
     (folder, path)
 }
 
-/// What was written is in the file itself once the last one has closed it.
+/// Closes the last client, and waits until SQLite has moved the write-ahead log into the file.
 fn close(locks: Locks, path: &Path) {
     locks.close();
-    let beside = PathBuf::from(format!("{}-wal", path.display()));
-    wait_until("the file is closed", || !beside.exists());
+    let wal = PathBuf::from(format!("{}-wal", path.display()));
+    wait_until("the file is closed", || !wal.exists());
 }
 
-/// Somebody else's transaction, which keeps the file locked.
-fn keep_locked(path: &Path) -> Connection {
+/// Locks the file with a transaction on another connection.
+fn lock_file(path: &Path) -> Connection {
     let other = Connection::open(path).unwrap();
     other.busy_timeout(LONG).unwrap();
     other.execute_batch("begin immediate").unwrap();
     other
 }
 
-fn let_go(other: &Connection) {
+fn unlock(other: &Connection) {
     other.execute_batch("commit").unwrap();
 }
 
-fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let until = Instant::now() + LONG;
-    while !is_so() {
-        assert!(Instant::now() < until, "not in time: {what}");
+    while !condition() {
+        assert!(
+            Instant::now() < until,
+            "timed out while waiting until {what}"
+        );
         std::thread::yield_now();
     }
 }
@@ -55,31 +58,31 @@ fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
 #[test]
 fn s10_error_for_an_unusable_path_says_what_to_do() {
     let (folder, path) = folder();
-    let within = |name: &str| folder.path().join(name);
+    let path_of = |name: &str| folder.path().join(name);
     fs::write(
-        within("text"),
+        path_of("text"),
         "no database at all, and longer than a header would be".repeat(50),
     )
     .unwrap();
-    let other = Connection::open(within("other")).unwrap();
+    let other = Connection::open(path_of("other")).unwrap();
     other.execute_batch("create table theirs (a)").unwrap();
     close(connect(&path).unwrap(), &path);
-    fs::copy(&path, within("newer")).unwrap();
-    let newer = Connection::open(within("newer")).unwrap();
+    fs::copy(&path, path_of("newer")).unwrap();
+    let newer = Connection::open(path_of("newer")).unwrap();
     newer.execute_batch("pragma user_version = 99").unwrap();
-    for (name, says) in [
+    for (name, expected) in [
         ("text", "not an SQLite database"),
         ("other", "the database of another program"),
         ("newer", "a newer version of Tenure"),
         ("not/there/locks.db", "create its directory"),
         (".", "the file cannot be opened"),
     ] {
-        let error = connect(&within(name)).unwrap_err();
+        let error = connect(&path_of(name)).unwrap_err();
         let text = error.to_string();
         assert!(matches!(error, Error::Misconfigured(_)), "{name}: {text}");
-        assert!(text.contains(says), "{name}: {text}");
+        assert!(text.contains(expected), "{name}: {text}");
     }
-    // Nothing of theirs was changed.
+    // The other program's database is unchanged.
     let tables = "select count(*) from sqlite_schema";
     let count: i64 = other.query_row(tables, [], |row| row.get(0)).unwrap();
     assert_eq!(count, 1);
@@ -106,7 +109,7 @@ fn s10_try_acquire_reports_a_locked_file_as_unavailable() {
     let config = Config::in_file(&path).reply_timeout(Duration::from_millis(100));
     let locks = open_with(&config, tenure_sqlite::open).unwrap();
     locks.ready().unwrap();
-    let other = keep_locked(&path);
+    let other = lock_file(&path);
     let error = locks.try_acquire("a").unwrap_err();
     assert!(matches!(&error, Error::Unavailable(_)), "{error}");
     assert!(
@@ -114,7 +117,7 @@ fn s10_try_acquire_reports_a_locked_file_as_unavailable() {
         "{error}"
     );
     assert!(error.is_retryable());
-    let_go(&other);
+    unlock(&other);
     assert!(locks.try_acquire("a").unwrap().acquired().is_some());
 }
 
@@ -124,17 +127,17 @@ fn s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
     let config = Config::in_file(&path).reply_timeout(Duration::from_millis(20));
     let locks = open_with(&config, tenure_sqlite::open).unwrap();
     locks.ready().unwrap();
-    let other = keep_locked(&path);
+    let other = lock_file(&path);
     let waiting = {
         let locks = locks.clone();
         std::thread::spawn(move || locks.acquire("a").map(|lock| lock.is_held()))
     };
-    // More than one try has failed by then.
+    // Several attempts fail during this wait.
     let request = locks.lock("b").wait(Duration::from_millis(100));
     let error = request.acquire().unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert!(!waiting.is_finished());
-    let_go(&other);
+    unlock(&other);
     assert!(waiting.join().unwrap().unwrap());
 }
 
@@ -143,10 +146,10 @@ fn s7_renewal_is_retried_while_the_file_is_locked() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
     let lock = locks.lock("a").lease(LEASE).acquire().unwrap();
-    let other = keep_locked(&path);
-    // The first renewal is due by then, and finds it locked: it waits for its reply timeout.
+    let other = lock_file(&path);
+    // The first renewal is due in this time. It finds the file locked, and waits until its reply timeout.
     assert_eq!(lock.lost_timeout(LEASE / 2), None);
-    let_go(&other);
+    unlock(&other);
     assert_eq!(lock.lost_timeout(LEASE), None);
     lock.check().unwrap();
     assert!(lock.release().unwrap().confirmed);
@@ -159,12 +162,12 @@ fn s1_loss_is_reported_on_time_while_the_file_is_locked() {
     let began = Instant::now();
     let lease = Duration::from_secs(1);
     let lock = locks.lock("a").lease(lease).acquire().unwrap();
-    let other = keep_locked(&path);
+    let other = lock_file(&path);
     let lost = lock.lost_timeout(LONG).expect("nothing was renewed");
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
     assert!(!lock.is_held());
     assert!(began.elapsed() >= lease / 2);
-    let_go(&other);
+    unlock(&other);
 }
 
 #[test]
@@ -172,11 +175,11 @@ fn s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
     let (_folder, path) = folder();
     let (locks, others) = (connect(&path).unwrap(), connect(&path).unwrap());
     let lock = locks.acquire("a").unwrap();
-    let other = keep_locked(&path);
+    let other = lock_file(&path);
     let dropping = std::thread::spawn(move || drop(lock));
-    // Whoever is refused disturbs nobody, and is not disturbed.
+    // A refusal needs no write, so it works while the file is locked.
     assert!(others.try_acquire("a").unwrap().holder().is_some());
-    let_go(&other);
+    unlock(&other);
     dropping.join().unwrap();
     wait_until("it is free", || others.inspect("a").unwrap().is_none());
 }
@@ -206,7 +209,7 @@ fn s10_damaged_file_is_reported() {
     close(locks, &path);
     let mut bytes = fs::read(&path).unwrap();
     assert!(bytes.len() > 4096);
-    // All but the header's first words.
+    // Overwrite everything after the 100-byte header.
     bytes[100..].fill(0xff);
     fs::write(&path, bytes).unwrap();
     let error = connect(&path).unwrap_err();
@@ -279,14 +282,14 @@ fn released_locks_leave_no_rows_except_the_last_fence() {
 fn s9_wait_times_out_while_the_file_is_locked() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
-    let other = keep_locked(&path);
+    let other = lock_file(&path);
     let (sender, ended) = channel();
     std::thread::spawn(move || {
         let request = locks.lock("a").wait(Duration::from_millis(300));
         sender.send(request.acquire().unwrap_err())
     });
-    // It is locked for as long as it takes.
+    // The file stays locked until the request has ended.
     let error = ended.recv_timeout(LONG).unwrap();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    let_go(&other);
+    unlock(&other);
 }

@@ -1,4 +1,4 @@
-//! What happens to locks when the server or the way to it does not work, and what the errors say.
+//! Tests of locks and error messages when the server or the connection fails.
 
 mod common;
 
@@ -10,12 +10,12 @@ use tenure_blocking::{Attempt, Config, Error, Locks, open_with};
 
 const LONG: Duration = Duration::from_secs(60);
 
-fn hold_again(locks: &Locks) {
+fn assert_can_lock(locks: &Locks) {
     let lock = locks.lock("again").wait(LONG).acquire().unwrap();
     assert!(lock.release().unwrap().confirmed);
 }
 
-fn assert_says(error: &Error, words: &str) {
+fn assert_contains(error: &Error, words: &str) {
     let text = error.to_string();
     assert!(text.contains(words), "{text}");
 }
@@ -29,11 +29,11 @@ fn lock_survives_a_server_that_is_killed_and_restarted() {
         let error = theirs.lock("a").wait(Duration::from_millis(500)).acquire();
         let error = error.unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
-        assert_says(&error, "check that the server is running");
+        assert_contains(&error, "check that the server is running");
         server.restart();
-        hold_again(&theirs);
+        assert_can_lock(&theirs);
         assert!(matches!(theirs.try_acquire("a").unwrap(), Attempt::Held(_)));
-        hold_again(&ours);
+        assert_can_lock(&ours);
         held.renew_now().unwrap();
         let fence = held.fence();
         assert!(held.release().unwrap().confirmed);
@@ -46,17 +46,17 @@ fn lock_survives_a_server_that_is_killed_and_restarted() {
 fn unanswered_attempt_on_a_frozen_server_leaves_no_lock_behind() {
     on_both(|server| {
         let ours = server.connect_by(&format!("{}&reply_timeout=1s", server.url()));
-        hold_again(&ours);
+        assert_can_lock(&ours);
         server.signal("STOP");
         let error = ours.try_acquire("a").unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
-        assert_says(&error, "no reply within");
+        assert_contains(&error, "no reply within");
         server.signal("CONT");
-        // The server may still have executed the attempt. The client clears it.
+        // The server may still execute the attempt. The client then cleans it up.
         let theirs = server.connect();
         let lock = theirs.lock("a").wait(LONG / 4).acquire().unwrap();
         assert!(lock.release().unwrap().confirmed);
-        hold_again(&ours);
+        assert_can_lock(&ours);
     });
 }
 
@@ -66,13 +66,13 @@ fn client_reconnects_after_its_connection_is_killed() {
         let locks = server.connect();
         let held = locks.acquire("a").unwrap();
         server.kill_connections();
-        hold_again(&locks);
+        assert_can_lock(&locks);
         assert!(held.is_held());
         assert!(held.release().unwrap().confirmed);
     });
 }
 
-/// The client learns of it when it sends the next command.
+/// The client notices the closed connection only when it sends the next command.
 #[test]
 fn requests_succeed_after_an_idle_connection_ends() {
     on_both(|server| {
@@ -97,7 +97,7 @@ fn requests_succeed_after_an_idle_connection_ends() {
 }
 
 /// Creates a user `app` with these rights on the tables.
-fn user(server: &Server, rights: &str) -> Locks {
+fn connect_as_new_user(server: &Server, rights: &str) -> Locks {
     server.sql(&format!(
         "create user app; grant {rights} on tenure.* to app"
     ));
@@ -107,16 +107,16 @@ fn user(server: &Server, rights: &str) -> Locks {
 #[test]
 fn read_only_server_grants_no_lock() {
     on_both(|server| {
-        let locks = user(server, "all");
-        hold_again(&locks);
+        let locks = connect_as_new_user(server, "all");
+        assert_can_lock(&locks);
         server.sql("set global read_only = 1");
-        // An administrator could write nevertheless.
+        // The administrator's client must fail too, although the server would accept its writes.
         for locks in [&locks, &server.connect()] {
             let error = locks.lock("a").wait(Duration::from_millis(500)).acquire();
-            assert_says(&error.unwrap_err(), "connect to the primary");
+            assert_contains(&error.unwrap_err(), "connect to the primary");
         }
         server.sql("set global read_only = 0");
-        hold_again(&locks);
+        assert_can_lock(&locks);
     });
 }
 
@@ -128,13 +128,13 @@ fn error_names_a_wrong_password_or_database() {
             let url = server.url_of(user, database);
             server.connect_by(&url)
         };
-        hold_again(&connect("app:right", "tenure"));
+        assert_can_lock(&connect("app:right", "tenure"));
         for (user, database, advice) in [
             ("app:wrong", "tenure", "check the user, the password"),
             ("app", "tenure", "check the user, the password"),
             ("root", "none", "check the name of the database in the URL"),
         ] {
-            assert_says(&connect(user, database).ready().unwrap_err(), advice);
+            assert_contains(&connect(user, database).ready().unwrap_err(), advice);
         }
     });
 }
@@ -142,17 +142,17 @@ fn error_names_a_wrong_password_or_database() {
 #[test]
 fn user_needs_only_row_privileges_on_existing_tables() {
     on_both(|server| {
-        let poor = user(server, "select, insert, update, delete");
-        let error = poor.ready().unwrap_err();
+        let restricted = connect_as_new_user(server, "select, insert, update, delete");
+        let error = restricted.ready().unwrap_err();
         assert!(matches!(error, Error::Denied(_)), "{error:?}");
-        assert_says(&error, "create");
+        assert_contains(&error, "create");
         server.sql(&format!("use tenure; {}", tenure_mysql::CREATE_TABLES));
-        hold_again(&server.connect_by(&server.url_of("app", "tenure")));
+        assert_can_lock(&server.connect_by(&server.url_of("app", "tenure")));
         server.sql("revoke insert on tenure.* from app");
         let locks = server.connect_by(&server.url_of("app", "tenure"));
         let error = locks.acquire("a").unwrap_err();
         assert!(matches!(error, Error::Denied(_)), "{error:?}");
-        assert_says(&error, "grant this user");
+        assert_contains(&error, "grant this user");
     });
 }
 
@@ -168,7 +168,7 @@ fn request_waits_for_a_row_locked_by_another_transaction() {
             let request = locks.lock("a").wait(Duration::from_secs(4));
             let request = if fair { request.fair() } else { request };
             let error = request.acquire().unwrap_err();
-            assert_says(&error, "end the transaction");
+            assert_contains(&error, "end the transaction");
         }
         thread::scope(|scope| {
             let waiting = scope.spawn(|| locks.lock("a").wait(LONG).acquire().unwrap());

@@ -1,4 +1,4 @@
-//! What goes wrong with a server is survived, or said together with what to do about it.
+//! Tests that the client survives server faults, or reports them with advice on what to do.
 
 mod common;
 
@@ -11,10 +11,9 @@ use tenure_client::engine::Engine as _;
 
 const LEASE: Duration = Duration::from_secs(6);
 
-/// Tries to connect at least five times a second.
-const PATIENT: &str = "max_reconnect_delay=200ms";
+const FAST_RECONNECT: &str = "max_reconnect_delay=200ms";
 
-fn waiting(locks: &Locks, name: &'static str) -> thread::JoinHandle<Result<bool, Error>> {
+fn spawn_waiter(locks: &Locks, name: &'static str) -> thread::JoinHandle<Result<bool, Error>> {
     let locks = locks.clone();
     thread::spawn(move || {
         locks
@@ -26,10 +25,9 @@ fn waiting(locks: &Locks, name: &'static str) -> thread::JoinHandle<Result<bool,
     })
 }
 
-/// An error that says what it is about, and whether to try again.
-fn check(error: &Error, is_retryable: bool, says: &str) {
+fn assert_error(error: &Error, is_retryable: bool, expected: &str) {
     let text = error.to_string();
-    assert!(text.contains(says), "{text}");
+    assert!(text.contains(expected), "{text}");
     assert_eq!(error.is_retryable(), is_retryable, "{text}");
 }
 
@@ -38,18 +36,18 @@ fn s7_lock_survives_a_server_that_is_killed_and_restarted() {
     let mut server = Server::start(&[]);
     let database = server.database();
     let url = database.url();
-    let locks = connect(&url, PATIENT).unwrap();
+    let locks = connect(&url, FAST_RECONNECT).unwrap();
     let held = locks.lock("a").lease(LONG).acquire().unwrap();
     server.kill();
     let error = locks.try_acquire("b").unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    check(&error, true, "that the server is running");
-    let waiting = waiting(&locks, "b");
+    assert_error(&error, true, "that the server is running");
+    let waiting = spawn_waiter(&locks, "b");
     server.start_again();
     assert!(waiting.join().unwrap().unwrap());
     held.renew_now().unwrap();
     assert!(held.release().unwrap().confirmed);
-    // And for good.
+    // If the server stays down, the lock is lost.
     let held = locks
         .lock("a")
         .lease(Duration::from_secs(1))
@@ -70,14 +68,14 @@ fn s7_lock_survives_a_server_that_is_frozen_for_a_short_time() {
     let held = locks.lock("a").lease(LEASE).acquire().unwrap();
     let frozen = server.freeze();
     let error = locks.try_acquire("b").unwrap_err();
-    check(&error, true, "no reply within");
-    let (b, c) = (waiting(&locks, "b"), waiting(&others, "c"));
+    assert_error(&error, true, "no reply within");
+    let (b, c) = (spawn_waiter(&locks, "b"), spawn_waiter(&others, "c"));
     thread::sleep(Duration::from_millis(500));
     drop(frozen);
     assert!(b.join().unwrap().unwrap() && c.join().unwrap().unwrap());
     held.renew_now().unwrap();
     assert!(held.release().unwrap().confirmed);
-    // What was sent before leaves nothing behind.
+    // The attempts that timed out leave no lock behind.
     wait_until("all is free", || locks.list("").unwrap().names.is_empty());
 }
 
@@ -95,21 +93,26 @@ fn s1_lock_is_lost_when_the_server_is_frozen_for_longer_than_the_lease() {
     assert!(!held.is_held() && began.elapsed() >= lease / 2);
     drop(frozen);
     drop(held);
-    assert!(waiting(&database.connect(), "a").join().unwrap().unwrap());
+    assert!(
+        spawn_waiter(&database.connect(), "a")
+            .join()
+            .unwrap()
+            .unwrap()
+    );
 }
 
 #[test]
 fn s7_client_reconnects_immediately_after_its_connections_are_cut() {
     let database = Server::shared().database();
     let locks = database.connect();
-    let people = database.session();
+    let admin = database.session();
     let held = locks.lock("a").lease(LONG).acquire().unwrap();
     let theirs = database.connect().lock("b").lease(LONG).acquire().unwrap();
-    let waiting = waiting(&locks, "b");
-    let until = || people.number("select until_us from tenure_locks where key = 'lock:a'");
+    let waiting = spawn_waiter(&locks, "b");
+    let until = || admin.number("select until_us from tenure_locks where key = 'lock:a'");
     for _ in 0..3 {
         let before = until();
-        database.cut_connections(&people);
+        database.cut_connections(&admin);
         // Long before a renewal would be due.
         wait_until("it is renewed", || until() > before);
     }
@@ -121,14 +124,14 @@ fn s7_client_reconnects_immediately_after_its_connections_are_cut() {
 #[test]
 fn s5_attempt_interrupted_by_a_lost_connection_is_retried() {
     let database = Server::shared().database();
-    let (locks, people, program) = (database.connect(), database.session(), database.session());
+    let (locks, admin, program) = (database.connect(), database.session(), database.session());
     drop(locks.acquire("a").unwrap());
     program.run("begin; select * from tenure_locks for update");
-    let waiting = waiting(&locks, "a");
+    let waiting = spawn_waiter(&locks, "a");
     wait_until("the attempt waits for the row", || {
-        people.number("select count(*) from pg_locks where not granted") > 0
+        admin.number("select count(*) from pg_locks where not granted") > 0
     });
-    people.run("select pg_terminate_backend(pid) from pg_locks where not granted");
+    admin.run("select pg_terminate_backend(pid) from pg_locks where not granted");
     program.run("commit");
     assert!(waiting.join().unwrap().unwrap());
     assert!(locks.list("").unwrap().names.is_empty());
@@ -151,13 +154,13 @@ fn s10_row_locked_by_another_program_does_not_delay_other_locks() {
         let request = if fair { request.fair() } else { request };
         let error = request.try_acquire().unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
-        check(&error, true, "end the transaction");
+        assert_error(&error, true, "end the transaction");
     }
     let error = stuck.renew_now().unwrap_err();
-    check(&error, true, "end the transaction");
-    // One of its renewals was due by then, and goes together with that of the lock that is stuck.
+    assert_error(&error, true, "end the transaction");
+    // A renewal of `b` is due in this time. It must succeed even in one batch with the blocked lock.
     assert_eq!(held.lost_timeout(Duration::from_secs(4)), None);
-    let waiting = waiting(&locks, "a");
+    let waiting = spawn_waiter(&locks, "a");
     program.run("commit");
     assert!(waiting.join().unwrap().unwrap());
     stuck.renew_now().unwrap();
@@ -168,30 +171,30 @@ fn s10_row_locked_by_another_program_does_not_delay_other_locks() {
 fn s10_client_waits_until_a_read_only_server_accepts_writes() {
     let server = Server::start(&["wal_level=replica"]);
     let database = server.database();
-    let locks = database.connect_with(PATIENT).unwrap();
-    let people = database.session();
+    let locks = database.connect_with(FAST_RECONNECT).unwrap();
+    let admin = database.session();
     let held = locks.lock("a").lease(LONG).acquire().unwrap();
     let set = |to: &str| {
-        people.run(&format!(
+        admin.run(&format!(
             "alter system set default_transaction_read_only = {to}"
         ));
-        people.run("select pg_reload_conf()");
+        admin.run("select pg_reload_conf()");
         wait_until("it is set", || {
             database.session().run("show default_transaction_read_only") == [to]
         });
     };
     set("on");
-    // A connection that is there already may not know yet.
+    // An existing session may not have the new setting yet.
     let mut refused = None;
     wait_until("it is refused", || {
         refused = locks.try_acquire("b").err();
         refused.is_some()
     });
-    check(&refused.unwrap(), true, "connect to the primary");
-    let error = database.connect_with(PATIENT).unwrap_err();
-    check(&error, true, "connect to the primary");
-    let b = waiting(&locks, "b");
-    people.run("set transaction_read_only = off");
+    assert_error(&refused.unwrap(), true, "connect to the primary");
+    let error = database.connect_with(FAST_RECONNECT).unwrap_err();
+    assert_error(&error, true, "connect to the primary");
+    let b = spawn_waiter(&locks, "b");
+    admin.run("set transaction_read_only = off");
     set("off");
     assert!(b.join().unwrap().unwrap());
     held.renew_now().unwrap();
@@ -201,37 +204,37 @@ fn s10_client_waits_until_a_read_only_server_accepts_writes() {
         server: &standby,
         name: database.name.clone(),
     };
-    let error = url.connect_with(PATIENT).unwrap_err();
-    check(&error, true, "connect to the primary");
+    let error = url.connect_with(FAST_RECONNECT).unwrap_err();
+    assert_error(&error, true, "connect to the primary");
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
 }
 
 #[test]
 fn s10_error_for_missing_privileges_says_what_to_do() {
     let database = Server::shared().database();
-    let people = database.session();
-    people.run(
+    let admin = database.session();
+    admin.run(
         "do $$ begin
           create role stranger login;
           create role secret login password 'right';
         exception when duplicate_object then end $$",
     );
     // Before version 15 everybody may create tables there.
-    people.run("revoke create on schema public from public");
-    let denied = |url: &str, says: &str| {
-        let patient = format!("{PATIENT}&reply_timeout=30s");
-        let tried = connect(url, &patient).and_then(|locks| locks.acquire("a").map(drop));
+    admin.run("revoke create on schema public from public");
+    let denied = |url: &str, expected: &str| {
+        let parameters = format!("{FAST_RECONNECT}&reply_timeout=30s");
+        let tried = connect(url, &parameters).and_then(|locks| locks.acquire("a").map(drop));
         let error = tried.unwrap_err();
         assert!(matches!(error, Error::Denied(_)), "{error}");
-        check(&error, false, says);
+        assert_error(&error, false, expected);
         assert!(!error.to_string().contains("wr0ng"), "{error}");
     };
     let stranger = database.url_of("stranger");
     denied(&stranger, "CREATE_TABLES");
-    people.run(tenure_postgres::CREATE_TABLES);
+    admin.run(tenure_postgres::CREATE_TABLES);
     denied(&stranger, "grant this user select, insert");
-    people.run("grant select, insert, update, delete on tenure_locks, tenure_holders, tenure_queue to stranger");
-    let locks = connect(&stranger, PATIENT).unwrap();
+    admin.run("grant select, insert, update, delete on tenure_locks, tenure_holders, tenure_queue to stranger");
+    let locks = connect(&stranger, FAST_RECONNECT).unwrap();
     for fair in [false, true] {
         let request = locks.lock("a").fenced();
         let request = if fair { request.fair() } else { request };
@@ -251,10 +254,10 @@ fn s10_error_for_missing_privileges_says_what_to_do() {
 #[test]
 fn s10_error_for_a_wrong_address_says_what_to_check() {
     let server = Server::shared();
-    let misconfigured = |url: &str, says: &str| {
-        let error = connect(url, PATIENT).unwrap_err();
+    let misconfigured = |url: &str, expected: &str| {
+        let error = connect(url, FAST_RECONNECT).unwrap_err();
         assert!(matches!(error, Error::Misconfigured(_)), "{error}");
-        check(&error, false, says);
+        assert_error(&error, false, expected);
     };
     let missing = Database {
         server,
@@ -262,12 +265,12 @@ fn s10_error_for_a_wrong_address_says_what_to_check() {
     };
     misconfigured(&missing.url(), "check the name of the database");
     misconfigured("redis://localhost", "no PostgreSQL database");
-    let error = connect("postgres://me@127.0.0.1:1/there", PATIENT).unwrap_err();
+    let error = connect("postgres://me@127.0.0.1:1/there", FAST_RECONNECT).unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    check(&error, true, "check the host and the port");
+    assert_error(&error, true, "check the host and the port");
 }
 
-/// The driver of a client may be dropped by a runtime while the server cannot be reached, and tries once more to release what was held.
+/// A runtime may drop the driver while the server is unreachable. The driver then connects once more to release its locks.
 #[test]
 fn failed_connection_attempt_is_safe_inside_a_tokio_runtime() {
     let config = Config::from_url("postgres://me@127.0.0.1:1/there").unwrap();

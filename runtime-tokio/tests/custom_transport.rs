@@ -280,7 +280,10 @@ fn short_partition_keeps_the_lock_and_long_partition_reports_its_loss() {
         let started_at = Instant::now();
         let lost = lock.lost().await;
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
-        assert!(started_at.elapsed() < LEASE, "before another can have it");
+        assert!(
+            started_at.elapsed() < LEASE,
+            "the loss was reported after the lease ended"
+        );
         assert!(!lock.is_held());
         assert!(lock.stop_window(&lost) > Duration::ZERO);
         turmoil::repair("holder", "db");
@@ -321,7 +324,10 @@ fn waiter_gets_the_lock_after_the_network_is_repaired() {
         assert!(held.holder().is_some());
         let started_at = Instant::now();
         let lock = locks.lock("job").lease(LEASE).acquire().await?;
-        assert!(started_at.elapsed() > 2 * LEASE, "not before the repair");
+        assert!(
+            started_at.elapsed() > 2 * LEASE,
+            "completed before the network was repaired"
+        );
         let lost = lock.lost().await;
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
         let wait = locks.lock("job").wait(FIVE_SECONDS).acquire().await;
