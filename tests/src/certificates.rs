@@ -1,4 +1,4 @@
-//! Certificates, made when they are needed.
+//! Generates certificates for tests.
 
 use std::fs;
 use std::io;
@@ -11,7 +11,7 @@ use rcgen::{
 
 use crate::Failure;
 
-/// An authority that signs.
+/// A certificate authority.
 #[derive(Debug)]
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
@@ -20,7 +20,7 @@ pub struct Authority {
 
 /// A certificate and its private key, as PEM.
 #[derive(Clone, Debug)]
-pub struct Pair {
+pub struct CertifiedKey {
     /// The certificate.
     pub certificate: String,
     /// The key.
@@ -28,18 +28,18 @@ pub struct Pair {
 }
 
 impl Authority {
-    /// A new one. All of them have the same name.
+    /// Creates an authority with the default name.
     ///
     /// # Errors
-    /// When it cannot be made.
+    /// If it cannot be created.
     pub fn new() -> Result<Self, Failure> {
         Self::named("an authority of a test")
     }
 
-    /// A new one with a name of its own.
+    /// Creates an authority with the given name.
     ///
     /// # Errors
-    /// When it cannot be made.
+    /// If it cannot be created.
     pub fn named(name: &str) -> Result<Self, Failure> {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -52,37 +52,37 @@ impl Authority {
         })
     }
 
-    /// Its certificate, as PEM.
+    /// Returns the certificate of the authority, as PEM.
     #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// For a server with these names or addresses.
+    /// Issues a server certificate for these names or addresses.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub fn server(&self, names: &[&str]) -> Result<Pair, Failure> {
+    /// If it cannot be created.
+    pub fn server(&self, names: &[&str]) -> Result<CertifiedKey, Failure> {
         let params = params(names, ExtendedKeyUsagePurpose::ServerAuth)?;
         self.sign(&params)
     }
 
-    /// As [`Self::server`], expired for years.
+    /// Like [`Self::server`], but the certificate expired years ago.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub fn expired(&self, names: &[&str]) -> Result<Pair, Failure> {
+    /// If it cannot be created.
+    pub fn expired(&self, names: &[&str]) -> Result<CertifiedKey, Failure> {
         let mut params = params(names, ExtendedKeyUsagePurpose::ServerAuth)?;
         params.not_before = date_time_ymd(2019, 1, 1);
         params.not_after = date_time_ymd(2020, 1, 1);
         self.sign(&params)
     }
 
-    /// For a client.
+    /// Issues a client certificate.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub fn client(&self) -> Result<Pair, Failure> {
+    /// If it cannot be created.
+    pub fn client(&self) -> Result<CertifiedKey, Failure> {
         let params = params(&["client.test"], ExtendedKeyUsagePurpose::ClientAuth)?;
         self.sign(&params)
     }
@@ -90,28 +90,28 @@ impl Authority {
     /// Writes its certificate into a folder.
     ///
     /// # Errors
-    /// When the folder takes no file.
+    /// If writing fails.
     pub fn write(&self, folder: &Path, name: &str) -> io::Result<PathBuf> {
         let path = folder.join(name);
         fs::write(&path, &self.pem)?;
         Ok(path)
     }
 
-    fn sign(&self, params: &CertificateParams) -> Result<Pair, Failure> {
+    fn sign(&self, params: &CertificateParams) -> Result<CertifiedKey, Failure> {
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
-        Ok(Pair {
+        Ok(CertifiedKey {
             certificate,
             key: key.serialize_pem(),
         })
     }
 }
 
-impl Pair {
+impl CertifiedKey {
     /// Writes certificate and key into a folder.
     ///
     /// # Errors
-    /// When the folder takes no file.
+    /// If writing fails.
     pub fn write(&self, folder: &Path, name: &str) -> io::Result<(PathBuf, PathBuf)> {
         let certificate = folder.join(format!("{name}.pem"));
         let key = folder.join(format!("{name}.key"));

@@ -1,4 +1,4 @@
-//! A minimal blocking client, to look at a server with other eyes than those of the code under test.
+//! A minimal blocking Redis client. Tests use it to inspect a server independently of the code under test.
 
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream, ToSocketAddrs};
@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use crate::Failure;
 
-/// How long it waits for a reply.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection that speaks RESP2.
 #[derive(Debug)]
@@ -17,7 +16,7 @@ pub struct Client {
     stream: BufReader<Socket>,
 }
 
-/// What a server answered.
+/// A reply of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// `+OK`
@@ -38,11 +37,11 @@ impl Client {
     /// Connects over TCP.
     ///
     /// # Errors
-    /// When nobody listens.
+    /// If connecting fails.
     pub fn connect(address: impl ToSocketAddrs) -> io::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Self {
             stream: BufReader::new(Socket::Tcp(stream)),
         })
@@ -51,19 +50,19 @@ impl Client {
     /// Connects over a Unix socket.
     ///
     /// # Errors
-    /// When nobody listens.
+    /// If connecting fails.
     pub fn connect_unix(path: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(path)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Self {
             stream: BufReader::new(Socket::Unix(stream)),
         })
     }
 
-    /// Sends a command and waits for its reply. An error reply is a reply.
+    /// Sends a command and returns its reply. An error reply is returned as `Ok`.
     ///
     /// # Errors
-    /// When the connection fails, or the reply is none.
+    /// If the connection fails, or the reply is malformed.
     pub fn cmd<A: AsRef<[u8]>>(&mut self, arguments: &[A]) -> io::Result<Reply> {
         self.send(arguments)?;
         self.receive()
@@ -72,7 +71,7 @@ impl Client {
     /// Sends a command without waiting.
     ///
     /// # Errors
-    /// When the connection fails.
+    /// If the connection fails.
     pub fn send<A: AsRef<[u8]>>(&mut self, arguments: &[A]) -> io::Result<()> {
         let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
         for argument in arguments {
@@ -87,7 +86,7 @@ impl Client {
     /// Waits for the next reply.
     ///
     /// # Errors
-    /// When the connection fails, or what came is no reply.
+    /// If the connection fails, or the reply is malformed.
     pub fn receive(&mut self) -> io::Result<Reply> {
         let mut line = Vec::new();
         self.stream.read_until(b'\n', &mut line)?;
@@ -121,10 +120,10 @@ impl Client {
         })
     }
 
-    /// Sends a command that must not be refused.
+    /// Sends a command that must succeed.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn ok<A: AsRef<[u8]>>(&mut self, arguments: &[A]) -> Result<Reply, Failure> {
         match self.cmd(arguments)? {
             Reply::Error(error) => Err(error.into()),
@@ -132,10 +131,10 @@ impl Client {
         }
     }
 
-    /// The value of a key.
+    /// Returns the value of a key.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn get(&mut self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
         match self.ok(&["GET", key])? {
             Reply::Nil => Ok(None),
@@ -144,10 +143,10 @@ impl Client {
         }
     }
 
-    /// For how much longer a key lives: `None` if there is none, `Duration::MAX` if it does not expire.
+    /// Returns the TTL of a key: `None` if the key does not exist, `Duration::MAX` if it does not expire.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn pttl(&mut self, key: &str) -> Result<Option<Duration>, Failure> {
         Ok(match self.int(&["PTTL", key])? {
             -2 => None,
@@ -156,10 +155,10 @@ impl Client {
         })
     }
 
-    /// Whether there is such a key.
+    /// Returns whether a key exists.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn exists(&mut self, key: &str) -> Result<bool, Failure> {
         Ok(self.int(&["EXISTS", key])? == 1)
     }
@@ -167,7 +166,7 @@ impl Client {
     /// Sets a key, with a TTL if one is given.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn set(&mut self, key: &str, value: &str, ttl: Option<Duration>) -> Result<(), Failure> {
         match ttl {
             None => self.ok(&["SET", key, value])?,
@@ -176,21 +175,21 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes a key; whether there was one.
+    /// Deletes a key. Returns whether it existed.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn del(&mut self, key: &str) -> Result<bool, Failure> {
         Ok(self.int(&["DEL", key])? == 1)
     }
 
-    /// Every key there is, sorted.
+    /// Returns all keys, sorted.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn keys(&mut self) -> Result<Vec<String>, Failure> {
         let Reply::Array(keys) = self.ok(&["KEYS", "*"])? else {
-            return Err("KEYS answered with no list".into());
+            return Err("the reply to KEYS is not an array".into());
         };
         let mut keys: Vec<String> = keys.iter().map(Reply::text).collect();
         keys.sort();
@@ -200,23 +199,23 @@ impl Client {
     /// Changes the server's configuration.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn config_set(&mut self, name: &str, value: &str) -> Result<(), Failure> {
         self.ok(&["CONFIG", "SET", name, value]).map(drop)
     }
 
-    /// A section of INFO, as text.
+    /// Returns a section of `INFO`.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn info(&mut self, section: &str) -> Result<String, Failure> {
         Ok(self.ok(&["INFO", section])?.text())
     }
 
-    /// One field of a section of INFO.
+    /// Returns one field of a section of `INFO`.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn info_field(&mut self, section: &str, field: &str) -> Result<Option<String>, Failure> {
         let text = self.info(section)?;
         Ok(text
@@ -226,10 +225,10 @@ impl Client {
             .map(|(_, value)| value.to_owned()))
     }
 
-    /// How often a command was called on this server, by its lower-case name (`set`, `config|get`).
+    /// Returns how often the server has executed a command. The name is in lower case: `set`, `config|get`.
     ///
     /// # Errors
-    /// When it is refused, or the connection fails.
+    /// If the server replies with an error, or the connection fails.
     pub fn calls(&mut self, command: &str) -> Result<u64, Failure> {
         let field = self.info_field("commandstats", &format!("cmdstat_{command}"))?;
         let calls = field
@@ -238,10 +237,10 @@ impl Client {
         Ok(calls.map_or(Ok(0), str::parse)?)
     }
 
-    /// A handle that can close the connection from another thread.
+    /// Returns a handle that can close the connection from another thread.
     ///
     /// # Errors
-    /// When the system has no handle left.
+    /// If the socket cannot be duplicated.
     pub fn closer(&self) -> io::Result<Closer> {
         Ok(Closer(match self.stream.get_ref() {
             Socket::Tcp(stream) => Socket::Tcp(stream.try_clone()?),
@@ -249,14 +248,14 @@ impl Client {
         }))
     }
 
-    /// How long to wait for a reply from now on; for ever if `None`.
+    /// Sets the reply timeout. `None` disables it. Default: 20 s.
     ///
     /// # Errors
-    /// When the duration is zero.
-    pub fn patience(&mut self, patience: Option<Duration>) -> io::Result<()> {
+    /// If the duration is zero.
+    pub fn set_reply_timeout(&mut self, timeout: Option<Duration>) -> io::Result<()> {
         match self.stream.get_ref() {
-            Socket::Tcp(stream) => stream.set_read_timeout(patience),
-            Socket::Unix(stream) => stream.set_read_timeout(patience),
+            Socket::Tcp(stream) => stream.set_read_timeout(timeout),
+            Socket::Unix(stream) => stream.set_read_timeout(timeout),
         }
     }
 
@@ -269,13 +268,13 @@ impl Client {
 }
 
 impl Reply {
-    /// Whether it is an error whose first word is this.
+    /// Returns whether this is an error whose first word is `word`.
     #[must_use]
     pub fn is_error(&self, word: &str) -> bool {
         matches!(self, Self::Error(text) if text.split(' ').next() == Some(word))
     }
 
-    /// What it says, as text.
+    /// Returns the content as text.
     #[must_use]
     pub fn text(&self) -> String {
         match self {
@@ -293,7 +292,7 @@ impl Reply {
 pub struct Closer(Socket);
 
 impl Closer {
-    /// Does it.
+    /// Closes the connection.
     pub fn close(&self) {
         match &self.0 {
             Socket::Tcp(stream) => stream.shutdown(Shutdown::Both).ok(),

@@ -1,4 +1,4 @@
-//! A server that says what the test tells it to.
+//! A fake server whose replies are chosen by the test.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,8 +11,9 @@ use rustix::net::sockopt::set_socket_linger;
 use crate::Model;
 use crate::frames::take_command;
 
-/// Accepts connections on a port of its own, greets as told, and asks a closure for every answer. Everything it
-/// gets is recorded. All of its threads have ended when it is dropped.
+/// A server on a free port that performs the given handshake, and calls a closure for every other reply.
+///
+/// It records all commands. Dropping it joins all of its threads.
 #[derive(Debug)]
 pub struct ScriptedServer {
     shared: Arc<Shared>,
@@ -20,104 +21,103 @@ pub struct ScriptedServer {
     acceptor: Option<JoinHandle<()>>,
 }
 
-/// A command to be answered.
+/// A command that the server has received.
 #[derive(Clone, Debug)]
-pub struct Call {
-    /// The connection it came on, counted from 0.
+pub struct ReceivedCommand {
+    /// The index of its connection, counted from 0.
     pub connection: usize,
     /// Whether the connection speaks RESP3.
     pub resp3: bool,
-    /// When it was complete.
+    /// The time at which it was completely received.
     pub at: Instant,
     /// The command and its arguments.
     pub args: Vec<Vec<u8>>,
 }
 
-/// What is done about a command.
+/// How the server reacts to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// These bytes are sent as they are; none are a reply that never comes.
+pub enum ScriptedReply {
+    /// Sends these bytes unchanged. If there are none, the connection stalls: see [`Self::stall`].
     Bytes(Vec<u8>),
-    /// These bytes are sent, then the connection is closed.
+    /// Sends these bytes, then closes the connection.
     Last(Vec<u8>),
-    /// The connection is closed.
+    /// Closes the connection.
     Close,
-    /// The connection is reset.
+    /// Resets the connection.
     Reset,
 }
 
-/// How a connection is greeted. `HELLO`, `AUTH`, `CLIENT` and `SELECT` are answered here, everything else by the
-/// closure.
+/// The settings for the replies to `HELLO`, `AUTH`, `CLIENT` and `SELECT`. These commands do not reach the closure.
 #[derive(Clone, Debug)]
 pub struct Handshake {
-    /// What comes of HELLO.
+    /// The reaction to `HELLO`.
     pub hello: Hello,
-    /// User and password, if any are asked for.
+    /// The required user and password, if any.
     pub credentials: Option<(String, String)>,
-    /// What it calls itself in its greeting.
+    /// The server name in the reply to `HELLO`.
     pub server: String,
-    /// The version it says it has.
+    /// The version in the reply to `HELLO`.
     pub version: String,
 }
 
-/// What comes of HELLO.
+/// How the server reacts to `HELLO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hello {
-    /// Versions 2 and 3 are spoken.
+    /// It supports RESP2 and RESP3.
     Accepted,
-    /// As a server that has never heard of it.
+    /// It does not know the command.
     Unknown,
-    /// As a server that only speaks version 2.
+    /// It supports only RESP2.
     NoProto,
-    /// As a server whose user may not say it.
+    /// The user has no permission for the command.
     NotPermitted,
 }
 
-/// What is said, without listening, by a server that is no Redis at all.
+/// A server that does not speak RESP. It reacts in the same way to any input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stranger {
-    /// A web server that was sent something odd.
+pub enum OtherProtocol {
+    /// A web server, which replies `400 Bad Request`.
     Http,
-    /// A TLS server that was not sent a handshake.
+    /// A TLS server, which replies with a fatal alert.
     Tls,
-    /// A server that greets in a language of its own.
+    /// An SSH server, which sends its version.
     Ssh,
-    /// One that accepts and never says anything.
+    /// A server that accepts connections and never replies.
     Silent,
 }
 
 impl ScriptedServer {
-    /// Starts one whose every answer comes from the closure.
+    /// Starts a server that gets its replies from the closure.
     ///
     /// # Errors
-    /// When no port can be had.
-    pub fn start<A: Into<Answer>>(
+    /// If no port is available.
+    pub fn start<A: Into<ScriptedReply>>(
         handshake: Handshake,
-        mut answer: impl FnMut(&Call) -> A + Send + 'static,
+        mut reply: impl FnMut(&ReceivedCommand) -> A + Send + 'static,
     ) -> io::Result<Self> {
         Self::launch(Behaviour::Scripted(
             handshake,
-            Mutex::new(Box::new(move |call| answer(call).into())),
+            Mutex::new(Box::new(move |command| reply(command).into())),
         ))
     }
 
-    /// Starts one that behaves as the model does.
+    /// Starts a server that gets its replies from the model.
     ///
     /// # Errors
-    /// When no port can be had.
+    /// If no port is available.
     pub fn model(handshake: Handshake, mut model: Model) -> io::Result<Self> {
-        Self::start(handshake, move |call| model.answer(call))
+        Self::start(handshake, move |command| model.reply(command))
     }
 
-    /// Starts something else than a Redis server.
+    /// Starts a server that does not speak RESP.
     ///
     /// # Errors
-    /// When no port can be had.
-    pub fn stranger(stranger: Stranger) -> io::Result<Self> {
-        Self::launch(Behaviour::Stranger(stranger))
+    /// If no port is available.
+    pub fn other_protocol(protocol: OtherProtocol) -> io::Result<Self> {
+        Self::launch(Behaviour::OtherProtocol(protocol))
     }
 
-    /// Where it listens.
+    /// Returns the address of the server.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.address
@@ -129,29 +129,35 @@ impl ScriptedServer {
         format!("redis://{}/", self.address)
     }
 
-    /// Every command it got, the greeting's too, in the order they were complete.
+    /// Returns all received commands in order, including those of the handshake.
     #[must_use]
-    pub fn commands(&self) -> Vec<Call> {
+    pub fn commands(&self) -> Vec<ReceivedCommand> {
         self.shared.lock().calls.clone()
     }
 
-    /// How many connections were made.
+    /// Returns the number of accepted connections.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.shared.lock().accepted
     }
 
-    /// Waits until that many commands came that meet the condition; whether they did.
+    /// Waits until `count` received commands meet the condition. Returns `false` on timeout.
     #[must_use]
     pub fn wait_for(
         &self,
         count: usize,
         within: Duration,
-        condition: impl Fn(&Call) -> bool,
+        condition: impl Fn(&ReceivedCommand) -> bool,
     ) -> bool {
         let until = Instant::now() + within;
         let mut state = self.shared.lock();
-        while state.calls.iter().filter(|call| condition(call)).count() < count {
+        while state
+            .calls
+            .iter()
+            .filter(|command| condition(command))
+            .count()
+            < count
+        {
             let Some(left) = until.checked_duration_since(Instant::now()) else {
                 return false;
             };
@@ -161,7 +167,7 @@ impl ScriptedServer {
         true
     }
 
-    /// Sends bytes nobody asked for on every open connection.
+    /// Sends unsolicited bytes on every open connection.
     pub fn push(&self, bytes: &[u8]) {
         for stream in &self.shared.lock().open {
             (&**stream).write_all(bytes).ok();
@@ -211,14 +217,14 @@ impl Drop for ScriptedServer {
     }
 }
 
-impl Call {
+impl ReceivedCommand {
     /// The command's name, in upper case.
     #[must_use]
     pub fn name(&self) -> String {
         self.arg(0).to_ascii_uppercase()
     }
 
-    /// Whether this is the command's name, in any case.
+    /// Returns whether the command has this name, ignoring case.
     #[must_use]
     pub fn is(&self, name: &str) -> bool {
         self.args
@@ -226,14 +232,14 @@ impl Call {
             .is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
     }
 
-    /// Whether an argument is this word, in any case.
+    /// Returns whether any argument equals `word`, ignoring case.
     #[must_use]
     pub fn has(&self, word: &str) -> bool {
         let mut arguments = self.args.iter().skip(1);
         arguments.any(|arg| arg.eq_ignore_ascii_case(word.as_bytes()))
     }
 
-    /// An argument, as text; empty if there is none.
+    /// Returns an argument as text, or an empty string if it is missing.
     #[must_use]
     pub fn arg(&self, index: usize) -> String {
         let bytes = self.args.get(index).map_or(&[][..], Vec::as_slice);
@@ -241,7 +247,7 @@ impl Call {
     }
 }
 
-impl Answer {
+impl ScriptedReply {
     /// `+OK`
     #[must_use]
     pub fn ok() -> Self {
@@ -266,36 +272,36 @@ impl Answer {
         Self::Bytes(format!(":{number}\r\n").into_bytes())
     }
 
-    /// A string of that length and bytes.
+    /// A bulk string.
     #[must_use]
     pub fn bulk(bytes: &[u8]) -> Self {
-        let mut answer = format!("${}\r\n", bytes.len()).into_bytes();
-        answer.extend_from_slice(bytes);
-        answer.extend_from_slice(b"\r\n");
-        Self::Bytes(answer)
+        let mut reply = format!("${}\r\n", bytes.len()).into_bytes();
+        reply.extend_from_slice(bytes);
+        reply.extend_from_slice(b"\r\n");
+        Self::Bytes(reply)
     }
 
     /// The null of the protocol in use.
     #[must_use]
-    pub fn null(call: &Call) -> Self {
-        let null: &[u8] = if call.resp3 { b"_\r\n" } else { b"$-1\r\n" };
+    pub fn null(command: &ReceivedCommand) -> Self {
+        let null: &[u8] = if command.resp3 { b"_\r\n" } else { b"$-1\r\n" };
         Self::Bytes(null.to_vec())
     }
 
-    /// A reply that never comes, and no other behind it.
+    /// No reply to this command, or to any later command on its connection.
     #[must_use]
     pub const fn stall() -> Self {
         Self::Bytes(Vec::new())
     }
 }
 
-impl From<Vec<u8>> for Answer {
+impl From<Vec<u8>> for ScriptedReply {
     fn from(bytes: Vec<u8>) -> Self {
         Self::Bytes(bytes)
     }
 }
 
-impl From<&str> for Answer {
+impl From<&str> for ScriptedReply {
     fn from(text: &str) -> Self {
         Self::Bytes(text.as_bytes().to_vec())
     }
@@ -313,7 +319,7 @@ impl Default for Handshake {
 }
 
 impl Handshake {
-    /// One with this reaction to HELLO.
+    /// Returns a handshake with this reaction to `HELLO`.
     #[must_use]
     pub fn with_hello(hello: Hello) -> Self {
         Self {
@@ -322,7 +328,7 @@ impl Handshake {
         }
     }
 
-    /// One that asks for this user and password.
+    /// Returns a handshake that requires this user and password.
     #[must_use]
     pub fn with_password(user: &str, password: &str) -> Self {
         Self {
@@ -331,71 +337,80 @@ impl Handshake {
         }
     }
 
-    /// The answer to a command of the handshake, or to any that comes before a password that must come first.
-    fn answer(&self, call: &mut Call, known: &mut bool) -> Option<Answer> {
-        if call.is("HELLO") {
-            return Some(self.greet(call, known));
+    /// Returns the reply to a handshake command, or `NOAUTH` if a required password was not sent yet. Otherwise returns `None`.
+    fn reply(
+        &self,
+        command: &mut ReceivedCommand,
+        is_authenticated: &mut bool,
+    ) -> Option<ScriptedReply> {
+        if command.is("HELLO") {
+            return Some(self.greet(command, is_authenticated));
         }
-        if call.is("AUTH") {
-            let given = match call.args.len() {
-                2 => ("default".to_owned(), call.arg(1)),
-                _ => (call.arg(1), call.arg(2)),
+        if command.is("AUTH") {
+            let given = match command.args.len() {
+                2 => ("default".to_owned(), command.arg(1)),
+                _ => (command.arg(1), command.arg(2)),
             };
-            return Some(self.check(&given, known));
+            return Some(self.check(&given, is_authenticated));
         }
-        if self.credentials.is_some() && !*known {
-            return Some(Answer::error("NOAUTH Authentication required."));
+        if self.credentials.is_some() && !*is_authenticated {
+            return Some(ScriptedReply::error("NOAUTH Authentication required."));
         }
-        if call.is("CLIENT") && call.has("ID") {
-            return Some(Answer::int(i64::try_from(call.connection).unwrap_or(0) + 1));
+        if command.is("CLIENT") && command.has("ID") {
+            return Some(ScriptedReply::int(
+                i64::try_from(command.connection).unwrap_or(0) + 1,
+            ));
         }
-        (call.is("CLIENT") || call.is("SELECT")).then(Answer::ok)
+        (command.is("CLIENT") || command.is("SELECT")).then(ScriptedReply::ok)
     }
 
-    fn greet(&self, call: &mut Call, known: &mut bool) -> Answer {
+    fn greet(&self, command: &mut ReceivedCommand, is_authenticated: &mut bool) -> ScriptedReply {
         match self.hello {
             Hello::Accepted => {}
             Hello::NoProto => {
-                return Answer::error("NOPROTO unsupported protocol version");
+                return ScriptedReply::error("NOPROTO unsupported protocol version");
             }
             Hello::Unknown => {
-                return Answer::error(
+                return ScriptedReply::error(
                     "ERR unknown command `HELLO`, with args beginning with: `3`, ",
                 );
             }
             Hello::NotPermitted => {
-                return Answer::error(
+                return ScriptedReply::error(
                     "NOPERM User default has no permissions to run the 'hello' command",
                 );
             }
         }
-        let auth = call
+        let auth = command
             .args
             .iter()
             .position(|arg| arg.eq_ignore_ascii_case(b"AUTH"));
         if let Some(at) = auth {
-            let answer = self.check(&(call.arg(at + 1), call.arg(at + 2)), known);
-            if answer != Answer::ok() {
-                return answer;
+            let reply = self.check(
+                &(command.arg(at + 1), command.arg(at + 2)),
+                is_authenticated,
+            );
+            if reply != ScriptedReply::ok() {
+                return reply;
             }
         }
-        if self.credentials.is_some() && !*known {
-            return Answer::error(
+        if self.credentials.is_some() && !*is_authenticated {
+            return ScriptedReply::error(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> \
                  AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
                  version at the same time",
             );
         }
-        match call.arg(1).as_str() {
-            "3" => call.resp3 = true,
-            "2" => call.resp3 = false,
+        match command.arg(1).as_str() {
+            "3" => command.resp3 = true,
+            "2" => command.resp3 = false,
             "" => {}
-            _ => return Answer::error("NOPROTO unsupported protocol version"),
+            _ => return ScriptedReply::error("NOPROTO unsupported protocol version"),
         }
-        let (head, proto) = if call.resp3 { ("%7", 3) } else { ("*14", 2) };
+        let (head, proto) = if command.resp3 { ("%7", 3) } else { ("*14", 2) };
         let (server, version) = (&self.server, &self.version);
-        let id = call.connection + 1;
-        Answer::Bytes(
+        let id = command.connection + 1;
+        ScriptedReply::Bytes(
             format!(
                 "{head}\r\n+server\r\n+{server}\r\n+version\r\n+{version}\r\n+proto\r\n:{proto}\r\n+id\r\n:{id}\r\n\
                  +mode\r\n+standalone\r\n+role\r\n+master\r\n+modules\r\n*0\r\n"
@@ -404,28 +419,28 @@ impl Handshake {
         )
     }
 
-    fn check(&self, given: &(String, String), known: &mut bool) -> Answer {
+    fn check(&self, given: &(String, String), is_authenticated: &mut bool) -> ScriptedReply {
         match &self.credentials {
-            None => Answer::error(
+            None => ScriptedReply::error(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
                  configuration is correct?",
             ),
             Some(wanted) if wanted == given => {
-                *known = true;
-                Answer::ok()
+                *is_authenticated = true;
+                ScriptedReply::ok()
             }
-            Some(_) => {
-                Answer::error("WRONGPASS invalid username-password pair or user is disabled.")
-            }
+            Some(_) => ScriptedReply::error(
+                "WRONGPASS invalid username-password pair or user is disabled.",
+            ),
         }
     }
 }
 
-type Script = Box<dyn FnMut(&Call) -> Answer + Send>;
+type Script = Box<dyn FnMut(&ReceivedCommand) -> ScriptedReply + Send>;
 
 enum Behaviour {
     Scripted(Handshake, Mutex<Script>),
-    Stranger(Stranger),
+    OtherProtocol(OtherProtocol),
 }
 
 struct Shared {
@@ -442,7 +457,7 @@ impl std::fmt::Debug for Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    calls: Vec<Call>,
+    calls: Vec<ReceivedCommand>,
     open: Vec<Arc<TcpStream>>,
     handles: Vec<JoinHandle<()>>,
     accepted: usize,
@@ -466,7 +481,7 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener) {
         let shared = Arc::clone(shared);
         state.handles.push(thread::spawn(move || {
             serve(&shared, &stream, connection);
-            // Closed when nobody has it any more; a reset needs that.
+            // A reset is sent only when the last reference to the socket is dropped.
             let other = |open: &Arc<TcpStream>| !Arc::ptr_eq(open, &stream);
             shared.lock().open.retain(other);
         }));
@@ -474,7 +489,7 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener) {
 }
 
 fn serve(shared: &Shared, mut stream: &TcpStream, connection: usize) {
-    let (mut known, mut resp3, mut stalled) = (false, false, false);
+    let (mut is_authenticated, mut resp3, mut stalled) = (false, false, false);
     let mut buffer = Vec::new();
     let mut bytes = vec![0; 16 * 1024];
     loop {
@@ -484,9 +499,9 @@ fn serve(shared: &Shared, mut stream: &TcpStream, connection: usize) {
         };
         let (handshake, script) = match &shared.behaviour {
             Behaviour::Scripted(handshake, script) => (handshake, script),
-            Behaviour::Stranger(Stranger::Silent) => continue,
-            Behaviour::Stranger(stranger) => {
-                stream.write_all(stranger.says()).ok();
+            Behaviour::OtherProtocol(OtherProtocol::Silent) => continue,
+            Behaviour::OtherProtocol(protocol) => {
+                stream.write_all(protocol.reply_bytes()).ok();
                 return;
             }
         };
@@ -501,25 +516,25 @@ fn serve(shared: &Shared, mut stream: &TcpStream, connection: usize) {
                     return;
                 }
             };
-            let mut call = Call {
+            let mut command = ReceivedCommand {
                 connection,
                 resp3,
                 at: Instant::now(),
                 args,
             };
-            shared.lock().calls.push(call.clone());
+            shared.lock().calls.push(command.clone());
             shared.changed.notify_all();
-            let answer = handshake.answer(&mut call, &mut known);
-            resp3 = call.resp3;
-            let answer = answer.unwrap_or_else(|| {
+            let reply = handshake.reply(&mut command, &mut is_authenticated);
+            resp3 = command.resp3;
+            let reply = reply.unwrap_or_else(|| {
                 let mut script = script.lock().unwrap_or_else(PoisonError::into_inner);
-                script(&call)
+                script(&command)
             });
-            let (bytes, last) = match answer {
-                Answer::Bytes(bytes) => (bytes, false),
-                Answer::Last(bytes) => (bytes, true),
-                Answer::Close => return,
-                Answer::Reset => {
+            let (bytes, last) = match reply {
+                ScriptedReply::Bytes(bytes) => (bytes, false),
+                ScriptedReply::Last(bytes) => (bytes, true),
+                ScriptedReply::Close => return,
+                ScriptedReply::Reset => {
                     set_socket_linger(stream, Some(Duration::ZERO)).ok();
                     return;
                 }
@@ -532,8 +547,8 @@ fn serve(shared: &Shared, mut stream: &TcpStream, connection: usize) {
     }
 }
 
-impl Stranger {
-    const fn says(self) -> &'static [u8] {
+impl OtherProtocol {
+    const fn reply_bytes(self) -> &'static [u8] {
         match self {
             Self::Http => {
                 b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/html\r\nContent-Length: 11\r\n\

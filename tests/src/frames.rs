@@ -1,17 +1,17 @@
-//! Counting whole frames in a stream of RESP bytes, however they are cut up.
+//! Counts complete frames in a stream of RESP bytes, which may be split anywhere.
 
-/// Counts frames: commands one way, replies and pushes the other.
+/// Counts frames: commands, replies and pushes.
 #[derive(Clone, Debug, Default)]
 pub struct FrameCounter {
     line: Vec<u8>,
     body: u64,
-    // How many elements each open aggregate still wants.
+    // The number of missing elements of each open aggregate.
     open: Vec<u64>,
     frames: u64,
 }
 
 impl FrameCounter {
-    /// Takes more bytes and returns how many frames have ended in all.
+    /// Processes more bytes. Returns the total number of complete frames.
     pub fn feed(&mut self, mut bytes: &[u8]) -> u64 {
         while let Some(&byte) = bytes.first() {
             if self.body > 0 {
@@ -63,10 +63,10 @@ impl FrameCounter {
     }
 }
 
-/// Takes the first whole command out of a buffer.
+/// Removes the first complete command from a buffer.
 ///
 /// # Errors
-/// When the buffer does not begin with a command as every client sends them.
+/// If the buffer does not begin with an array of bulk strings.
 pub fn take_command(buffer: &mut Vec<u8>) -> Result<Option<Vec<Vec<u8>>>, String> {
     let mut at = 0;
     let Some(count) = take_number(buffer, &mut at, b'*')? else {
@@ -91,7 +91,7 @@ fn take_number(buffer: &[u8], at: &mut usize, kind: u8) -> Result<Option<usize>,
     let rest = &buffer[*at..];
     match rest.first() {
         None => return Ok(None),
-        Some(&first) if first != kind => return Err(format!("a byte {first} in place of {kind}")),
+        Some(&first) if first != kind => return Err(format!("expected byte {kind}, got {first}")),
         Some(_) => {}
     }
     let Some(end) = rest.iter().position(|&byte| byte == b'\n') else {

@@ -1,13 +1,15 @@
-//! The test harness: real servers, an independent client, a proxy that misbehaves, and a scripted server.
+//! The test harness: real servers, an independent client, a proxy that injects faults, and a scripted server.
 //!
-//! Nothing here shares code with what it tests; only `tenure` and `rows` use it, as a program would. Everything may run in parallel: no
-//! fixed ports, no shared folders, and what a test starts ends with it.
+//! The harness shares no code with the library. Only `tenure` and `rows` use the library, through its public API.
+//!
+//! Tests can run in parallel: there are no fixed ports and no shared folders. Everything that a test starts ends with the test.
 
 #![forbid(unsafe_code)]
 
 pub mod certificates;
 pub mod client;
 pub mod fake;
+pub mod faults;
 pub mod frames;
 pub mod model;
 pub mod monitor;
@@ -17,22 +19,21 @@ pub mod replica;
 pub mod rows;
 pub mod server;
 pub mod tenure;
-pub mod trouble;
 
-pub use certificates::{Authority, Pair};
+pub use certificates::{Authority, CertifiedKey};
 pub use client::{Client, Reply};
-pub use fake::{Answer, Call, Handshake, Hello, ScriptedServer};
+pub use fake::{Handshake, Hello, ReceivedCommand, ScriptedReply, ScriptedServer};
 pub use model::Model;
-pub use monitor::{Monitor, Seen};
+pub use monitor::{ExecutedCommand, Monitor};
 pub use proxy::{Cut, Proxy, Side};
 pub use server::Server;
-pub use tenure::{Observed, Recorder, Tenure, Watch, key_of};
+pub use tenure::{CommandLog, Observed, Recorder, TestClient, key_of};
 pub use xtask::servers::ServerKind;
 
-/// Whatever went wrong in a test, in words.
+/// Any error in a test.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Polls until the condition holds; whether it did within the time.
+/// Polls until the condition is true. Returns `false` on timeout.
 pub fn eventually(within: std::time::Duration, mut condition: impl FnMut() -> bool) -> bool {
     let until = std::time::Instant::now() + within;
     loop {

@@ -1,14 +1,15 @@
-//! A tiny Redis in memory, for a scripted server that answers one command wrongly and the rest rightly.
+//! A minimal Redis in memory. With it, a scripted server can reply wrongly to one command and correctly to all others.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use crate::ServerKind;
-use crate::fake::{Answer, Call};
+use crate::fake::{ReceivedCommand, ScriptedReply};
 
-/// Strings with a TTL, and the commands of one kind of server on them. It runs no scripts: EVALSHA finds none,
-/// and EVAL is a fault to be set.
+/// Stores strings with a TTL, and executes the commands of one kind of server.
+///
+/// It runs no scripts. `EVALSHA` gets `NOSCRIPT`, and the reply to `EVAL` must be set with [`Self::fault`].
 pub struct Model {
     kind: ServerKind,
     keys: HashMap<Vec<u8>, Entry>,
@@ -17,18 +18,18 @@ pub struct Model {
 
 struct Entry {
     value: Vec<u8>,
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
 struct Fault {
-    matches: Box<dyn Fn(&Call) -> bool + Send>,
-    which: RangeInclusive<usize>,
+    matches: Box<dyn Fn(&ReceivedCommand) -> bool + Send>,
+    occurrences: RangeInclusive<usize>,
     seen: usize,
-    answer: Answer,
+    reply: ScriptedReply,
 }
 
 impl Model {
-    /// One that knows the commands this kind of server knows.
+    /// Creates a model that supports the commands of this kind of server.
     #[must_use]
     pub fn new(kind: ServerKind) -> Self {
         Self {
@@ -38,85 +39,89 @@ impl Model {
         }
     }
 
-    /// The `which`-th commands that meet the condition, counted from 1, get this answer and have no effect.
-    /// The first fault that fits a command is the one that counts it.
+    /// Replies with `answer` to the given occurrences of matching commands, instead of executing them. Occurrences are counted from 1.
+    ///
+    /// If several faults match a command, only the first one counts it.
     #[must_use]
     pub fn fault(
         mut self,
-        which: RangeInclusive<usize>,
-        matches: impl Fn(&Call) -> bool + Send + 'static,
-        answer: impl Into<Answer>,
+        occurrences: RangeInclusive<usize>,
+        matches: impl Fn(&ReceivedCommand) -> bool + Send + 'static,
+        reply: impl Into<ScriptedReply>,
     ) -> Self {
         self.faults.push(Fault {
             matches: Box::new(matches),
-            which,
+            occurrences,
             seen: 0,
-            answer: answer.into(),
+            reply: reply.into(),
         });
         self
     }
 
-    /// A key that is there from the start.
+    /// Adds an initial key.
     #[must_use]
     pub fn key(mut self, key: &str, value: &str, ttl: Option<Duration>) -> Self {
         let entry = Entry {
             value: value.into(),
-            until: ttl.map(|ttl| Instant::now() + ttl),
+            expires_at: ttl.map(|ttl| Instant::now() + ttl),
         };
         self.keys.insert(key.into(), entry);
         self
     }
 
-    /// The answer to a command.
-    pub fn answer(&mut self, call: &Call) -> Answer {
+    /// Executes a command and returns its reply.
+    pub fn reply(&mut self, command: &ReceivedCommand) -> ScriptedReply {
         for fault in &mut self.faults {
-            if (fault.matches)(call) {
+            if (fault.matches)(command) {
                 fault.seen += 1;
-                if fault.which.contains(&fault.seen) {
-                    return fault.answer.clone();
+                if fault.occurrences.contains(&fault.seen) {
+                    return fault.reply.clone();
                 }
                 break;
             }
         }
         let now = Instant::now();
         self.keys
-            .retain(|_, entry| entry.until.is_none_or(|until| until > now));
-        let key = call.args.get(1);
-        match (call.name().as_str(), key) {
-            ("PING", _) => Answer::simple("PONG"),
-            ("GET", Some(key)) => self.value(call, key),
-            ("EXISTS", Some(key)) => Answer::int(self.keys.contains_key(key).into()),
-            ("PTTL", Some(key)) => Answer::int(match self.keys.get(key) {
+            .retain(|_, entry| entry.expires_at.is_none_or(|expires_at| expires_at > now));
+        let key = command.args.get(1);
+        match (command.name().as_str(), key) {
+            ("PING", _) => ScriptedReply::simple("PONG"),
+            ("GET", Some(key)) => self.value(command, key),
+            ("EXISTS", Some(key)) => ScriptedReply::int(self.keys.contains_key(key).into()),
+            ("PTTL", Some(key)) => ScriptedReply::int(match self.keys.get(key) {
                 None => -2,
-                Some(Entry { until: None, .. }) => -1,
                 Some(Entry {
-                    until: Some(until), ..
-                }) => i64::try_from((*until - now).as_millis()).unwrap_or(i64::MAX),
+                    expires_at: None, ..
+                }) => -1,
+                Some(Entry {
+                    expires_at: Some(expires_at),
+                    ..
+                }) => i64::try_from((*expires_at - now).as_millis()).unwrap_or(i64::MAX),
             }),
-            ("SET", Some(key)) => self.set(call, key, now),
-            ("DEL", Some(key)) => Answer::int(self.keys.remove(key).is_some().into()),
-            ("DELEX", Some(key)) if self.kind == ServerKind::Redis86 && call.has("IFEQ") => {
-                self.delete_if(key, call.args.get(3))
+            ("SET", Some(key)) => self.set(command, key, now),
+            ("DEL", Some(key)) => ScriptedReply::int(self.keys.remove(key).is_some().into()),
+            ("DELEX", Some(key)) if self.kind == ServerKind::Redis86 && command.has("IFEQ") => {
+                self.delete_if(key, command.args.get(3))
             }
             ("DELIFEQ", Some(key)) if self.kind == ServerKind::Valkey91 => {
-                self.delete_if(key, call.args.get(2))
+                self.delete_if(key, command.args.get(2))
             }
-            ("EVALSHA", _) => Answer::error("NOSCRIPT No matching script. Please use EVAL."),
-            _ => Answer::error(&format!(
+            ("EVALSHA", _) => ScriptedReply::error("NOSCRIPT No matching script. Please use EVAL."),
+            _ => ScriptedReply::error(&format!(
                 "ERR unknown command '{}', with args beginning with: ",
-                call.arg(0)
+                command.arg(0)
             )),
         }
     }
 
-    fn set(&mut self, call: &Call, key: &[u8], now: Instant) -> Answer {
+    fn set(&mut self, command: &ReceivedCommand, key: &[u8], now: Instant) -> ScriptedReply {
         const SYNTAX: &str = "ERR syntax error";
-        let Some(value) = call.args.get(2) else {
-            return Answer::error("ERR wrong number of arguments for 'set' command");
+        let Some(value) = command.args.get(2) else {
+            return ScriptedReply::error("ERR wrong number of arguments for 'set' command");
         };
         let (mut absent, mut present, mut get) = (false, false, false);
         let (mut equal, mut ttl): (Option<&[u8]>, Option<Duration>) = (None, None);
-        let mut options = call.args[3..].iter();
+        let mut options = command.args[3..].iter();
         while let Some(option) = options.next() {
             match option.to_ascii_uppercase().as_slice() {
                 b"NX" => absent = true,
@@ -131,49 +136,53 @@ impl Model {
                         .and_then(|number| String::from_utf8_lossy(number).parse::<u64>().ok());
                     match number {
                         None => {
-                            return Answer::error("ERR value is not an integer or out of range");
+                            return ScriptedReply::error(
+                                "ERR value is not an integer or out of range",
+                            );
                         }
                         Some(0) => {
-                            return Answer::error("ERR invalid expire time in 'set' command");
+                            return ScriptedReply::error(
+                                "ERR invalid expire time in 'set' command",
+                            );
                         }
                         Some(number) if unit == b"PX" => ttl = Some(Duration::from_millis(number)),
                         Some(number) => ttl = Some(Duration::from_secs(number)),
                     }
                 }
-                _ => return Answer::error(SYNTAX),
+                _ => return ScriptedReply::error(SYNTAX),
             }
         }
         let old = self.keys.get(key).map(|entry| entry.value.as_slice());
         let refused = (absent && old.is_some())
             || (present && old.is_none())
             || equal.is_some_and(|equal| old != Some(equal));
-        let answer = match (get, refused) {
-            (true, _) => self.value(call, key),
-            (false, true) => Answer::null(call),
-            (false, false) => Answer::ok(),
+        let reply = match (get, refused) {
+            (true, _) => self.value(command, key),
+            (false, true) => ScriptedReply::null(command),
+            (false, false) => ScriptedReply::ok(),
         };
         if !refused {
             let entry = Entry {
                 value: value.clone(),
-                until: ttl.map(|ttl| now + ttl),
+                expires_at: ttl.map(|ttl| now + ttl),
             };
             self.keys.insert(key.to_vec(), entry);
         }
-        answer
+        reply
     }
 
-    fn delete_if(&mut self, key: &[u8], value: Option<&Vec<u8>>) -> Answer {
+    fn delete_if(&mut self, key: &[u8], value: Option<&Vec<u8>>) -> ScriptedReply {
         let equal = self.keys.get(key).map(|entry| &entry.value) == value && value.is_some();
         if equal {
             self.keys.remove(key);
         }
-        Answer::int(equal.into())
+        ScriptedReply::int(equal.into())
     }
 
-    fn value(&self, call: &Call, key: &[u8]) -> Answer {
+    fn value(&self, command: &ReceivedCommand, key: &[u8]) -> ScriptedReply {
         match self.keys.get(key) {
-            Some(entry) => Answer::bulk(&entry.value),
-            None => Answer::null(call),
+            Some(entry) => ScriptedReply::bulk(&entry.value),
+            None => ScriptedReply::null(command),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Every command a server gets, as the server sees it.
+//! Records the commands that a real server executes.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::client::Closer;
 use crate::{Client, Failure, Reply};
 
-/// Collects what `MONITOR` says until it is dropped.
+/// Records the output of `MONITOR` until it is dropped.
 #[derive(Debug)]
 pub struct Monitor {
     shared: Arc<Shared>,
@@ -17,10 +17,10 @@ pub struct Monitor {
 
 /// A command a server executed.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Seen {
+pub struct ExecutedCommand {
     /// Seconds since 1970 by the server's clock.
     pub at: f64,
-    /// The address it came from, or `lua` for one a script called.
+    /// The address of the client, or `lua` if a script called the command.
     pub from: String,
     /// The command and its arguments.
     pub args: Vec<Vec<u8>>,
@@ -28,18 +28,18 @@ pub struct Seen {
 
 #[derive(Debug, Default)]
 struct Shared {
-    seen: Mutex<Vec<Seen>>,
+    seen: Mutex<Vec<ExecutedCommand>>,
     changed: Condvar,
 }
 
 impl Monitor {
-    /// Turns a connection into a monitor. Commands sent after this returns are seen.
+    /// Turns a connection into a monitor. It records all commands that are sent after this call returns.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// If the server refuses.
     pub fn start(mut client: Client) -> Result<Self, Failure> {
         client.ok(&["MONITOR"])?;
-        client.patience(None)?;
+        client.set_reply_timeout(None)?;
         let closer = client.closer()?;
         let shared = Arc::new(Shared::default());
         let thread = thread::spawn({
@@ -47,7 +47,7 @@ impl Monitor {
             move || {
                 while let Ok(reply) = client.receive() {
                     if let Reply::Simple(line) = reply
-                        && let Some(seen) = Seen::parse(&line)
+                        && let Some(seen) = ExecutedCommand::parse(&line)
                     {
                         shared.lock().push(seen);
                         shared.changed.notify_all();
@@ -62,31 +62,31 @@ impl Monitor {
         })
     }
 
-    /// Everything seen so far.
+    /// Returns all recorded commands.
     #[must_use]
-    pub fn commands(&self) -> Vec<Seen> {
+    pub fn commands(&self) -> Vec<ExecutedCommand> {
         self.shared.lock().clone()
     }
 
-    /// Everything seen so far that names this key anywhere.
+    /// Returns the recorded commands that have `key` as an argument.
     #[must_use]
-    pub fn about(&self, key: &str) -> Vec<Seen> {
-        let names = |seen: &&Seen| seen.args.iter().any(|arg| arg == key.as_bytes());
-        self.shared.lock().iter().filter(names).cloned().collect()
+    pub fn commands_with_key(&self, key: &str) -> Vec<ExecutedCommand> {
+        let has_key = |seen: &&ExecutedCommand| seen.args.iter().any(|arg| arg == key.as_bytes());
+        self.shared.lock().iter().filter(has_key).cloned().collect()
     }
 
-    /// Forgets what was seen so far.
+    /// Discards the recorded commands.
     pub fn clear(&self) {
         self.shared.lock().clear();
     }
 
-    /// Waits until that many commands were seen that meet the condition; whether there were.
+    /// Waits until `count` recorded commands meet the condition. Returns `false` on timeout.
     #[must_use]
     pub fn wait_for(
         &self,
         count: usize,
         within: Duration,
-        condition: impl Fn(&Seen) -> bool,
+        condition: impl Fn(&ExecutedCommand) -> bool,
     ) -> bool {
         let until = Instant::now() + within;
         let mut seen = self.shared.lock();
@@ -112,14 +112,14 @@ impl Drop for Monitor {
     }
 }
 
-impl Seen {
+impl ExecutedCommand {
     /// The command's name, in upper case.
     #[must_use]
     pub fn name(&self) -> String {
         self.arg(0).to_ascii_uppercase()
     }
 
-    /// An argument, as text; empty if there is none.
+    /// Returns an argument as text, or an empty string if it is missing.
     #[must_use]
     pub fn arg(&self, index: usize) -> String {
         let bytes = self.args.get(index).map_or(&[][..], Vec::as_slice);
@@ -140,13 +140,13 @@ impl Seen {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Vec<Seen>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<ExecutedCommand>> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The quoted words of a line, with the server's escapes undone. Valkey 8.1 does not escape quotes, so a word
-/// ends at a quote only when the next word or nothing follows.
+/// Returns the quoted words of a line, unescaped. Valkey 8.1 does not escape quotes, so a quote ends a word only before a space or at the
+/// end of the line.
 fn unquote(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     let mut bytes = line.iter().copied().peekable();
@@ -186,13 +186,24 @@ mod tests {
     #[test]
     fn monitor_line_is_parsed() {
         let line = r#"1700000000.5 [0 127.0.0.1:5000] "set" "k y" "a\"\\\x00\n""#;
-        let seen = Seen::parse(line).unwrap();
+        let seen = ExecutedCommand::parse(line).unwrap();
         assert_eq!(seen.from, "127.0.0.1:5000");
         assert_eq!(seen.name(), "SET");
         assert_eq!(seen.arg(1), "k y");
         assert_eq!(seen.args[2], b"a\"\\\0\n");
-        assert_eq!(Seen::parse(r#"1.0 [0 lua] "GET" "k""#).unwrap().from, "lua");
-        assert_eq!(Seen::parse(r#"1.0 [0 x] "a"b" "c""#).unwrap().args.len(), 2);
-        assert_eq!(Seen::parse("OK"), None);
+        assert_eq!(
+            ExecutedCommand::parse(r#"1.0 [0 lua] "GET" "k""#)
+                .unwrap()
+                .from,
+            "lua"
+        );
+        assert_eq!(
+            ExecutedCommand::parse(r#"1.0 [0 x] "a"b" "c""#)
+                .unwrap()
+                .args
+                .len(),
+            2
+        );
+        assert_eq!(ExecutedCommand::parse("OK"), None);
     }
 }

@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A process started by a test. Dropping it kills it.
+/// A process started by a test. Dropping it kills the process.
 ///
-/// When the test process itself is killed no `Drop` runs. A watcher, a shell that reads from a pipe whose other
-/// end the test process holds, then kills the child and removes its folder. (A parent-death signal would do
-/// as well, but it is sent when the *thread* that started the child ends, and tests are threads.)
+/// If the test process is killed, no `Drop` runs. A watcher then kills the child and removes its folder. The watcher is a shell that waits
+/// for the end of a pipe from the test process.
+///
+/// A parent-death signal is not suitable: it is sent when the *thread* that started the child ends, and tests run on threads.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -24,9 +25,9 @@ impl Process {
     /// Starts a program in a folder, which is removed if the test process is killed.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// If it cannot be started.
     pub fn start(program: &str, arguments: &[String], folder: &Path) -> io::Result<Self> {
-        // The child waits for a word before it becomes the program, so that it is never without its watcher.
+        // The child waits for a line before it executes the program, so the program never runs without its watcher.
         let mut child = Command::new("sh")
             .args(["-c", "read go && exec \"$@\" </dev/null", "sh", program])
             .args(arguments)
@@ -35,7 +36,7 @@ impl Process {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // Not in the test's process group: a signal to the group must not reach one without the other.
+            // A signal to the process group of the test must reach neither the child nor its watcher.
             .process_group(0)
             .spawn()?;
         let watched = Command::new("sh")
@@ -59,26 +60,26 @@ impl Process {
             }
         };
         let mut process = Self { child, watcher };
-        let mut word = process.child.stdin.take().expect("it is piped");
-        word.write_all(b"go\n")?;
+        let mut input = process.child.stdin.take().expect("it is piped");
+        input.write_all(b"go\n")?;
         Ok(process)
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, if the process has ended.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// When it is gone.
+    /// If the process no longer exists.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         let pid = i32::try_from(self.pid()).ok().and_then(Pid::from_raw);
         let pid = pid.ok_or_else(|| io::Error::other("no such process id"))?;
@@ -88,7 +89,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The watcher first: once the child is waited for, its id may be another process.
+        // Kill the watcher first. After the child is reaped, another process may get its ID.
         self.watcher.kill().ok();
         self.watcher.wait().ok();
         self.child.kill().ok();
@@ -101,12 +102,11 @@ impl Drop for Process {
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// Makes one. Its name is short because a Unix socket's path has to be.
+    /// Creates a folder. Its name is short, because the path of a Unix socket has a length limit.
     ///
     /// # Errors
-    /// When it cannot be made.
+    /// If it cannot be created.
     pub fn new() -> io::Result<Self> {
-        // Only a name is taken from this; the folder is new whatever it gives.
         static NEXT: AtomicU64 = AtomicU64::new(0);
         loop {
             let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -119,7 +119,7 @@ impl Folder {
         }
     }
 
-    /// Where it is.
+    /// Returns the path of the folder.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0

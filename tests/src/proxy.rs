@@ -1,4 +1,4 @@
-//! A network that misbehaves on command: a TCP proxy in front of a real server.
+//! A TCP proxy that injects network faults between a client and a real server.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
@@ -11,8 +11,9 @@ use rustix::net::sockopt::set_socket_linger;
 
 use crate::frames::FrameCounter;
 
-/// Forwards every connection to one address. What it does to the bytes is changed at any time by its methods,
-/// for the connections there are and those to come. All of its threads have ended when it is dropped.
+/// Forwards every connection to one address.
+///
+/// Faults can be changed at any time, and apply to existing and new connections. Dropping the proxy joins all of its threads.
 #[derive(Debug)]
 pub struct Proxy {
     shared: Arc<Shared>,
@@ -20,10 +21,10 @@ pub struct Proxy {
     acceptor: Option<JoinHandle<()>>,
 }
 
-/// So many bytes arrive one at a time.
-const TRICKLE: usize = 32;
+/// The number of bytes at the end of a chunk that [`Proxy::trickle`] forwards one at a time.
+const TRICKLED_BYTES: usize = 32;
 
-/// Which way bytes go.
+/// The direction of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// From the client: requests.
@@ -35,13 +36,13 @@ pub enum Side {
 /// How a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// As after an orderly close.
+    /// An orderly close.
     Fin,
-    /// As after a crash.
+    /// A reset, as after a crash.
     Reset,
 }
 
-/// What went through, over all connections.
+/// The traffic of all connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Connections accepted.
@@ -52,22 +53,22 @@ pub struct Counts {
     pub to_client: Flow,
 }
 
-/// What went one way.
+/// The traffic in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
-    /// Bytes the proxy has got.
+    /// Bytes received.
     pub received: u64,
-    /// Bytes it has passed on.
+    /// Bytes forwarded.
     pub forwarded: u64,
-    /// Whole commands, or replies and pushes, it has got.
+    /// Complete commands, replies or pushes received.
     pub frames: u64,
 }
 
 impl Proxy {
-    /// Starts one in front of an address.
+    /// Starts a proxy that forwards to `upstream`.
     ///
     /// # Errors
-    /// When no port can be had.
+    /// If no port is available.
     pub fn start(upstream: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
@@ -84,7 +85,7 @@ impl Proxy {
         })
     }
 
-    /// Where clients connect to.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.address
@@ -102,49 +103,50 @@ impl Proxy {
         format!("redis://{}/", self.address)
     }
 
-    /// Bytes that way arrive this much later; their order stays.
+    /// Delays the bytes in one direction, without reordering them.
     pub fn delay(&self, side: Side, delay: Duration) {
         self.control(side, |control| control.delay = delay);
     }
 
-    /// Bytes that way are kept until [`Self::release`].
+    /// Buffers the bytes in one direction until [`Self::release`].
     pub fn hold(&self, side: Side) {
         self.control(side, |control| control.hold = true);
     }
 
-    /// Lets go of what is held and holds no more.
+    /// Forwards the buffered bytes and stops buffering.
     pub fn release(&self, side: Side) {
         self.control(side, |control| control.hold = false);
     }
 
-    /// Bytes that way vanish, or not any more.
-    pub fn swallow(&self, side: Side, swallow: bool) {
-        self.control(side, |control| control.swallow = swallow);
+    /// Sets whether the bytes in one direction are discarded.
+    pub fn discard(&self, side: Side, discard: bool) {
+        self.control(side, |control| control.discard = discard);
     }
 
-    /// Connections are accepted, and nothing ever comes of them.
+    /// Sets whether the bytes in both directions are discarded. Connections are still accepted.
     pub fn black_hole(&self, on: bool) {
-        self.swallow(Side::ToServer, on);
-        self.swallow(Side::ToClient, on);
+        self.discard(Side::ToServer, on);
+        self.discard(Side::ToClient, on);
     }
 
-    /// Bytes that way arrive one at a time: the last 32 of what came together, so that a long reply does not take seconds
-    /// on a busy machine.
+    /// Sets whether the bytes in one direction are forwarded one at a time.
+    ///
+    /// This applies only to the last 32 bytes of each chunk. Otherwise a long reply would take seconds on a busy machine.
     pub fn trickle(&self, side: Side, on: bool) {
         self.control(side, |control| control.trickle = on);
     }
 
-    /// New connections lead to this address.
+    /// Forwards new connections to this address.
     pub fn redirect(&self, upstream: SocketAddr) {
         self.shared.lock().upstream = Some(upstream);
     }
 
-    /// New connections are reset at once, or not any more.
+    /// Sets whether new connections are reset at once.
     pub fn refuse(&self, on: bool) {
         self.shared.lock().refuse = on;
     }
 
-    /// Ends every connection, on both sides; what is on its way is lost. Done when it returns.
+    /// Ends every connection on both sides, and waits until they are closed. Bytes in flight are lost.
     pub fn cut(&self, how: Cut) {
         let mut state = self.shared.lock();
         let links = std::mem::take(&mut state.links);
@@ -153,20 +155,20 @@ impl Proxy {
             kill(&link.server, how);
         }
         self.shared.changed.notify_all();
-        // Until their threads have seen it. Connections that are made meanwhile are none of these.
+        // Wait until the threads of these connections have ended. Connections made in the meantime are not affected.
         let until = Instant::now() + Duration::from_secs(2);
         while links.iter().any(Link::is_open) && Instant::now() < until {
             state = self.shared.wait(state, Some(Duration::from_millis(50)));
         }
     }
 
-    /// What went through so far.
+    /// Returns the traffic so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.shared.lock().counts
     }
 
-    /// How many connections clients have open.
+    /// Returns the number of open client connections.
     #[must_use]
     pub fn open(&self) -> usize {
         let state = self.shared.lock();
@@ -174,7 +176,7 @@ impl Proxy {
         state.links.iter().filter(alive).count()
     }
 
-    /// Waits until the counts meet a condition; whether they did.
+    /// Waits until the counts meet the condition. Returns `false` on timeout.
     #[must_use]
     pub fn wait_for(&self, within: Duration, condition: impl Fn(&Counts) -> bool) -> bool {
         let until = Instant::now() + within;
@@ -203,7 +205,7 @@ impl Drop for Proxy {
         if let Some(acceptor) = self.acceptor.take() {
             acceptor.join().ok();
         }
-        // A connection may have been made between the two.
+        // A connection may have been accepted after the first cut.
         self.cut(Cut::Reset);
         let handles = std::mem::take(&mut self.shared.lock().handles);
         for handle in handles {
@@ -233,26 +235,25 @@ struct State {
 struct Control {
     delay: Duration,
     hold: bool,
-    swallow: bool,
+    discard: bool,
     trickle: bool,
 }
 
-/// Both ends of a connection, for as long as its threads have them.
+/// The two sockets of a connection. They exist until its threads end.
 #[derive(Debug)]
 struct Link {
     client: Weak<End>,
     server: Weak<End>,
 }
 
-/// One socket. A reset is sent when its last owner lets go of it, so it is never duplicated, and owned by the
-/// thread that reads it and the one that writes it only.
+/// One socket. A reset is sent only when the socket is closed. So it is never duplicated, and only its reader and writer threads own it.
 #[derive(Debug)]
 struct End {
     stream: TcpStream,
     dead: Mutex<bool>,
 }
 
-/// What is on its way in one direction of one connection. Locked only while the state is.
+/// The bytes in flight in one direction of one connection. Lock it only while the state is locked.
 #[derive(Debug, Default)]
 struct Queue {
     chunks: VecDeque<(Instant, Vec<u8>)>,
@@ -302,7 +303,7 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener) {
     }
 }
 
-/// Starts a thread, and tells when everything that it owned is gone.
+/// Starts a thread that notifies `changed` after `work` has dropped everything it owns.
 fn spawn(shared: &Arc<Shared>, state: &mut State, work: impl FnOnce(&Shared) + Send + 'static) {
     let shared = Arc::clone(shared);
     state.handles.push(thread::spawn(move || {
@@ -311,7 +312,7 @@ fn spawn(shared: &Arc<Shared>, state: &mut State, work: impl FnOnce(&Shared) + S
     }));
 }
 
-/// Reads what comes, as soon as it comes.
+/// Reads from a socket into the queue, without delay.
 fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>) {
     let mut counter = FrameCounter::default();
     let mut frames = 0;
@@ -338,7 +339,7 @@ fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>) {
     shared.changed.notify_all();
 }
 
-/// Passes on what was read, when and as far as the controls let it.
+/// Writes from the queue to a socket, and applies the faults.
 fn forward(shared: &Shared, side: Side, to: &End, queue: &Mutex<Queue>) {
     let mut state = shared.lock();
     while !to.is_dead() {
@@ -372,17 +373,17 @@ fn forward(shared: &Shared, side: Side, to: &End, queue: &Mutex<Queue>) {
 
 /// What to do next with a queue.
 enum Next {
-    /// Pass these on; whether there are more that came with them.
+    /// Forward these bytes. The flag says whether their chunk has more.
     Bytes(Vec<u8>, bool),
-    /// Nothing, for this long or until something changes.
+    /// Wait for this long, or until something changes.
     Wait(Option<Duration>),
-    /// Nothing more will come.
+    /// The stream has ended.
     End,
 }
 
 impl Queue {
     fn next(&mut self, control: &Control) -> Next {
-        if control.swallow {
+        if control.discard {
             self.chunks.clear();
         }
         let Some((arrived, chunk)) = self.chunks.front_mut() else {
@@ -395,20 +396,20 @@ impl Queue {
         if control.hold {
             return Next::Wait(None);
         }
-        let early = (*arrived + control.delay).saturating_duration_since(Instant::now());
-        if !early.is_zero() {
-            return Next::Wait(Some(early));
+        let delay_left = (*arrived + control.delay).saturating_duration_since(Instant::now());
+        if !delay_left.is_zero() {
+            return Next::Wait(Some(delay_left));
         }
-        let most = match control.trickle {
-            true => chunk.len().saturating_sub(TRICKLE).max(1),
+        let max_length = match control.trickle {
+            true => chunk.len().saturating_sub(TRICKLED_BYTES).max(1),
             false => usize::MAX,
         };
-        if most >= chunk.len() {
+        if max_length >= chunk.len() {
             let chunk = std::mem::take(chunk);
             self.chunks.pop_front();
             return Next::Bytes(chunk, false);
         }
-        let rest = chunk.split_off(most);
+        let rest = chunk.split_off(max_length);
         Next::Bytes(std::mem::replace(chunk, rest), true)
     }
 }
@@ -432,7 +433,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl End {
     fn new(stream: TcpStream) -> io::Result<Arc<Self>> {
         stream.set_nodelay(true)?;
-        // So that a writer whose reader is gone looks up from time to time.
+        // A blocked writer must check regularly whether the connection was cut.
         stream.set_write_timeout(Some(Duration::from_millis(100)))?;
         Ok(Arc::new(Self {
             stream,
@@ -453,7 +454,7 @@ impl End {
             Cut::Fin => self.stream.shutdown(Shutdown::Both).ok(),
             Cut::Reset => {
                 set_socket_linger(&self.stream, Some(Duration::ZERO)).ok();
-                // Says nothing to the peer, but ends our own reading; closing then sends the reset.
+                // This sends nothing to the peer, but wakes the reader thread. Closing the socket then sends the reset.
                 self.stream.shutdown(Shutdown::Read).ok()
             }
         };

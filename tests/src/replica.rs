@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use crate::{Failure, Server, eventually};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Server {
-    /// Starts a replica of this server, of the same kind and as durable. Returns once both say that it is in step.
+    /// Starts a replica of the same kind and with the same persistence. Returns when both servers report that it is in sync.
     ///
     /// # Errors
-    /// When it does not come up, or not into step.
+    /// If the replica does not start, or does not synchronise.
     pub fn start_replica(&self) -> Result<Self, Failure> {
-        let before = online(self)?;
-        // A server waits for more replicas to come before it begins to send.
+        let before = online_replicas(self)?;
+        // By default, a primary waits for more replicas before it starts the transfer.
         self.client()?.config_set("repl-diskless-sync-delay", "0")?;
         let port = self.port().to_string();
         let mut setup = Self::setup(self.kind()).arguments(&["--replicaof", "127.0.0.1", &port]);
@@ -22,27 +22,27 @@ impl Server {
         }
         let replica = setup.start()?;
         let mut client = replica.client()?;
-        let in_step = eventually(LIMIT, || {
+        let is_in_sync = eventually(SYNC_TIMEOUT, || {
             let up = client.info_field("replication", "master_link_status");
             up.is_ok_and(|up| up.as_deref() == Some("up"))
-                && online(self).is_ok_and(|online| online > before)
+                && online_replicas(self).is_ok_and(|online| online > before)
         });
-        match in_step {
+        match is_in_sync {
             true => Ok(replica),
-            false => Err(format!("the replica does not come into step\n{}", replica.log()).into()),
+            false => Err(format!("the replica did not synchronise\n{}", replica.log()).into()),
         }
     }
 
-    /// Makes a replica a primary of its own: from here on it hears nothing of the other one.
+    /// Promotes a replica to a primary. It no longer receives writes from its old primary.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the server does not answer.
     pub fn promote(&self) -> Result<(), Failure> {
         self.client()?.ok(&["REPLICAOF", "NO", "ONE"]).map(drop)
     }
 }
 
-fn online(server: &Server) -> Result<usize, Failure> {
+fn online_replicas(server: &Server) -> Result<usize, Failure> {
     let info = server.client()?.info("replication")?;
     Ok(info.matches("state=online").count())
 }

@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use xtask::servers::{Entry, Manifest, ServerKind};
 
 use crate::process::{Folder, Process};
-use crate::{Authority, Client, Failure, Monitor, Pair};
+use crate::{Authority, CertifiedKey, Client, Failure, Monitor};
 
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A real server on a TCP port of the loopback and on a Unix socket, in a folder of its own.
 ///
@@ -24,12 +24,12 @@ pub struct Server {
     entry: Entry,
     setup: Setup,
     port: u16,
-    // Before the folder, so that it is gone when the folder is removed.
+    // Declared before `folder`, so that the process is killed before its folder is removed.
     process: Option<Process>,
     folder: Folder,
 }
 
-/// How a server is to be started.
+/// The settings with which a server is started.
 #[derive(Clone, Debug)]
 pub struct Setup {
     kind: ServerKind,
@@ -41,10 +41,10 @@ pub struct Setup {
 }
 
 impl Server {
-    /// Starts a server with these arguments added. It keeps nothing over a restart.
+    /// Starts a server with these additional arguments. A restart loses its data.
     ///
     /// # Errors
-    /// When it is not there or does not come up.
+    /// If the server is not installed or does not start.
     pub fn start(kind: ServerKind, arguments: &[&str]) -> Result<Self, Failure> {
         Self::setup(kind).arguments(arguments).start()
     }
@@ -52,7 +52,7 @@ impl Server {
     /// Starts a server that keeps every acknowledged write when it is killed, for [`Self::restart_with_data`].
     ///
     /// # Errors
-    /// When it is not there or does not come up.
+    /// If the server is not installed or does not start.
     pub fn start_with_data(kind: ServerKind, arguments: &[&str]) -> Result<Self, Failure> {
         Self::setup(kind).arguments(arguments).keep_data().start()
     }
@@ -60,12 +60,12 @@ impl Server {
     /// Starts a server on this port.
     ///
     /// # Errors
-    /// When it is not there or does not come up, or when the port is taken.
+    /// If the server is not installed or does not start, or if the port is in use.
     pub fn start_on(port: u16, kind: ServerKind, arguments: &[&str]) -> Result<Self, Failure> {
         Self::setup(kind).arguments(arguments).port(port).start()
     }
 
-    /// For everything else there is to say before a start.
+    /// Returns a builder for a server with other settings.
     #[must_use]
     pub const fn setup(kind: ServerKind) -> Setup {
         Setup {
@@ -78,19 +78,19 @@ impl Server {
         }
     }
 
-    /// Its kind.
+    /// Returns the kind of the server.
     #[must_use]
     pub const fn kind(&self) -> ServerKind {
         self.setup.kind
     }
 
-    /// The version the manifest says it has.
+    /// Returns the version from the manifest.
     #[must_use]
     pub fn version(&self) -> &str {
         &self.entry.version
     }
 
-    /// Where it listens. The same over restarts.
+    /// Returns the TCP address. A restart does not change it.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.port).into()
@@ -102,7 +102,7 @@ impl Server {
         self.port
     }
 
-    /// A URL of [`Self::addr`], without what it may need for TLS.
+    /// Returns the URL of [`Self::addr`], without TLS parameters.
     #[must_use]
     pub fn url(&self) -> String {
         let scheme = match self.setup.tls {
@@ -112,65 +112,65 @@ impl Server {
         format!("{scheme}://127.0.0.1:{}/", self.port)
     }
 
-    /// Its Unix socket.
+    /// Returns the path of the Unix socket.
     #[must_use]
     pub fn socket_path(&self) -> PathBuf {
         self.folder.path().join("s")
     }
 
-    /// Its folder.
+    /// Returns the folder of the server.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.folder.path()
     }
 
-    /// What it has logged.
+    /// Returns the content of the log file.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir().join("log")).unwrap_or_default()
     }
 
-    /// An independent client, over the Unix socket.
+    /// Connects an independent client over the Unix socket.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the server does not answer.
     pub fn client(&self) -> Result<Client, Failure> {
         Ok(Client::connect_unix(&self.socket_path())?)
     }
 
-    /// Collects every command it gets from now on.
+    /// Records all commands from now on.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the server does not answer.
     pub fn monitor(&self) -> Result<Monitor, Failure> {
         Monitor::start(self.client()?)
     }
 
-    /// Kills it at once, without a chance to write anything.
+    /// Kills the server with `SIGKILL`.
     pub fn kill(&mut self) {
         self.process = None;
     }
 
-    /// Stops it in the middle of whatever it does. Its sockets stay open, and its TTLs run on.
+    /// Suspends the server. Its sockets stay open, and its TTLs keep running.
     ///
     /// # Errors
-    /// When it is not running.
+    /// If the server is not running.
     pub fn freeze(&self) -> Result<(), Failure> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on.
+    /// Resumes a frozen server.
     ///
     /// # Errors
-    /// When it is not running.
+    /// If the server is not running.
     pub fn thaw(&self) -> Result<(), Failure> {
         self.signal(Signal::CONT)
     }
 
-    /// Kills it and starts it again on the same port, without any data.
+    /// Kills the server and restarts it on the same port, without any data.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// If the server does not start.
     pub fn restart_empty(&mut self) -> Result<(), Failure> {
         self.kill();
         for entry in fs::read_dir(self.dir())? {
@@ -185,10 +185,10 @@ impl Server {
         self.run(&[])
     }
 
-    /// Kills it and starts it again on the same port, with everything it acknowledged.
+    /// Kills the server and restarts it on the same port, with all acknowledged writes.
     ///
     /// # Errors
-    /// When it does not come up, or was not started to keep its data.
+    /// If the server does not start, or was not set up to keep its data.
     pub fn restart_with_data(&mut self) -> Result<(), Failure> {
         if !self.setup.keep_data {
             return Err("this server was not started to keep its data".into());
@@ -197,24 +197,24 @@ impl Server {
         self.run(&[])
     }
 
-    /// Kills it if it runs and starts it with what its folder holds and these arguments more, on the same port.
-    /// Returns once it answers anything, be it an error.
+    /// Kills the server and restarts it with additional arguments, on the same port and with the same files. Returns at its first reply,
+    /// even if that is an error.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// If the server does not start.
     pub fn rerun(&mut self, arguments: &[&str]) -> Result<(), Failure> {
         self.kill();
         self.spawn(arguments)?;
         self.wait_for(|_| true)
     }
 
-    /// Whether it keeps every acknowledged write when it is killed.
+    /// Returns whether acknowledged writes survive a kill.
     #[must_use]
     pub const fn keeps_data(&self) -> bool {
         self.setup.keep_data
     }
 
-    /// The id of its process.
+    /// Returns the process ID, if the server is running.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
@@ -227,11 +227,11 @@ impl Server {
 
     fn run(&mut self, arguments: &[&str]) -> Result<(), Failure> {
         self.spawn(arguments)?;
-        // A password, a missing primary and the like answer with an error, but they do answer.
+        // Other errors, such as `NOAUTH` or `MASTERDOWN`, mean that the server has started.
         self.wait_for(|reply| !reply.is_error("LOADING"))
     }
 
-    fn spawn(&mut self, more: &[&str]) -> Result<(), Failure> {
+    fn spawn(&mut self, extra_arguments: &[&str]) -> Result<(), Failure> {
         let (program, prefix) = self.entry.argv.split_first().ok_or("an empty argv")?;
         let folder = self.dir();
         let text = |path: PathBuf| path.to_string_lossy().into_owned();
@@ -251,7 +251,7 @@ impl Server {
                 ("--logfile", text(folder.join("log"))),
                 ("--save", String::new()),
                 ("--appendonly", append.to_owned()),
-                // Written before the reply is sent: a killed server loses nothing, and a busy disk delays nothing.
+                // The server writes to the file before it replies, so a kill loses nothing. Without `fsync`, a busy disk causes no delay.
                 ("--appendfsync", "no".to_owned()),
                 ("--enable-debug-command", "local".to_owned()),
             ]
@@ -259,19 +259,19 @@ impl Server {
             .flat_map(|(name, value)| [name.to_owned(), value]),
         );
         arguments.extend(self.setup.arguments.iter().cloned());
-        arguments.extend(more.iter().map(|&argument| argument.to_owned()));
+        arguments.extend(extra_arguments.iter().map(|&argument| argument.to_owned()));
         fs::remove_file(self.socket_path()).ok();
         fs::remove_file(folder.join("log")).ok();
         self.process = Some(Process::start(program, &arguments, folder)?);
         Ok(())
     }
 
-    /// Waits until it answers a PING with what is asked for.
-    fn wait_for(&mut self, good: impl Fn(&crate::Reply) -> bool) -> Result<(), Failure> {
-        let until = Instant::now() + START_LIMIT;
+    /// Sends `PING` until `is_ready` accepts the reply.
+    fn wait_for(&mut self, is_ready: impl Fn(&crate::Reply) -> bool) -> Result<(), Failure> {
+        let until = Instant::now() + START_TIMEOUT;
         loop {
             if let Ok(mut client) = self.client()
-                && client.cmd(&["PING"]).is_ok_and(|reply| good(&reply))
+                && client.cmd(&["PING"]).is_ok_and(|reply| is_ready(&reply))
             {
                 return Ok(());
             }
@@ -280,8 +280,9 @@ impl Server {
                 let log = self.log();
                 let taken = log.contains("Address already in use");
                 self.kill();
-                let how = ended.map_or("does not answer".to_owned(), |how| how.to_string());
-                let error = format!("{} {}: {how}\n{log}", self.kind(), self.version());
+                let status =
+                    ended.map_or("does not answer".to_owned(), |status| status.to_string());
+                let error = format!("{} {}: {status}\n{log}", self.kind(), self.version());
                 return Err(Box::new(io::Error::new(
                     match taken {
                         true => io::ErrorKind::AddrInUse,
@@ -304,31 +305,37 @@ impl Setup {
         self
     }
 
-    /// It keeps every acknowledged write when it is killed.
+    /// Makes acknowledged writes survive a kill.
     #[must_use]
     pub const fn keep_data(mut self) -> Self {
         self.keep_data = true;
         self
     }
 
-    /// This port and no other.
+    /// Sets the port. Default: any free port.
     #[must_use]
     pub const fn port(mut self, port: u16) -> Self {
         self.port = Some(port);
         self
     }
 
-    /// A file that is in its folder when it starts without data.
+    /// Adds a file that is written to the server's folder before each start without data.
     #[must_use]
     pub fn file(mut self, name: &str, text: &str) -> Self {
         self.files.push((name.to_owned(), text.to_owned()));
         self
     }
 
-    /// Its port speaks TLS and nothing else, with this certificate. The authority is whom it trusts; `clients` whether they must
-    /// show a certificate: `yes`, `no` or `optional`.
+    /// Makes the TCP port accept only TLS. The server presents `certificate` and trusts `authority`.
+    ///
+    /// `client_auth` says whether clients need a certificate: `yes`, `no` or `optional`.
     #[must_use]
-    pub fn tls(mut self, certificate: &Pair, authority: &Authority, clients: &str) -> Self {
+    pub fn tls(
+        mut self,
+        certificate: &CertifiedKey,
+        authority: &Authority,
+        client_auth: &str,
+    ) -> Self {
         self.tls = true;
         self.file("server.pem", &certificate.certificate)
             .file("server.key", &certificate.key)
@@ -336,13 +343,13 @@ impl Setup {
             .arguments(&["--tls-cert-file", "server.pem"])
             .arguments(&["--tls-key-file", "server.key"])
             .arguments(&["--tls-ca-cert-file", "ca.pem"])
-            .arguments(&["--tls-auth-clients", clients])
+            .arguments(&["--tls-auth-clients", client_auth])
     }
 
-    /// Starts it.
+    /// Starts the server.
     ///
     /// # Errors
-    /// When it is not there or does not come up.
+    /// If the server is not installed or does not start.
     pub fn start(self) -> Result<Server, Failure> {
         let entry = entry(self.kind)?;
         let mut attempts = 0;
@@ -362,7 +369,7 @@ impl Setup {
             attempts += 1;
             match server.run(&[]) {
                 Ok(()) => return Ok(server),
-                // Somebody else was faster.
+                // Another process has taken the port in the meantime.
                 Err(error)
                     if self.port.is_none()
                         && attempts < 20
@@ -382,12 +389,12 @@ impl Setup {
     }
 }
 
-/// A port of the loopback nobody listens on now.
+/// Returns a loopback port that is free now.
 ///
-/// It lies below those the system hands to outgoing connections, so that it stays free while a server is down.
+/// The port is below the range for outgoing connections, so it stays free while a server is down.
 ///
 /// # Errors
-/// When none can be found.
+/// If no free port is found.
 pub fn free_port() -> io::Result<u16> {
     let random = RandomState::new();
     for attempt in 0..1000_u64 {

@@ -1,6 +1,6 @@
-//! What is under test, as a program uses it: a client on a runtime of its own, and a record of what it is told.
+//! The client under test, on its own runtime and with a record of its events.
 //!
-//! The code of a scenario is not asynchronous: it may block on a monitor or a proxy while the client runs on.
+//! Tests are synchronous. They can block on a monitor or a proxy while the client keeps running.
 
 use std::future::Future;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -14,32 +14,32 @@ use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use crate::{Client, Failure, Monitor, Seen, Server};
+use crate::{Client, ExecutedCommand, Failure, Monitor, Server};
 
-/// Nothing that a test waits for takes this long, unless it never comes.
+/// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
 
-/// The key of the lock with this name, which has nothing to escape.
+/// Returns the key of a lock. The name must not need escaping.
 #[must_use]
 pub fn key_of(name: &str) -> String {
     format!("lock:{name}")
 }
 
-/// A client with a runtime of its own, and everything its observer was told.
+/// A client with its own runtime and a record of its events.
 ///
-/// The driver runs on a thread of the runtime. When this is dropped the runtime ends, and the client with it.
+/// The driver runs on a thread of the runtime. Dropping this value ends the runtime and the client.
 #[derive(Debug)]
-pub struct Tenure {
+pub struct TestClient {
     locks: Locks,
-    told: Arc<Recorder>,
+    events: Arc<Recorder>,
     runtime: Runtime,
 }
 
-impl Tenure {
-    /// Connects, with this label.
+impl TestClient {
+    /// Connects a client with this label.
     ///
     /// # Errors
-    /// Why the first try failed.
+    /// If the first connection attempt fails.
     pub fn connect(url: &str, label: &str) -> Result<Self, Failure> {
         let tenure = Self::start(url, |config| config.label(label))?;
         tenure.wait(tenure.locks.ready())??;
@@ -49,10 +49,10 @@ impl Tenure {
     /// Starts a client with these settings. It connects in the background.
     ///
     /// # Errors
-    /// When the settings are refused.
+    /// If the settings are refused.
     pub fn start(url: &str, settings: impl FnOnce(Config) -> Config) -> Result<Self, Failure> {
-        let told = Arc::new(Recorder::default());
-        let config = settings(Config::from_url(url)?).observe(Arc::<Recorder>::clone(&told));
+        let events = Arc::new(Recorder::default());
+        let config = settings(Config::from_url(url)?).observe(Arc::<Recorder>::clone(&events));
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -63,24 +63,24 @@ impl Tenure {
         runtime.spawn(driver);
         Ok(Self {
             locks,
-            told,
+            events,
             runtime,
         })
     }
 
-    /// The locks.
+    /// Returns the client.
     #[must_use]
     pub const fn locks(&self) -> &Locks {
         &self.locks
     }
 
-    /// What was told.
+    /// Returns the recorded events.
     #[must_use]
-    pub fn told(&self) -> &Recorder {
-        &self.told
+    pub fn events(&self) -> &Recorder {
+        &self.events
     }
 
-    /// The runtime.
+    /// Returns the runtime.
     #[must_use]
     pub const fn runtime(&self) -> &Runtime {
         &self.runtime
@@ -89,15 +89,15 @@ impl Tenure {
     /// Waits for a future.
     ///
     /// # Errors
-    /// When it does not come to an end.
+    /// If it takes longer than [`LONG`].
     pub fn wait<F: Future>(&self, future: F) -> Result<F::Output, Failure> {
         self.wait_at_most(LONG, future)
     }
 
-    /// Waits for a future that must be ready within this time.
+    /// Waits for a future.
     ///
     /// # Errors
-    /// When it is not.
+    /// If it takes longer than `within`.
     pub fn wait_at_most<F: Future>(
         &self,
         within: Duration,
@@ -108,7 +108,7 @@ impl Tenure {
         output.map_err(|_| format!("not ready within {within:?}").into())
     }
 
-    /// Lets a future run on the runtime; [`Self::wait`] for the handle.
+    /// Spawns a future on the runtime. Pass the handle to [`Self::wait`] to get its output.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -116,10 +116,10 @@ impl Tenure {
         self.runtime.spawn(future)
     }
 
-    /// Acquires a lock with this lease that nobody holds, in one try.
+    /// Acquires a free lock with `try_acquire`.
     ///
     /// # Errors
-    /// When it fails or somebody holds it.
+    /// If the attempt fails, or the lock is taken.
     pub fn hold(&self, name: &str, lease: Duration) -> Result<Lock, Failure> {
         let attempt = self.wait(self.locks.lock(name).lease(lease).try_acquire())??;
         attempt
@@ -127,18 +127,18 @@ impl Tenure {
             .ok_or_else(|| format!("{name} is held by somebody").into())
     }
 
-    /// Waits for the loss of a hold.
+    /// Waits until a lock is lost.
     ///
     /// # Errors
-    /// When it is not told within this time.
+    /// If no loss is reported in time.
     pub fn lost(&self, held: &Held, within: Duration) -> Result<Lost, Failure> {
         self.wait_at_most(within, held.lost())
     }
 
-    /// Releases a lock that must still be held, and waits for the server to confirm it.
+    /// Releases a lock and waits for the server's confirmation.
     ///
     /// # Errors
-    /// When it was lost, or is not confirmed.
+    /// If the lock was lost, or the release is not confirmed.
     pub fn release(&self, lock: Lock) -> Result<(), Failure> {
         match self.wait(lock.release())?? {
             released if released.confirmed => Ok(()),
@@ -147,74 +147,74 @@ impl Tenure {
     }
 }
 
-/// What an observer was told, to be kept.
+/// An owned copy of an [`Event`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Observed {
-    /// Connected; the version of the server, if it said one.
+    /// The client has connected.
     Connected,
-    /// A try to connect failed.
+    /// A connection attempt failed.
     ConnectFailed(ConnectionFault, Option<String>),
     /// The connection was lost.
     Disconnected(ConnectionFault),
     /// The lock with this name was acquired.
     Acquired(String),
-    /// A single try found it taken.
+    /// `try_acquire` found the lock taken.
     Held(String, Holder),
     /// A request failed or timed out.
     Failed(String, Error),
     /// A renewal was confirmed.
     Renewed(String),
-    /// A renewal did not count.
+    /// A renewal failed.
     RenewalFailed(String, Error),
-    /// A hold was lost.
+    /// A lock was lost.
     Lost(String, Lost),
-    /// A hold was released; whether that was confirmed.
+    /// A lock was released. The flag says whether the server confirmed it.
     Released(String, bool),
-    /// A hold was left to its TTL.
+    /// A lock was left to expire.
     Abandoned(String),
     /// A guard was dropped.
     Dropped(String),
     /// A future was dropped.
     Cancelled(String),
-    /// The server does not tell when a name gets free; why.
+    /// The server sends no notifications, for this reason.
     NoNotifications(String),
-    /// Something about the server endangers locks; what.
+    /// The server endangers locks in this way.
     Risk(String),
-    /// Something else.
+    /// Any other event.
     Other,
 }
 
-/// An observer that keeps everything it is told.
+/// An observer that records all events.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    told: Mutex<Vec<Observed>>,
+    events: Mutex<Vec<Observed>>,
     changed: Condvar,
 }
 
 impl Recorder {
-    /// Everything so far.
+    /// Returns all events so far.
     #[must_use]
     pub fn all(&self) -> Vec<Observed> {
         self.lock().clone()
     }
 
-    /// How many so far meet the condition.
+    /// Returns the number of events that meet the condition.
     #[must_use]
     pub fn count(&self, condition: impl Fn(&Observed) -> bool) -> usize {
         self.lock().iter().filter(|it| condition(it)).count()
     }
 
-    /// How many renewals were confirmed so far.
+    /// Returns the number of confirmed renewals.
     #[must_use]
     pub fn renewals(&self) -> usize {
-        self.count(|told| matches!(told, Observed::Renewed(_)))
+        self.count(|event| matches!(event, Observed::Renewed(_)))
     }
 
-    /// Waits until there are that many more than now that meet the condition.
+    /// Waits for `count` new events that meet the condition.
     ///
     /// # Errors
-    /// When they do not come.
-    pub fn more(
+    /// On timeout.
+    pub fn wait_for_more(
         &self,
         count: usize,
         within: Duration,
@@ -224,10 +224,10 @@ impl Recorder {
         self.wait_for(known + count, within, condition)
     }
 
-    /// Waits until that many meet the condition, counted from the start.
+    /// Waits until `count` events meet the condition, including earlier events.
     ///
     /// # Errors
-    /// When they do not come; says what did.
+    /// On timeout. The error lists the recorded events.
     pub fn wait_for(
         &self,
         count: usize,
@@ -235,32 +235,35 @@ impl Recorder {
         condition: impl Fn(&Observed) -> bool,
     ) -> Result<(), Failure> {
         let until = Instant::now() + within;
-        let mut told = self.lock();
-        while told.iter().filter(|it| condition(it)).count() < count {
+        let mut events = self.lock();
+        while events.iter().filter(|it| condition(it)).count() < count {
             let Some(left) = until.checked_duration_since(Instant::now()) else {
-                return Err(format!("not told within {within:?}; told was {told:?}").into());
+                return Err(format!(
+                    "expected events are missing after {within:?}; got {events:?}"
+                )
+                .into());
             };
-            let waited = self.changed.wait_timeout(told, left);
-            told = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let waited = self.changed.wait_timeout(events, left);
+            events = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Observed>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Observer for Recorder {
     fn event(&self, event: &Event<'_>) {
-        let told = Observed::of(event);
-        self.lock().push(told);
+        let observed = Observed::of(event);
+        self.lock().push(observed);
         self.changed.notify_all();
     }
 }
 
 impl Observed {
-    /// Whether it is the end of a hold.
+    /// Returns whether the lock is no longer held after this event.
     #[must_use]
     pub const fn ends_hold(&self) -> bool {
         matches!(
@@ -298,119 +301,120 @@ impl Observed {
     }
 }
 
-/// What clients send to a server, without what the test itself sends over the Unix socket and what scripts do.
+/// Records the commands that clients send over TCP. It ignores the commands of scripts, and those that the test sends over the Unix socket.
 #[derive(Debug)]
-pub struct Watch {
+pub struct CommandLog {
     monitor: Monitor,
     client: Client,
-    marks: u32,
+    markers: u32,
 }
 
-impl Watch {
-    /// Begins to watch.
+impl CommandLog {
+    /// Starts recording.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// If the server does not answer.
     pub fn start(server: &Server) -> Result<Self, Failure> {
         Ok(Self {
             monitor: server.monitor()?,
             client: server.client()?,
-            marks: 0,
+            markers: 0,
         })
     }
 
-    /// Every command that named this key anywhere and was executed until now.
+    /// Returns the commands executed so far that have `key` as an argument.
     ///
     /// # Errors
-    /// When the server does not answer.
-    pub fn about(&mut self, key: &str) -> Result<Vec<Seen>, Failure> {
-        self.settle()?;
-        let mut seen = self.monitor.about(key);
-        seen.retain(sent);
+    /// If the server does not answer.
+    pub fn commands_with_key(&mut self, key: &str) -> Result<Vec<ExecutedCommand>, Failure> {
+        self.sync()?;
+        let mut seen = self.monitor.commands_with_key(key);
+        seen.retain(is_from_tested_client);
         Ok(seen)
     }
 
-    /// Every command that was executed until now.
+    /// Returns all commands executed so far.
     ///
     /// # Errors
-    /// When the server does not answer.
-    pub fn all(&mut self) -> Result<Vec<Seen>, Failure> {
-        self.settle()?;
+    /// If the server does not answer.
+    pub fn all(&mut self) -> Result<Vec<ExecutedCommand>, Failure> {
+        self.sync()?;
         let mut seen = self.monitor.commands();
-        seen.retain(sent);
+        seen.retain(is_from_tested_client);
         Ok(seen)
     }
 
-    /// The names of those that named this key.
+    /// Returns the names of the commands that have `key` as an argument.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// If the server does not answer.
     pub fn names(&mut self, key: &str) -> Result<Vec<String>, Failure> {
-        Ok(self.about(key)?.iter().map(Seen::name).collect())
+        Ok(self
+            .commands_with_key(key)?
+            .iter()
+            .map(ExecutedCommand::name)
+            .collect())
     }
 
-    /// Waits until that many commands were sent, since the start or the last [`Self::forget`], that meet the
-    /// condition.
+    /// Waits until `count` recorded commands meet the condition.
     ///
     /// # Errors
-    /// When they do not come.
+    /// On timeout.
     pub fn wait_for(
         &self,
         count: usize,
         within: Duration,
-        condition: impl Fn(&Seen) -> bool,
+        condition: impl Fn(&ExecutedCommand) -> bool,
     ) -> Result<(), Failure> {
-        match self
-            .monitor
-            .wait_for(count, within, |seen| sent(seen) && condition(seen))
-        {
+        match self.monitor.wait_for(count, within, |seen| {
+            is_from_tested_client(seen) && condition(seen)
+        }) {
             true => Ok(()),
             false => Err(format!(
-                "not sent within {within:?}; sent was {:?}",
+                "expected commands are missing after {within:?}; got {:?}",
                 self.monitor.commands()
             )
             .into()),
         }
     }
 
-    /// Forgets what was executed until now.
+    /// Discards the commands executed so far.
     ///
     /// # Errors
-    /// When the server does not answer.
-    pub fn forget(&mut self) -> Result<(), Failure> {
-        self.settle()?;
+    /// If the server does not answer.
+    pub fn clear(&mut self) -> Result<(), Failure> {
+        self.sync()?;
         self.monitor.clear();
         Ok(())
     }
 
-    /// Lets time pass, such as a lease, and checks that no command names the key in it.
+    /// Sleeps for `span`, and checks that no command uses the key in this time.
     ///
     /// # Errors
-    /// When one does.
-    pub fn silent(&mut self, key: &str, span: Duration) -> Result<(), Failure> {
-        self.forget()?;
+    /// If a command uses the key.
+    pub fn assert_no_commands(&mut self, key: &str, span: Duration) -> Result<(), Failure> {
+        self.clear()?;
         std::thread::sleep(span);
         match self.names(key)? {
             names if names.is_empty() => Ok(()),
-            names => Err(format!("{names:?} came where nothing was to come").into()),
+            names => Err(format!("expected no commands, got {names:?}").into()),
         }
     }
 
-    /// Waits for the monitor to have told of everything that the server has executed until now.
-    fn settle(&mut self) -> Result<(), Failure> {
-        self.marks += 1;
-        let mark = format!("mark-{}", self.marks);
-        self.client.ok(&["ECHO", &mark])?;
-        match self
-            .monitor
-            .wait_for(1, LONG, |seen| seen.args.len() == 2 && seen.arg(1) == mark)
-        {
+    /// Waits until the monitor has received all commands that the server has executed so far.
+    fn sync(&mut self) -> Result<(), Failure> {
+        self.markers += 1;
+        let marker = format!("mark-{}", self.markers);
+        self.client.ok(&["ECHO", &marker])?;
+        match self.monitor.wait_for(1, LONG, |seen| {
+            seen.args.len() == 2 && seen.arg(1) == marker
+        }) {
             true => Ok(()),
-            false => Err("the monitor is silent".into()),
+            false => Err("the monitor did not receive the marker".into()),
         }
     }
 }
 
-fn sent(seen: &Seen) -> bool {
+fn is_from_tested_client(seen: &ExecutedCommand) -> bool {
     seen.from != "lua" && !seen.from.starts_with("unix:")
 }

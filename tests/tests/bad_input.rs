@@ -1,10 +1,10 @@
-//! What cannot work is refused before any command, by an error that names the value and what is allowed.
+//! Tests that invalid input is refused before any command is sent. The error names the value and the allowed range.
 
 use std::time::Duration;
 
 use tenure_client::runtime::{connect_with, memory_with};
 use tenure_client::{Config, Error, LockOptions, Request, Wait};
-use tenure_tests::{Answer, Failure, Handshake, ScriptedServer, Tenure};
+use tenure_tests::{Failure, Handshake, ScriptedReply, ScriptedServer, TestClient};
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 
@@ -14,10 +14,10 @@ const NAME: &str = "orders";
 const LEASE: Duration = Duration::from_secs(30);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A server that is not to be asked anything.
-fn silent() -> Result<ScriptedServer, Failure> {
+/// Starts a server that replies only to the handshake.
+fn silent_server() -> Result<ScriptedServer, Failure> {
     Ok(ScriptedServer::start(Handshake::default(), |_| {
-        Answer::stall()
+        ScriptedReply::stall()
     })?)
 }
 
@@ -25,13 +25,13 @@ fn runtime() -> Result<Runtime, Failure> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
-/// The error says this, is no reason to try again, and shows no password.
+/// Checks that the error contains the expected texts, is not retryable, and does not show the password.
 #[track_caller]
-fn says(error: &Error, what: &[&str]) {
+fn assert_misconfigured(error: &Error, expected: &[&str]) {
     let text = error.to_string();
     assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
     assert!(!error.is_retryable());
-    for part in what {
+    for part in expected {
         assert!(text.contains(part), "`{part}` is not in: {text}");
     }
     assert!(!format!("{text} {error:?}").contains("hunter2"), "{text}");
@@ -41,10 +41,10 @@ fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// Changes to a request, and what is said of them.
-type Bad = (fn(Request) -> Request, &'static [&'static str]);
+/// A change to a request, and the texts that its error must contain.
+type InvalidOption = (fn(Request) -> Request, &'static [&'static str]);
 
-const OPTIONS: &[Bad] = &[
+const INVALID_OPTIONS: &[InvalidOption] = &[
     (
         |it| it.lease(Duration::ZERO),
         &["a lease of 0ns", "use 20ms to 30d"],
@@ -127,9 +127,9 @@ const OPTIONS: &[Bad] = &[
     ),
 ];
 
-/// A client that is done with the handshake once it is ready: nothing follows it.
-fn quiet(server: &ScriptedServer) -> Result<Tenure, Failure> {
-    let tenure = Tenure::start(&server.url(), |config| {
+/// Connects a client that sends no commands of its own after the handshake.
+fn quiet_client(server: &ScriptedServer) -> Result<TestClient, Failure> {
+    let tenure = TestClient::start(&server.url(), |config| {
         config.polling_only().no_server_checks()
     })?;
     tenure.wait(tenure.locks().ready())??;
@@ -138,53 +138,61 @@ fn quiet(server: &ScriptedServer) -> Result<Tenure, Failure> {
 
 #[test]
 fn invalid_options_are_refused_before_any_command_is_sent() -> Outcome {
-    let server = silent()?;
-    let tenure = quiet(&server)?;
-    let greeted = server.commands().len();
-    for (change, what) in OPTIONS {
+    let server = silent_server()?;
+    let tenure = quiet_client(&server)?;
+    let handshake_commands = server.commands().len();
+    for (change, expected) in INVALID_OPTIONS {
         let request = change(tenure.locks().lock(NAME).lease(LEASE));
         let tried = tenure.wait(request.clone().try_acquire())?;
-        says(&tried.err().ok_or("accepted")?, what);
+        assert_misconfigured(&tried.err().ok_or("accepted")?, expected);
         let waited = tenure.wait(request.clone().acquire())?;
-        says(&waited.err().ok_or("accepted")?, what);
+        assert_misconfigured(&waited.err().ok_or("accepted")?, expected);
         let ran = tenure.wait(request.run(async |_| unreachable!()))?;
-        says(&ran.err().ok_or("accepted")?.into(), what);
+        assert_misconfigured(&ran.err().ok_or("accepted")?.into(), expected);
     }
-    assert_eq!(server.commands().len(), greeted, "something was sent");
+    assert_eq!(
+        server.commands().len(),
+        handshake_commands,
+        "something was sent"
+    );
     assert_eq!(server.connections(), 1);
     Ok(())
 }
 
 #[test]
 fn invalid_lock_names_are_refused_before_any_command_is_sent() -> Outcome {
-    let server = silent()?;
-    let tenure = quiet(&server)?;
-    let greeted = server.commands().len();
+    let server = silent_server()?;
+    let tenure = quiet_client(&server)?;
+    let handshake_commands = server.commands().len();
     for length in [0, 1025, 1 << 20] {
         let name = vec![b'{'; length];
-        let what = format!("a lock name of {length} bytes");
-        let what = [what.as_str(), "use 1 to 1024 bytes"];
+        let expected = format!("a lock name of {length} bytes");
+        let expected = [expected.as_str(), "use 1 to 1024 bytes"];
         let tried = tenure.wait(tenure.locks().try_acquire(&name))?;
-        says(&tried.err().ok_or("accepted")?, &what);
+        assert_misconfigured(&tried.err().ok_or("accepted")?, &expected);
         let waited = tenure.wait(tenure.locks().acquire(&name))?;
-        says(&waited.err().ok_or("accepted")?, &what);
+        assert_misconfigured(&waited.err().ok_or("accepted")?, &expected);
     }
-    assert_eq!(server.commands().len(), greeted, "something was sent");
-    // Every name that can be can: the longest, of bytes that are all escaped.
+    assert_eq!(
+        server.commands().len(),
+        handshake_commands,
+        "something was sent"
+    );
+    // The longest name is accepted, even if every byte must be escaped.
     let name = vec![b'%'; 1024];
     let waiting = tenure.spawn(tenure.locks().acquire(&name));
-    assert!(server.wait_for(1, LEASE, |call| call.is("SET")
-        && call.arg(1).len() == 5 + 3 * 1024));
+    assert!(server.wait_for(1, LEASE, |command| command.is("SET")
+        && command.arg(1).len() == 5 + 3 * 1024));
     waiting.abort();
     Ok(())
 }
 
-/// A setting of this type.
+/// A setter of `Config`.
 type Setting<T> = fn(Config, T) -> Config;
 
 #[test]
 fn invalid_settings_are_refused_before_connecting() -> Outcome {
-    let server = silent()?;
+    let server = silent_server()?;
     let runtime = runtime()?;
     let url = format!("redis://:hunter2@{}/", server.addr());
     let long = |length| "x".repeat(length);
@@ -231,16 +239,16 @@ fn invalid_settings_are_refused_before_connecting() -> Outcome {
         ),
         (Config::client_name, long(129), &["(129 bytes)", "1 to 128"]),
     ];
-    for (change, value, what) in bad {
+    for (change, value, expected) in bad {
         let config = change(Config::from_url(&url)?, value);
-        says(&runtime.block_on(refused(&config))?, what);
+        assert_misconfigured(&runtime.block_on(connect_error(&config))?, expected);
     }
     let limits: [(Setting<Duration>, &str); 3] = [
         (Config::connect_timeout, "a connect_timeout of"),
         (Config::reply_timeout, "a reply_timeout of"),
         (Config::max_reconnect_delay, "a max_reconnect_delay of"),
     ];
-    for (change, what) in limits {
+    for (change, expected) in limits {
         for (limit, shown) in [
             (Duration::ZERO, "0ns"),
             (Duration::from_micros(999), "999µs"),
@@ -248,14 +256,14 @@ fn invalid_settings_are_refused_before_connecting() -> Outcome {
             (Duration::MAX, "18446744073709551615.999999999s"),
         ] {
             let config = change(Config::from_url(&url)?, limit);
-            let error = runtime.block_on(refused(&config))?;
-            says(&error, &[&format!("{what} {shown}"), "use 1ms to 300s"]);
+            let error = runtime.block_on(connect_error(&config))?;
+            assert_misconfigured(&error, &[&format!("{expected} {shown}"), "use 1ms to 300s"]);
         }
     }
     let defaults = LockOptions::new().lease(millis(19));
     let config = Config::from_url(&url)?.defaults_for_locks(defaults.clone());
-    let error = runtime.block_on(refused(&config))?;
-    says(&error, &["a lease of 19ms", "use 20ms"]);
+    let error = runtime.block_on(connect_error(&config))?;
+    assert_misconfigured(&error, &["a lease of 19ms", "use 20ms"]);
     assert_eq!(server.connections(), 0);
 
     let in_memory = [
@@ -266,13 +274,13 @@ fn invalid_settings_are_refused_before_connecting() -> Outcome {
     runtime.block_on(async {
         for config in in_memory {
             let refused = memory_with(TokioRuntime::new(), &config);
-            says(&refused.err().ok_or("accepted")?, &[]);
+            assert_misconfigured(&refused.err().ok_or("accepted")?, &[]);
         }
         Ok(())
     })
 }
 
-async fn refused(config: &Config) -> Result<Error, Failure> {
+async fn connect_error(config: &Config) -> Result<Error, Failure> {
     let begun = connect_with(TokioRuntime::new(), config);
     let error = begun.err().ok_or("accepted")?;
     let connected = tenure_tokio::connect_config(config).await;
@@ -282,10 +290,10 @@ async fn refused(config: &Config) -> Result<Error, Failure> {
 
 #[test]
 fn invalid_urls_are_refused_before_connecting() -> Outcome {
-    let server = silent()?;
+    let server = silent_server()?;
     let runtime = runtime()?;
     let at = server.addr();
-    for (url, what) in [
+    for (url, expected) in [
         (String::new(), "has no scheme"),
         (format!("{at}"), "has no scheme"),
         ("hunter2".into(), "has no scheme"),
@@ -329,7 +337,7 @@ fn invalid_urls_are_refused_before_connecting() -> Outcome {
         let error = Config::from_url(&url)
             .err()
             .ok_or(format!("accepted {url}"))?;
-        says(&error, &[what]);
+        assert_misconfigured(&error, &[expected]);
         let connected = runtime.block_on(tenure_tokio::connect(&url));
         assert_eq!(connected.err(), Some(error));
     }

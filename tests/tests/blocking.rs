@@ -8,42 +8,41 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{Cause, Config, Error, Lock, Locks};
 use tenure_tests::{
-    Answer, Call, Cut, Failure, Handshake, Model, Observed, Proxy, Recorder, ScriptedServer,
-    Server, ServerKind, Side, eventually, key_of,
+    Cut, Failure, Handshake, Model, Observed, Proxy, ReceivedCommand, Recorder, ScriptedReply,
+    ScriptedServer, Server, ServerKind, Side, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
 
-/// Nothing takes this long, unless it never comes.
+/// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
-/// When a server that does not answer is given up.
-const LIMIT: Duration = Duration::from_millis(500);
+/// The connect timeout and reply timeout of the client.
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 fn some_server() -> Result<Server, Failure> {
     let kinds = ServerKind::selected();
     Server::start(*kinds.first().ok_or("no server")?, &[])
 }
 
-/// A client with limits that a test can wait for, and what it was told.
-fn impatient(url: &str) -> Result<(Locks, Arc<Recorder>), Failure> {
-    let told = Arc::new(Recorder::default());
+/// Returns the client and its recorded events.
+fn client_with_short_timeouts(url: &str) -> Result<(Locks, Arc<Recorder>), Failure> {
+    let events = Arc::new(Recorder::default());
     let config = Config::from_url(url)?
-        .connect_timeout(LIMIT)
-        .reply_timeout(LIMIT)
+        .connect_timeout(TIMEOUT)
+        .reply_timeout(TIMEOUT)
         .max_reconnect_delay(Duration::from_millis(20))
-        .observe(Arc::<Recorder>::clone(&told));
-    Ok((tenure_blocking::connect_lazily(&config)?, told))
+        .observe(Arc::<Recorder>::clone(&events));
+    Ok((tenure_blocking::connect_lazily(&config)?, events))
 }
 
-/// A server that needs no script.
-fn modern() -> Handshake {
+/// Returns the handshake of a server version that needs no scripts.
+fn modern_handshake() -> Handshake {
     Handshake {
         version: "8.6.0".into(),
         ..Handshake::default()
     }
 }
 
-/// 16 threads, one connection, and never two inside.
 #[test]
 fn many_threads_share_a_connection_and_exclude_each_other() -> Outcome {
     const THREADS: usize = 16;
@@ -51,19 +50,19 @@ fn many_threads_share_a_connection_and_exclude_each_other() -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
         let locks = tenure_blocking::connect(&server.url())?;
-        let inside = [AtomicUsize::new(0), AtomicUsize::new(0)];
+        let holders = [AtomicUsize::new(0), AtomicUsize::new(0)];
         let done = AtomicUsize::new(0);
         thread::scope(|scope| {
             for thread in 0..THREADS {
-                let (locks, inside, done) = (locks.clone(), &inside, &done);
+                let (locks, holders, done) = (locks.clone(), &holders, &done);
                 scope.spawn(move || {
                     for pair in 0..PAIRS {
-                        // Two names, so that requests also cross each other on the connection.
+                        // With two names, several requests are in flight at the same time.
                         let which = (thread + pair) % 2;
                         let lock = locks.acquire(["a", "b"][which]).unwrap();
-                        assert_eq!(inside[which].fetch_add(1, Ordering::SeqCst), 0);
+                        assert_eq!(holders[which].fetch_add(1, Ordering::SeqCst), 0);
                         assert!(lock.is_held());
-                        assert_eq!(inside[which].fetch_sub(1, Ordering::SeqCst), 1);
+                        assert_eq!(holders[which].fetch_sub(1, Ordering::SeqCst), 1);
                         match pair % 3 {
                             0 => drop(lock),
                             _ => assert!(lock.release().unwrap().confirmed),
@@ -109,20 +108,19 @@ fn host_names_are_resolved_and_every_address_is_tried() -> Outcome {
     Ok(())
 }
 
-/// Replies come in order. Of two callers the one whose reply comes first may have begun to wait first, and both get theirs
-/// when they come, and not when anything else wakes them.
+/// The first caller reads the socket and gets the first reply. The other callers must get theirs on arrival, not at some later wake-up.
 #[test]
 fn concurrent_callers_all_get_their_replies() -> Outcome {
     let open = Arc::new(AtomicBool::new(false));
-    let server = ScriptedServer::start(modern(), {
+    let server = ScriptedServer::start(modern_handshake(), {
         let open = Arc::clone(&open);
         let mut model = Model::new(ServerKind::Redis86);
-        move |call: &Call| -> Answer {
-            let late = Instant::now() + LONG;
-            while call.is("SET") && !open.load(Ordering::SeqCst) && Instant::now() < late {
+        move |command: &ReceivedCommand| -> ScriptedReply {
+            let deadline = Instant::now() + LONG;
+            while command.is("SET") && !open.load(Ordering::SeqCst) && Instant::now() < deadline {
                 thread::sleep(Duration::from_millis(1));
             }
-            model.answer(call)
+            model.reply(command)
         }
     })?;
     let config = Config::from_url(&server.url())?.reply_timeout(LONG * 3);
@@ -137,21 +135,21 @@ fn concurrent_callers_all_get_their_replies() -> Outcome {
                 sender.send(()).unwrap();
                 lock.release().unwrap();
             });
-            // The first is on the socket before the others ask.
+            // Let the first thread block on the socket before the others start.
             thread::sleep(Duration::from_millis(30));
             waiting
         })
         .collect();
     open.store(true, Ordering::SeqCst);
     for _ in 0..3 {
-        // Before the limit of a reply, when the driver wakes in any case.
+        // This is shorter than the reply timeout, which would wake the driver anyway.
         acquired.recv_timeout(LONG)?;
     }
     waiting.into_iter().for_each(|one| one.join().unwrap());
     Ok(())
 }
 
-/// Who waits for a lock that somebody else holds has nothing in flight: others go on as if they were alone.
+/// A waiter has no command in flight, so other threads still read their own replies.
 #[test]
 fn waiting_thread_does_not_delay_other_threads() -> Outcome {
     let server = some_server()?;
@@ -168,30 +166,36 @@ fn waiting_thread_does_not_delay_other_threads() -> Outcome {
     for _ in 0..500 {
         locks.acquire("a")?.release()?;
     }
-    // With each of them delayed by a slice of the driver's it would be seconds.
+    // If each call waited for the driver to resume reading, this would take much longer.
     assert!(began.elapsed() < LONG / 4, "{:?}", began.elapsed());
     server.client()?.del(&key_of("taken"))?;
     waiting.join().unwrap()?;
     Ok(())
 }
 
-/// The server is silent: the driver ends the connection, and the thread that waits on it hears of that.
+/// The server does not reply, so the driver closes the connection.
 #[test]
 fn an_overdue_reply_wakes_the_thread_that_waits_on_the_socket() -> Outcome {
     let mut model = Model::new(ServerKind::Redis86);
-    let server = ScriptedServer::start(modern(), move |call: &Call| -> Answer {
-        match call.connection {
-            0 => Answer::stall(),
-            _ => model.answer(call),
-        }
-    })?;
-    let (locks, told) = impatient(&server.url())?;
+    let server = ScriptedServer::start(
+        modern_handshake(),
+        move |command: &ReceivedCommand| -> ScriptedReply {
+            match command.connection {
+                0 => ScriptedReply::stall(),
+                _ => model.reply(command),
+            }
+        },
+    )?;
+    let (locks, events) = client_with_short_timeouts(&server.url())?;
     locks.ready()?;
     let began = Instant::now();
     let lock = locks.lock("a").wait(LONG).acquire()?;
     let took = began.elapsed();
-    assert!(took >= LIMIT, "{took:?}");
-    assert_eq!(told.count(|it| matches!(it, Observed::Disconnected(_))), 1);
+    assert!(took >= TIMEOUT, "{took:?}");
+    assert_eq!(
+        events.count(|it| matches!(it, Observed::Disconnected(_))),
+        1
+    );
     assert!(lock.release()?.confirmed);
     Ok(())
 }
@@ -201,7 +205,7 @@ fn client_reconnects_while_a_thread_waits_on_the_lost_connection() -> Outcome {
     let server = some_server()?;
     let proxy = Proxy::start(server.addr())?;
     for how in [Cut::Reset, Cut::Fin] {
-        let (locks, told) = impatient(&proxy.url())?;
+        let (locks, events) = client_with_short_timeouts(&proxy.url())?;
         locks.ready()?;
         locks.acquire("warm")?.release()?;
         proxy.hold(Side::ToClient);
@@ -213,49 +217,54 @@ fn client_reconnects_while_a_thread_waits_on_the_lost_connection() -> Outcome {
         proxy.cut(how);
         proxy.release(Side::ToClient);
         let lock = waiting.join().unwrap()?;
-        assert!(told.count(|it| matches!(it, Observed::Disconnected(_))) >= 1);
+        assert!(events.count(|it| matches!(it, Observed::Disconnected(_))) >= 1);
         assert!(lock.release()?.confirmed);
         locks.close();
     }
     Ok(())
 }
 
-/// After callers have read by themselves, the driver looks again at a connection that is idle.
+/// After callers have read their own replies, the driver resumes reading the idle connection.
 #[test]
 fn client_notices_the_end_of_an_idle_connection() -> Outcome {
     let server = some_server()?;
     let proxy = Proxy::start(server.addr())?;
-    let (locks, told) = impatient(&proxy.url())?;
+    let (locks, events) = client_with_short_timeouts(&proxy.url())?;
     locks.ready()?;
     for _ in 0..100 {
         locks.acquire("a")?.release()?;
     }
     proxy.cut(Cut::Fin);
-    told.wait_for(1, LONG, |it| matches!(it, Observed::Disconnected(_)))?;
-    told.wait_for(2, LONG, |it| matches!(it, Observed::Connected))?;
+    events.wait_for(1, LONG, |it| matches!(it, Observed::Disconnected(_)))?;
+    events.wait_for(2, LONG, |it| matches!(it, Observed::Connected))?;
     locks.acquire("a")?.release()?;
     Ok(())
 }
 
 #[test]
 fn closing_wakes_the_thread_that_waits_on_the_socket() -> Outcome {
-    let server = ScriptedServer::start(Handshake::default(), |_: &Call| Answer::stall())?;
+    let server = ScriptedServer::start(Handshake::default(), |_: &ReceivedCommand| {
+        ScriptedReply::stall()
+    })?;
     let locks = tenure_blocking::connect(&server.url())?;
     let waiting = thread::spawn({
         let locks = locks.clone();
-        // With the server gone, the closing takes as long as the lease.
+        // Without a server, `close` takes as long as the lease.
         let request = locks.lock("a").lease(Duration::from_secs(3));
         move || request.acquire().map(drop)
     });
-    assert!(server.wait_for(1, LONG, |call| call.is("SET")));
+    assert!(server.wait_for(1, LONG, |command| command.is("SET")));
     thread::sleep(Duration::from_millis(20));
     let closing = thread::spawn({
         let locks = locks.clone();
         move || locks.close()
     });
-    let answer = waiting.join().unwrap();
-    assert!(matches!(answer, Err(Error::Closed)), "{answer:?}");
-    assert!(!closing.is_finished(), "it woke only at the end");
+    let reply = waiting.join().unwrap();
+    assert!(matches!(reply, Err(Error::Closed)), "{reply:?}");
+    assert!(
+        !closing.is_finished(),
+        "the thread woke only after `close` had finished"
+    );
     drop(server);
     closing.join().unwrap();
     Ok(())
@@ -274,7 +283,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     });
     assert_eq!(lock.lost_timeout(lease * 3 / 2), None);
     server.client()?.del(&key_of("a"))?;
-    let lost = lock.lost_timeout(LONG).ok_or("not told")?;
+    let lost = lock.lost_timeout(LONG).ok_or("no loss was reported")?;
     assert_eq!(lost.cause, Cause::Gone);
     assert!(eventually(LONG, || !calls.lock().unwrap().is_empty()));
     assert_eq!(*calls.lock().unwrap(), [lost]);
@@ -282,7 +291,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     Ok(())
 }
 
-/// One thread after the other drops its lock without waiting for an answer: nobody but the driver can read those.
+/// A dropped guard does not wait for the reply to its release, so the driver has to read that reply.
 #[test]
 fn dropped_lock_is_free_immediately() -> Outcome {
     let server = some_server()?;

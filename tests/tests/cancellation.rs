@@ -1,8 +1,9 @@
-//! A future may be dropped at any instant: a round trip later nothing is left of it, and nobody renews it.
+//! Tests that a future can be dropped at any time. One round trip later its key is deleted, and it is never renewed.
 //!
-//! The instants are spread over the whole life of a request, half of them around the arrival of its reply. Replies
-//! and requests are delayed, so that there is time to be dropped in. What is dropped is either not polled again
-//! after its first poll, or polled all the time: then a lock that was granted is dropped with it.
+//! The drop times are spread over the whole request, and half of them are near the arrival of the reply. A proxy delays commands and
+//! replies to widen these windows.
+//!
+//! A future is polled either once or continuously. In the second case, a lock that was granted is dropped with it.
 
 use std::future::{Future, poll_fn};
 use std::hint::spin_loop;
@@ -15,27 +16,26 @@ use std::time::{Duration, Instant};
 use tenure_client::Held;
 use tenure_tests::tenure::LONG;
 use tenure_tests::{
-    Client, Cut, Failure, Observed, Proxy, Seen, Server, ServerKind, Side, Tenure, Watch,
-    eventually, key_of,
+    Client, CommandLog, Cut, ExecutedCommand, Failure, Observed, Proxy, Server, ServerKind, Side,
+    TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
 
-/// So long that a key that is gone in time did not expire, and so short that a hold that nobody wants is renewed
-/// before the test ends.
+/// Long enough that no key expires within `SOON`. Short enough that a leaked lock is renewed before the test ends.
 const LEASE: Duration = Duration::from_secs(10);
-/// How long a request and a reply are on their way, together.
+/// The delay that the proxy adds to a round trip.
 const TRIP: Duration = Duration::from_millis(8);
-/// Everything is gone long before, and what is left is there for longer.
+/// Much longer than a clean-up, and shorter than the lease.
 const SOON: Duration = Duration::from_secs(5);
-/// When a server that does not answer is given up.
-const LIMIT: Duration = Duration::from_secs(1);
+/// The connect timeout and reply timeout of the client.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 struct TestContext {
     client: Client,
-    watch: Watch,
+    command_log: CommandLog,
     proxy: Proxy,
-    tenure: Tenure,
+    tenure: TestClient,
     server: Server,
     names: usize,
     /// The time from the first poll to the arrival of the reply.
@@ -43,20 +43,20 @@ struct TestContext {
 }
 
 impl TestContext {
-    fn set(kind: ServerKind) -> Result<Self, Failure> {
+    fn start(kind: ServerKind) -> Result<Self, Failure> {
         let server = Server::start(kind, &[])?;
         let proxy = Proxy::start(server.addr())?;
-        let tenure = Tenure::start(&proxy.url(), |config| {
+        let tenure = TestClient::start(&proxy.url(), |config| {
             config
                 .label("me")
                 .max_reconnect_delay(TRIP * 2)
-                .connect_timeout(LIMIT)
-                .reply_timeout(LIMIT)
+                .connect_timeout(TIMEOUT)
+                .reply_timeout(TIMEOUT)
         })?;
         tenure.wait(tenure.locks().ready())??;
         let mut test = Self {
             client: server.client()?,
-            watch: Watch::start(&server)?,
+            command_log: CommandLog::start(&server)?,
             proxy,
             tenure,
             server,
@@ -66,7 +66,7 @@ impl TestContext {
         test.delay(TRIP / 2, TRIP / 2);
         let mut trips = Vec::new();
         for _ in 0..9 {
-            let name = test.next();
+            let name = test.next_name();
             let began = Instant::now();
             let lock = test.tenure.hold(&name, LEASE)?;
             trips.push(began.elapsed());
@@ -74,7 +74,7 @@ impl TestContext {
         }
         trips.sort();
         test.trip = trips[trips.len() / 2];
-        test.watch.forget()?;
+        test.command_log.clear()?;
         Ok(test)
     }
 
@@ -83,8 +83,8 @@ impl TestContext {
         self.proxy.delay(Side::ToClient, replies);
     }
 
-    /// A part of the trip each, or all of it the one way.
-    fn delay_as(&self, round: usize) {
+    /// Depending on the round, delays both directions, only commands, or only replies.
+    fn delay_for_round(&self, round: usize) {
         match round % 3 {
             0 => self.delay(TRIP / 2, TRIP / 2),
             1 => self.delay(TRIP, Duration::ZERO),
@@ -92,66 +92,67 @@ impl TestContext {
         }
     }
 
-    /// A name that was not used before.
-    fn next(&mut self) -> String {
+    /// Returns a name that was not used before.
+    fn next_name(&mut self) -> String {
         self.names += 1;
         format!("n{}", self.names)
     }
 
-    /// Nothing is left of this name once everything that was sent is executed, or a round trip later.
-    fn is_gone(&mut self, name: &str, when: &str) -> Outcome {
-        // Its answer comes after those to everything before it on the connection.
-        let barrier = self.next();
+    /// Checks that the key is deleted soon after the server has executed all commands sent so far.
+    fn assert_deleted(&mut self, name: &str, when: &str) -> Outcome {
+        // Replies arrive in order, so this request completes after all earlier commands.
+        let barrier = self.next_name();
         let request = self.tenure.locks().lock(&barrier).lease(LEASE);
         drop(self.tenure.wait(request.acquire())??);
         let key = key_of(name);
         if eventually(SOON, || !self.client.exists(&key).unwrap_or(true)) {
             return Ok(());
         }
-        let sent = shown(&self.watch.about(&key)?);
-        Err(format!("{name} is left, {when}; sent was {sent:?}").into())
+        let sent = command_lines(&self.command_log.commands_with_key(&key)?);
+        Err(format!("{name} still exists, {when}; commands: {sent:?}").into())
     }
 
-    /// All is gone, and nobody renews anything, nor ever did.
-    fn is_over(&mut self) -> Outcome {
+    /// Checks that no key is left, and that no lock was or is being renewed.
+    fn assert_nothing_left(&mut self) -> Outcome {
         let client = &mut self.client;
         let empty = || client.keys().is_ok_and(|keys| keys.is_empty());
         assert!(eventually(SOON, empty), "{:?}", self.client.keys());
-        let seen = self.watch.all()?;
-        let renewals: Vec<_> = seen.iter().filter(|seen| renews(seen)).collect();
-        assert!(renewals.is_empty(), "{:?}", shown(renewals));
-        // Long enough for a renewal of the last one, too.
-        self.watch.forget()?;
+        let seen = self.command_log.all()?;
+        let renewals: Vec<_> = seen.iter().filter(|seen| is_renewal(seen)).collect();
+        assert!(renewals.is_empty(), "{:?}", command_lines(renewals));
+        // Wait until a renewal of the last lock would be due.
+        self.command_log.clear()?;
         sleep(LEASE / 4);
-        let seen = self.watch.all()?;
-        assert!(seen.is_empty(), "{:?}", shown(&seen));
+        let seen = self.command_log.all()?;
+        assert!(seen.is_empty(), "{:?}", command_lines(&seen));
         assert_eq!(self.client.keys()?, [""; 0]);
         Ok(())
     }
 
     fn count(&self, condition: impl Fn(&Observed) -> bool) -> usize {
-        self.tenure.told().count(condition)
+        self.tenure.events().count(condition)
     }
 }
 
-/// An instant for each number below `of`: every second one is spread over `whole`, the others lie within one trip
-/// around the end of the first trip, where the reply arrives.
-fn instant(number: usize, of: usize, trip: Duration, whole: Duration) -> Duration {
-    let at = |span: Duration| span.mul_f64(number as f64 / of as f64);
+/// Returns the drop time for round `number` of `count`.
+///
+/// Even rounds are spread over `whole`. Odd rounds are within half a round trip of the arrival of the reply.
+fn drop_time(number: usize, count: usize, trip: Duration, whole: Duration) -> Duration {
+    let at = |span: Duration| span.mul_f64(number as f64 / count as f64);
     match number.is_multiple_of(2) {
         true => at(whole),
         false => trip / 2 + at(trip),
     }
 }
 
-/// Polls a future once, or again and again, and drops it with whatever it gave this long after the first poll.
-fn drop_after<F: Future>(future: F, span: Duration, often: bool) {
+/// Drops a future and its output when `span` has passed after the first poll.
+fn drop_after<F: Future>(future: F, span: Duration, keep_polling: bool) {
     let mut context = Context::from_waker(Waker::noop());
     let began = Instant::now();
     let mut future = Box::pin(future);
     let mut output = future.as_mut().poll(&mut context);
     while let Some(left) = span.checked_sub(began.elapsed()) {
-        if often && output.is_pending() {
+        if keep_polling && output.is_pending() {
             output = future.as_mut().poll(&mut context);
         }
         match left.checked_sub(Duration::from_micros(500)) {
@@ -163,27 +164,27 @@ fn drop_after<F: Future>(future: F, span: Duration, often: bool) {
     drop(output);
 }
 
-/// An acquire, on a free name.
+/// Drops a request for a free lock.
 fn acquire(kind: ServerKind, instants: usize) -> Outcome {
-    let mut test = TestContext::set(kind)?;
+    let mut test = TestContext::start(kind)?;
     let whole = test.trip * 3 / 2;
     for number in 0..instants {
-        test.delay_as(number / 2);
-        let often = number / 2 % 2 == 0;
-        let span = instant(number, instants, test.trip, whole);
-        let name = test.next();
+        test.delay_for_round(number / 2);
+        let keep_polling = number / 2 % 2 == 0;
+        let span = drop_time(number, instants, test.trip, whole);
+        let name = test.next_name();
         let request = test.tenure.locks().lock(&name).lease(LEASE);
         match number % 7 {
-            3 => drop_after(request.try_acquire(), span, often),
-            _ => drop_after(request.acquire(), span, often),
+            3 => drop_after(request.try_acquire(), span, keep_polling),
+            _ => drop_after(request.acquire(), span, keep_polling),
         }
-        test.is_gone(&name, &format!("dropped after {span:?}"))?;
+        test.assert_deleted(&name, &format!("dropped after {span:?}"))?;
     }
-    test.is_over()?;
-    // It was dropped before the answer, and after it.
+    test.assert_nothing_left()?;
+    // Some drops must have happened before the reply, and some after it.
     let (before, after) = (
-        test.count(|told| matches!(told, Observed::Cancelled(_))),
-        test.count(|told| matches!(told, Observed::Dropped(_))) - instants,
+        test.count(|event| matches!(event, Observed::Cancelled(_))),
+        test.count(|event| matches!(event, Observed::Dropped(_))) - instants,
     );
     assert!(
         before > instants / 20 && after > instants / 20,
@@ -192,16 +193,16 @@ fn acquire(kind: ServerKind, instants: usize) -> Outcome {
     Ok(())
 }
 
-/// An acquire that waits behind a hold of the same process, which is released while it waits.
-fn behind_a_hold_here(kind: ServerKind, instants: usize) -> Outcome {
-    let mut test = TestContext::set(kind)?;
-    // The answer to the release makes it the first, then comes its own attempt.
+/// Drops a request that waits while a holder in the same process releases the lock.
+fn behind_local_holder(kind: ServerKind, instants: usize) -> Outcome {
+    let mut test = TestContext::start(kind)?;
+    // The release takes one round trip, and the waiter's attempt takes another.
     let whole = test.trip * 5 / 2;
     for number in 0..instants {
-        test.delay_as(number / 2);
-        let often = number / 2 % 2 == 0;
-        let span = instant(number, instants, test.trip * 2, whole);
-        let name = test.next();
+        test.delay_for_round(number / 2);
+        let keep_polling = number / 2 % 2 == 0;
+        let span = drop_time(number, instants, test.trip * 2, whole);
+        let name = test.next_name();
         let lock = test.tenure.hold(&name, LEASE)?;
         let request = || test.tenure.locks().lock(&name).lease(LEASE).acquire();
         let behind = request();
@@ -210,7 +211,7 @@ fn behind_a_hold_here(kind: ServerKind, instants: usize) -> Outcome {
             let mut release = pin!(lock.release());
             let mut released = false;
             poll_fn(|cx| {
-                // Queued first, then the hold is released.
+                // The request must be in the queue before the lock is released.
                 let behind = behind.as_mut().poll(cx);
                 if !released {
                     released = release.as_mut().poll(cx).is_ready();
@@ -219,21 +220,21 @@ fn behind_a_hold_here(kind: ServerKind, instants: usize) -> Outcome {
             })
             .await
         };
-        drop_after(releasing, span, often);
-        test.is_gone(&name, &format!("dropped after {span:?}"))?;
+        drop_after(releasing, span, keep_polling);
+        test.assert_deleted(&name, &format!("dropped after {span:?}"))?;
     }
-    test.is_over()
+    test.assert_nothing_left()
 }
 
-/// An acquire that waits behind a hold of another client, which is released while it waits.
-fn behind_a_hold_elsewhere(kind: ServerKind, instants: usize) -> Outcome {
-    let mut test = TestContext::set(kind)?;
+/// Drops a request that waits while another client releases the lock.
+fn behind_remote_holder(kind: ServerKind, instants: usize) -> Outcome {
+    let mut test = TestContext::start(kind)?;
     for number in 0..instants {
-        test.delay_as(number / 2);
-        let often = number / 2 % 2 == 0;
-        // It is refused after a trip, and after a pause of up to 20 ms it tries again.
-        let span = instant(number, instants, test.trip * 2, test.trip * 6);
-        let name = test.next();
+        test.delay_for_round(number / 2);
+        let keep_polling = number / 2 % 2 == 0;
+        // The first attempt is refused after one round trip. The next one follows after up to 20 ms.
+        let span = drop_time(number, instants, test.trip * 2, test.trip * 6);
+        let name = test.next_name();
         let key = key_of(&name);
         test.client.set(&key, "somebody else", Some(LEASE * 10))?;
         let acquiring = test.tenure.locks().lock(&name).lease(LEASE).acquire();
@@ -246,16 +247,16 @@ fn behind_a_hold_elsewhere(kind: ServerKind, instants: usize) -> Outcome {
             }
             acquiring.as_mut().poll(cx)
         });
-        drop_after(acquiring, span, often);
+        drop_after(acquiring, span, keep_polling);
         if test.client.get(&key)?.as_deref() == Some(b"somebody else") {
             test.client.del(&key)?;
         }
-        test.is_gone(&name, &format!("dropped after {span:?}"))?;
+        test.assert_deleted(&name, &format!("dropped after {span:?}"))?;
     }
-    test.is_over()
+    test.assert_nothing_left()
 }
 
-/// `run`: while it acquires, works, or releases. The work ends before the release is sent.
+/// Drops `run` while it acquires, works or releases. The work must end before the release is sent.
 fn run(kind: ServerKind, instants: usize) -> Outcome {
     struct Working(Held, Arc<Mutex<Vec<bool>>>);
 
@@ -267,13 +268,13 @@ fn run(kind: ServerKind, instants: usize) -> Outcome {
         }
     }
 
-    let mut test = TestContext::set(kind)?;
+    let mut test = TestContext::start(kind)?;
     let ended = Arc::new(Mutex::new(Vec::new()));
     let whole = test.trip * 4;
     for number in 0..instants {
-        test.delay_as(number);
-        let span = instant(number, instants, test.trip, whole);
-        let name = test.next();
+        test.delay_for_round(number);
+        let span = drop_time(number, instants, test.trip, whole);
+        let name = test.next_name();
         let request = test.tenure.locks().lock(&name).lease(LEASE);
         let work = test.trip;
         let running = request.run(|held| {
@@ -289,33 +290,36 @@ fn run(kind: ServerKind, instants: usize) -> Outcome {
             }
         });
         drop_after(running, span, true);
-        test.is_gone(&name, &format!("dropped after {span:?}"))?;
+        test.assert_deleted(&name, &format!("dropped after {span:?}"))?;
     }
-    test.is_over()?;
+    test.assert_nothing_left()?;
     let ended = ended.lock().unwrap_or_else(PoisonError::into_inner);
     assert!(ended.len() > instants / 10, "worked {} times", ended.len());
-    assert!(ended.iter().all(|held| *held), "released under the work");
+    assert!(
+        ended.iter().all(|held| *held),
+        "released while the work was running"
+    );
     Ok(())
 }
 
-/// The connection is reset while an acquire is on its way, and the future is dropped before, with or after it.
+/// Resets the connection while an attempt is in flight, and drops the future before or after that.
 fn cut(kind: ServerKind, instants: usize) -> Outcome {
-    let mut test = TestContext::set(kind)?;
+    let mut test = TestContext::start(kind)?;
     let whole = test.trip * 3 / 2;
     let mut executed = 0;
     for number in 0..instants {
-        test.delay_as(number / 3);
-        let span = instant(number, instants, test.trip, whole);
-        let name = test.next();
+        test.delay_for_round(number / 3);
+        let span = drop_time(number, instants, test.trip, whole);
+        let name = test.next_name();
         let acquiring = test.tenure.locks().lock(&name).lease(LEASE).acquire();
-        let connections = test.count(|told| *told == Observed::Connected);
+        let connections = test.count(|event| *event == Observed::Connected);
         match number % 3 {
-            // Before: its clean-up is lost with the connection.
+            // Drop before the reset: the clean-up is lost with the connection.
             0 => {
                 drop_after(acquiring, span, true);
                 test.proxy.cut(Cut::Reset);
             }
-            // After: it knows that its attempt is without an answer, and may have asked again.
+            // Drop after the reset: the client knows of the unanswered attempt, and may have made another one.
             1 => {
                 let proxy = &test.proxy;
                 let mut acquiring = Box::pin(acquiring);
@@ -334,7 +338,7 @@ fn cut(kind: ServerKind, instants: usize) -> Outcome {
                     true,
                 );
             }
-            // Right after the bytes reached the server, whose answer never comes.
+            // Drop and reset after the server has executed the attempt. Its reply never arrives.
             _ => {
                 test.proxy.hold(Side::ToClient);
                 let proxy = &test.proxy;
@@ -354,46 +358,45 @@ fn cut(kind: ServerKind, instants: usize) -> Outcome {
                 proxy.release(Side::ToClient);
             }
         }
-        let told = test.tenure.told();
+        let events = test.tenure.events();
         if number % 3 != 1 {
-            told.wait_for(connections + 1, LONG, |told| *told == Observed::Connected)?;
+            events.wait_for(connections + 1, LONG, |event| *event == Observed::Connected)?;
         }
-        test.is_gone(&name, &format!("cut after {span:?}, {number}"))?;
-        // One that went on after the cut may have taken a leftover over and confirmed it, which is a renewal to look at.
-        let seen = test.watch.about(&key_of(&name))?;
-        assert!(number % 3 != 0 || !seen.iter().any(renews), "{seen:?}");
-        test.watch.forget()?;
+        test.assert_deleted(&name, &format!("cut after {span:?}, {number}"))?;
+        // A request that continued after the reset may have adopted its unanswered attempt, and confirmed it with a renewal.
+        let seen = test.command_log.commands_with_key(&key_of(&name))?;
+        assert!(number % 3 != 0 || !seen.iter().any(is_renewal), "{seen:?}");
+        test.command_log.clear()?;
     }
     assert!(executed >= instants / 3);
-    test.is_over()
+    test.assert_nothing_left()
 }
 
-/// The server is frozen when an acquire reaches it. It goes on after the future was dropped: in time for the same
-/// connection, or when that was given up.
+/// Drops a request that was sent to a frozen server. The server resumes either before or after the client gives up the connection.
 fn frozen(kind: ServerKind, instants: usize) -> Outcome {
-    let mut test = TestContext::set(kind)?;
+    let mut test = TestContext::start(kind)?;
     for number in 0..instants {
-        let span = instant(number, instants, test.trip, test.trip * 2);
-        let name = test.next();
+        let span = drop_time(number, instants, test.trip, test.trip * 2);
+        let name = test.next_name();
         let acquiring = test.tenure.locks().lock(&name).lease(LEASE).acquire();
-        let faults = || test.count(|told| matches!(told, Observed::Disconnected(_)));
+        let faults = || test.count(|event| matches!(event, Observed::Disconnected(_)));
         let known = faults();
         test.server.freeze()?;
         drop_after(acquiring, span, number % 4 < 2);
         let given_up = number % 2 == 0;
         if given_up {
-            test.tenure.told().wait_for(known + 1, LONG, |told| {
-                matches!(told, Observed::Disconnected(_))
+            test.tenure.events().wait_for(known + 1, LONG, |event| {
+                matches!(event, Observed::Disconnected(_))
             })?;
         }
         test.server.thaw()?;
-        test.is_gone(&name, &format!("{span:?}, {given_up}"))?;
+        test.assert_deleted(&name, &format!("{span:?}, {given_up}"))?;
     }
-    test.is_over()
+    test.assert_nothing_left()
 }
 
-/// A renewal: `SET` of a value in place of the same, or a script that is given one value and a time.
-fn renews(seen: &Seen) -> bool {
+/// A renewal is a `SET` that replaces a token with itself, or a script with one token and a TTL.
+fn is_renewal(seen: &ExecutedCommand) -> bool {
     match seen.name().as_str() {
         "SET" => seen.args.get(3).is_some_and(|arg| arg == b"IFEQ") && seen.args[2] == seen.args[4],
         "EVAL" | "EVALSHA" => seen.args.len() == 6,
@@ -401,8 +404,8 @@ fn renews(seen: &Seen) -> bool {
     }
 }
 
-fn shown<'a>(seen: impl IntoIterator<Item = &'a Seen>) -> Vec<String> {
-    let words = |seen: &Seen| {
+fn command_lines<'a>(seen: impl IntoIterator<Item = &'a ExecutedCommand>) -> Vec<String> {
+    let words = |seen: &ExecutedCommand| {
         (0..seen.args.len())
             .map(|at| seen.arg(at))
             .collect::<Vec<_>>()
@@ -410,13 +413,13 @@ fn shown<'a>(seen: impl IntoIterator<Item = &'a Seen>) -> Vec<String> {
     seen.into_iter().map(|seen| words(seen).join(" ")).collect()
 }
 
-/// One test for each way to be dropped and server, with that many instants.
+/// Defines tests from a function, a kind of server, and a number of drop times.
 macro_rules! tests {
-    ($( $name:ident: $way:ident, $kind:ident, $instants:expr; )*) => { $(
+    ($( $name:ident: $test:ident, $kind:ident, $instants:expr; )*) => { $(
         #[test]
         fn $name() -> Outcome {
             match ServerKind::selected().contains(&ServerKind::$kind) {
-                true => $way(ServerKind::$kind, $instants),
+                true => $test(ServerKind::$kind, $instants),
                 false => Ok(()),
             }
         }
@@ -427,12 +430,12 @@ tests! {
     an_acquire_dropped_at_any_instant_leaves_nothing_on_redis_8_6: acquire, Redis86, 200;
     an_acquire_dropped_at_any_instant_leaves_nothing_on_valkey_9_1: acquire, Valkey91, 200;
     an_acquire_dropped_at_any_instant_leaves_nothing_on_redis_7_0: acquire, Redis70, 60;
-    a_request_behind_a_hold_here_leaves_nothing_on_redis_8_6: behind_a_hold_here, Redis86, 60;
-    a_request_behind_a_hold_here_leaves_nothing_on_valkey_9_1: behind_a_hold_here, Valkey91, 60;
-    a_request_behind_a_hold_here_leaves_nothing_on_redis_7_0: behind_a_hold_here, Redis70, 20;
-    a_request_behind_a_hold_elsewhere_leaves_nothing_on_redis_8_6: behind_a_hold_elsewhere, Redis86, 60;
-    a_request_behind_a_hold_elsewhere_leaves_nothing_on_valkey_9_1: behind_a_hold_elsewhere, Valkey91, 60;
-    a_request_behind_a_hold_elsewhere_leaves_nothing_on_redis_7_0: behind_a_hold_elsewhere, Redis70, 20;
+    a_request_behind_a_hold_here_leaves_nothing_on_redis_8_6: behind_local_holder, Redis86, 60;
+    a_request_behind_a_hold_here_leaves_nothing_on_valkey_9_1: behind_local_holder, Valkey91, 60;
+    a_request_behind_a_hold_here_leaves_nothing_on_redis_7_0: behind_local_holder, Redis70, 20;
+    a_request_behind_a_hold_elsewhere_leaves_nothing_on_redis_8_6: behind_remote_holder, Redis86, 60;
+    a_request_behind_a_hold_elsewhere_leaves_nothing_on_valkey_9_1: behind_remote_holder, Valkey91, 60;
+    a_request_behind_a_hold_elsewhere_leaves_nothing_on_redis_7_0: behind_remote_holder, Redis70, 20;
     work_dropped_at_any_instant_leaves_nothing_on_redis_8_6: run, Redis86, 60;
     work_dropped_at_any_instant_leaves_nothing_on_valkey_9_1: run, Valkey91, 60;
     work_dropped_at_any_instant_leaves_nothing_on_redis_7_0: run, Redis70, 20;

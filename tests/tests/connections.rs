@@ -1,14 +1,14 @@
-//! Every form of a URL, on every server: where it leads, as whom, and with which settings.
+//! Tests every form of URL on every server: the address, the credentials and the settings.
 
 use std::time::Duration;
 
-use tenure_tests::{Client, Failure, Server, ServerKind, Tenure};
+use tenure_tests::{Client, Failure, Server, ServerKind, TestClient};
 
 type Outcome = Result<(), Failure>;
 
 const NAME: &str = "orders";
 const MINUTE: Duration = Duration::from_secs(60);
-/// Everything that a URL gives a meaning to, and more.
+/// These values contain every character that is special in a URL.
 const USER: &str = "us:er@/?#[]%25&=+;";
 const PASSWORD: &str = "p:a@s/s?w#o%r&d=+;\"'ü ";
 const PREFIX: &str = "bill ing/?#%2F&=+ä:";
@@ -18,11 +18,11 @@ fn escape(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// Holds and releases by this URL; the key is there in between, in this database.
-fn lives(server: &Server, url: &str, database: &str, key: &str) -> Result<Client, Failure> {
+/// Acquires, renews and releases a lock through `url`. Checks that its key is in `database`.
+fn check_url(server: &Server, url: &str, database: &str, key: &str) -> Result<Client, Failure> {
     let mut client = server.client()?;
     client.ok(&["SELECT", database])?;
-    let tenure = Tenure::connect(url, "me").map_err(|error| format!("{url}: {error}"))?;
+    let tenure = TestClient::connect(url, "me").map_err(|error| format!("{url}: {error}"))?;
     let lock = tenure.hold(NAME, MINUTE)?;
     assert!(client.exists(key)?, "{url}: {:?}", client.keys()?);
     tenure.wait(lock.renew_now())??;
@@ -45,7 +45,7 @@ fn every_url_form_connects_to_the_right_server_and_database() -> Outcome {
             (format!("redis+unix://{path}"), "0"),
             (format!("valkey+unix://{path}?db=5"), "5"),
         ] {
-            lives(&server, &url, database, "lock:orders")?;
+            check_url(&server, &url, database, "lock:orders")?;
         }
     }
     Ok(())
@@ -72,8 +72,8 @@ fn special_characters_in_user_password_prefix_and_client_name_work() -> Outcome 
             format!("redis://{login}@127.0.0.1:{port}/2?{query}"),
             format!("redis+unix://{login}@{}?{query}&db=2", path.display()),
         ] {
-            let tenure = Tenure::connect(&url, "me")?;
-            let mut client = lives(&server, &url, "2", &format!("{PREFIX}{NAME}"))?;
+            let tenure = TestClient::connect(&url, "me")?;
+            let mut client = check_url(&server, &url, "2", &format!("{PREFIX}{NAME}"))?;
             let list = client.ok(&["CLIENT", "LIST"])?.text();
             let field = format!(" name={CLIENT_NAME} ");
             assert!(list.contains(&field), "{list}");
@@ -90,15 +90,15 @@ fn timeouts_in_the_url_are_applied() -> Outcome {
     let server = Server::start(*kinds.first().ok_or("no server")?, &[])?;
     server.freeze()?;
     let port = server.port();
-    // It accepts, as the kernel does that for it, and says nothing.
+    // The kernel still accepts connections for a frozen server, but no reply arrives.
     let connects_within = |limit: &str| {
         let url = format!("redis://127.0.0.1:{port}?connect_timeout={limit}");
-        let tenure = Tenure::start(&url, |config| config)?;
+        let tenure = TestClient::start(&url, |config| config)?;
         tenure.wait_at_most(Duration::from_secs(10), tenure.locks().ready())
     };
     assert!(connects_within("100ms")?.is_err());
     assert!(connects_within("60s").is_err(), "it did not wait");
-    for (query, says) in [
+    for (query, expected) in [
         ("connect_timeout=0s", "a connect_timeout of"),
         ("reply_timeout=301s", "a reply_timeout of"),
         ("max_reconnect_delay=6m", "a max_reconnect_delay of"),
@@ -106,8 +106,8 @@ fn timeouts_in_the_url_are_applied() -> Outcome {
         ("prefix=%7B", "prefix"),
     ] {
         let url = format!("redis://127.0.0.1:{port}?{query}");
-        let shown = Tenure::connect(&url, "me").unwrap_err().to_string();
-        assert!(shown.contains(says), "{query}: {shown}");
+        let shown = TestClient::connect(&url, "me").unwrap_err().to_string();
+        assert!(shown.contains(expected), "{query}: {shown}");
     }
     Ok(())
 }

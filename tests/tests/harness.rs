@@ -1,16 +1,16 @@
-//! Tests of the harness itself: a test that passes because its tools do nothing shows nothing.
+//! Tests of the harness itself. If its tools did nothing, other tests could pass for the wrong reason.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use tenure_tests::fake::Stranger;
+use tenure_tests::fake::OtherProtocol;
+use tenure_tests::faults::{Busy, ServerFault, load_slowly, moved_away};
 use tenure_tests::server::free_port;
-use tenure_tests::trouble::{Busy, Trouble, load_slowly, moved_away};
 use tenure_tests::{
-    Answer, Client, Cut, Failure, Handshake, Hello, Model, Proxy, Reply, ScriptedServer, Server,
-    ServerKind, Side, eventually,
+    Client, Cut, Failure, Handshake, Hello, Model, Proxy, Reply, ScriptedReply, ScriptedServer,
+    Server, ServerKind, Side, eventually,
 };
 
 type Outcome = Result<(), Failure>;
@@ -18,21 +18,21 @@ type Outcome = Result<(), Failure>;
 const SOON: Duration = Duration::from_secs(5);
 const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
 
-/// Runs a test on every server of the matrix and says which one it failed on.
-fn on_each(test: impl Fn(ServerKind) -> Outcome) -> Outcome {
+/// Runs a test on each selected kind of server, and adds the kind to any error.
+fn on_each_server(test: impl Fn(ServerKind) -> Outcome) -> Outcome {
     for kind in ServerKind::selected() {
         test(kind).map_err(|error| format!("{kind}: {error}"))?;
     }
     Ok(())
 }
 
-fn any() -> ServerKind {
+fn any_kind() -> ServerKind {
     ServerKind::selected()[0]
 }
 
 #[test]
 fn started_server_has_the_requested_kind_and_version() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &[])?;
         let mut client = Client::connect(server.addr())?;
         let field = match kind.program() {
@@ -52,7 +52,7 @@ fn started_server_has_the_requested_kind_and_version() -> Outcome {
 
 #[test]
 fn each_server_kind_supports_the_expected_commands() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         client.set("k", "v", None)?;
@@ -71,17 +71,17 @@ fn each_server_kind_supports_the_expected_commands() -> Outcome {
 
 #[test]
 fn frozen_server_replies_after_it_resumes() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         client.set("k", "v", Some(Duration::from_millis(150)))?;
         server.freeze()?;
-        client.patience(Some(Duration::from_millis(200)))?;
+        client.set_reply_timeout(Some(Duration::from_millis(200)))?;
         client.send(&["GET", "k"])?;
         assert!(client.receive().is_err(), "a frozen server answered");
         server.thaw()?;
-        client.patience(Some(SOON))?;
-        // Time went on while it was frozen.
+        client.set_reply_timeout(Some(SOON))?;
+        // The key expired while the server was frozen.
         assert_eq!(client.receive()?, Reply::Nil);
         Ok(())
     })
@@ -89,7 +89,7 @@ fn frozen_server_replies_after_it_resumes() -> Outcome {
 
 #[test]
 fn data_survives_a_kill_only_if_requested() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let mut server = Server::start_with_data(kind, &[])?;
         let port = server.port();
         server.client()?.set("k", "v", MINUTE)?;
@@ -117,9 +117,9 @@ fn data_survives_a_kill_only_if_requested() -> Outcome {
 #[test]
 fn server_starts_on_the_requested_port_or_fails() -> Outcome {
     let port = free_port()?;
-    let first = Server::start_on(port, any(), &[])?;
+    let first = Server::start_on(port, any_kind(), &[])?;
     assert_eq!(first.port(), port);
-    let second = Server::start_on(port, any(), &[]);
+    let second = Server::start_on(port, any_kind(), &[]);
     assert!(
         second
             .unwrap_err()
@@ -131,13 +131,13 @@ fn server_starts_on_the_requested_port_or_fails() -> Outcome {
 
 #[test]
 fn wrong_server_arguments_are_reported() {
-    let error = Server::start(any(), &["--no-such-option", "1"]).unwrap_err();
+    let error = Server::start(any_kind(), &["--no-such-option", "1"]).unwrap_err();
     assert!(error.to_string().contains("exit status"), "{error}");
 }
 
 #[test]
 fn dropped_server_leaves_no_process_and_no_files() -> Outcome {
-    let server = Server::start(any(), &[])?;
+    let server = Server::start(any_kind(), &[])?;
     let (address, folder) = (server.addr(), server.dir().to_owned());
     // Frozen, so that only a kill can end it.
     server.freeze()?;
@@ -147,11 +147,11 @@ fn dropped_server_leaves_no_process_and_no_files() -> Outcome {
     Ok(())
 }
 
-/// Run by the test below in a process of its own, which is then killed. On its own it does nothing.
+/// The next test runs this one in a child process, and kills it. In a normal test run, it does nothing.
 #[test]
 fn sacrifice() -> Outcome {
     if std::env::var_os("TENURE_SACRIFICE").is_some() {
-        let server = Server::start(any(), &[])?;
+        let server = Server::start(any_kind(), &[])?;
         println!("\nstarted {} {}", server.port(), server.dir().display());
         std::thread::sleep(Duration::from_secs(60));
     }
@@ -172,23 +172,26 @@ fn killed_test_leaves_no_server_and_no_files() -> Outcome {
         .map_while(Result::ok)
         .find_map(|line| line.strip_prefix("started ").map(str::to_owned));
     let started = started.ok_or("the test did not start a server")?;
-    let (port, folder) = started.split_once(' ').ok_or("half a line")?;
+    let (port, folder) = started.split_once(' ').ok_or("incomplete line")?;
     let address = format!("127.0.0.1:{port}");
     assert!(Client::connect(&address).is_ok());
     test.kill()?;
     test.wait()?;
     assert!(
         eventually(SOON, || Client::connect(&address).is_err()),
-        "it runs on"
+        "the server is still running"
     );
     let folder = std::path::Path::new(folder);
-    assert!(eventually(SOON, || !folder.exists()), "its folder is left");
+    assert!(
+        eventually(SOON, || !folder.exists()),
+        "the folder still exists"
+    );
     Ok(())
 }
 
 #[test]
 fn monitor_sees_commands_including_those_of_scripts() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &[])?;
         let monitor = server.monitor()?;
         let mut client = server.client()?;
@@ -196,7 +199,7 @@ fn monitor_sees_commands_including_those_of_scripts() -> Outcome {
         client.set("other", "v", None)?;
         client.ok(&["EVAL", "return redis.call('GET', KEYS[1])", "1", "mine"])?;
         assert!(monitor.wait_for(1, SOON, |seen| seen.from == "lua"));
-        let seen = monitor.about("mine");
+        let seen = monitor.commands_with_key("mine");
         let names: Vec<String> = seen.iter().map(|seen| seen.name()).collect();
         assert_eq!(names, ["SET", "EVAL", "GET"]);
         assert_eq!(seen[0].arg(2), "a \"b\"\n");
@@ -207,19 +210,19 @@ fn monitor_sees_commands_including_those_of_scripts() -> Outcome {
 
 #[test]
 fn server_faults_can_be_started_and_ended() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         client.set("k", "v", MINUTE)?;
-        for (trouble, word) in [
-            (Trouble::OutOfMemory, "OOM"),
-            (Trouble::ReadOnly, "READONLY"),
-            (Trouble::PrimaryDown, "MASTERDOWN"),
-            (Trouble::NoReplicas, "NOREPLICAS"),
+        for (fault, word) in [
+            (ServerFault::OutOfMemory, "OOM"),
+            (ServerFault::ReadOnly, "READONLY"),
+            (ServerFault::PrimaryDown, "MASTERDOWN"),
+            (ServerFault::NoReplicas, "NOREPLICAS"),
         ] {
-            trouble.enter(&server)?;
+            fault.enter(&server)?;
             let reply = client.cmd(&["SET", "n", "v", "NX", "PX", "60000"])?;
-            assert!(reply.is_error(word), "{kind} {trouble:?}: {reply:?}");
+            assert!(reply.is_error(word), "{kind} {fault:?}: {reply:?}");
             let renewed = client.cmd(&[
                 "EVAL",
                 "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], 60000) end",
@@ -230,13 +233,13 @@ fn server_faults_can_be_started_and_ended() -> Outcome {
             let works = renewed == Reply::Int(1);
             assert_eq!(
                 works,
-                trouble == Trouble::OutOfMemory,
-                "{kind} {trouble:?}: {renewed:?}"
+                fault == ServerFault::OutOfMemory,
+                "{kind} {fault:?}: {renewed:?}"
             );
-            trouble.leave(&server)?;
+            fault.leave(&server)?;
             client.set("n", "v", None)?;
             client.del("n")?;
-            assert!(client.exists("k")?, "{kind} {trouble:?} lost the key");
+            assert!(client.exists("k")?, "{kind} {fault:?} lost the key");
         }
         Ok(())
     })
@@ -244,7 +247,7 @@ fn server_faults_can_be_started_and_ended() -> Outcome {
 
 #[test]
 fn a_busy_server_is_busy_until_the_script_is_killed() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         client.set("k", "v", MINUTE)?;
@@ -258,7 +261,7 @@ fn a_busy_server_is_busy_until_the_script_is_killed() -> Outcome {
 
 #[test]
 fn loading_server_returns_errors_until_its_keys_are_loaded() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let mut server = Server::start(kind, &[])?;
         server.client()?.set("k", "v", MINUTE)?;
         let began = Instant::now();
@@ -273,7 +276,7 @@ fn loading_server_returns_errors_until_its_keys_are_loaded() -> Outcome {
 
 #[test]
 fn key_on_another_cluster_node_gives_a_moved_error() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = moved_away(kind)?;
         let reply = server
             .client()?
@@ -285,7 +288,7 @@ fn key_on_another_cluster_node_gives_a_moved_error() -> Outcome {
 
 #[test]
 fn cluster_without_slots_gives_a_clusterdown_error() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &["--cluster-enabled", "yes"])?;
         let reply = server
             .client()?
@@ -297,7 +300,7 @@ fn cluster_without_slots_gives_a_clusterdown_error() -> Outcome {
 
 #[test]
 fn server_errors_depend_on_the_form_of_the_command() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         client.ok(&["RPUSH", "list", "x"])?;
@@ -311,7 +314,7 @@ fn server_errors_depend_on_the_form_of_the_command() -> Outcome {
             let renewal = ["SET", "list", "v", "IFEQ", "v", "GET", "PX", "1000"];
             assert!(client.cmd(&renewal)?.is_error("WRONGTYPE"));
             client.set("k", "v", MINUTE)?;
-            Trouble::OutOfMemory.enter(&server)?;
+            ServerFault::OutOfMemory.enter(&server)?;
             let renewal = ["SET", "k", "v", "IFEQ", "v", "GET", "PX", "60000"];
             assert!(client.cmd(&renewal)?.is_error("OOM"));
         }
@@ -321,7 +324,7 @@ fn server_errors_depend_on_the_form_of_the_command() -> Outcome {
 
 #[test]
 fn users_can_be_denied_keys_commands_and_hello() -> Outcome {
-    on_each(|kind| {
+    on_each_server(|kind| {
         let server = Server::start(kind, &["--rename-command", "HELLO", ""])?;
         let mut admin = server.client()?;
         let refused = admin.cmd(&["HELLO", "3"])?;
@@ -340,14 +343,14 @@ fn users_can_be_denied_keys_commands_and_hello() -> Outcome {
         assert!(user.cmd(&reads)?.is_error("NOPERM"));
         user.ok(&["SET", "a2", "v", "NX", "PX", "1000"])?;
         admin.ok(&["CONFIG", "SET", "requirepass", "secret"])?;
-        let mut nobody = Client::connect(server.addr())?;
-        assert!(nobody.cmd(&["GET", "a"])?.is_error("NOAUTH"));
+        let mut anonymous = Client::connect(server.addr())?;
+        assert!(anonymous.cmd(&["GET", "a"])?.is_error("NOAUTH"));
         Ok(())
     })
 }
 
 fn proxied() -> Result<(Server, Proxy, Client), Failure> {
-    let server = Server::start(any(), &[])?;
+    let server = Server::start(any_kind(), &[])?;
     let proxy = Proxy::start(server.addr())?;
     let client = Client::connect(proxy.addr())?;
     Ok((server, proxy, client))
@@ -380,7 +383,7 @@ fn proxy_delays_each_direction() -> Outcome {
         assert!(took >= Duration::from_millis(60), "{side:?}: {took:?}");
         proxy.delay(side, Duration::ZERO);
     }
-    // Not each: the machine may be busy.
+    // Retry, because a single round trip can be slow on a busy machine.
     assert!(eventually(SOON, || {
         let began = Instant::now();
         client.ok(&["PING"]).is_ok() && began.elapsed() < Duration::from_millis(60)
@@ -406,10 +409,10 @@ fn proxy_discards_traffic() -> Outcome {
     let (server, proxy, mut client) = proxied()?;
     proxy.black_hole(true);
     client.send(&["SET", "k", "v"])?;
-    client.patience(Some(Duration::from_millis(100)))?;
+    client.set_reply_timeout(Some(Duration::from_millis(100)))?;
     assert!(client.receive().is_err());
     proxy.black_hole(false);
-    client.patience(Some(SOON))?;
+    client.set_reply_timeout(Some(SOON))?;
     client.ok(&["PING"])?;
     assert!(!server.client()?.exists("k")?);
     Ok(())
@@ -418,7 +421,7 @@ fn proxy_discards_traffic() -> Outcome {
 #[test]
 fn proxy_closes_connections_with_a_reset_or_a_fin() -> Outcome {
     let (_server, proxy, _) = proxied()?;
-    for (how, wanted) in [
+    for (how, expected) in [
         (Cut::Fin, None),
         (Cut::Reset, Some(std::io::ErrorKind::ConnectionReset)),
     ] {
@@ -432,7 +435,7 @@ fn proxy_closes_connections_with_a_reset_or_a_fin() -> Outcome {
             Ok(more) => return Err(format!("{more} bytes more").into()),
             Err(error) => Some(error.kind()),
         };
-        assert_eq!(ended, wanted, "{how:?}");
+        assert_eq!(ended, expected, "{how:?}");
     }
     assert_eq!(proxy.open(), 0);
     Ok(())
@@ -516,9 +519,13 @@ fn scripted_server_follows_its_configured_handshake() -> Outcome {
 fn scripted_model_gives_wrong_replies_only_when_told_to() -> Outcome {
     let model = Model::new(ServerKind::Redis86)
         .key("held", "other", MINUTE)
-        .fault(2..=2, |call| call.is("SET"), Answer::error("READONLY no"))
-        .fault(1..=1, |call| call.is("GET"), Answer::stall())
-        .fault(1..=1, |call| call.is("EVAL"), Answer::Close);
+        .fault(
+            2..=2,
+            |command| command.is("SET"),
+            ScriptedReply::error("READONLY no"),
+        )
+        .fault(1..=1, |command| command.is("GET"), ScriptedReply::stall())
+        .fault(1..=1, |command| command.is("EVAL"), ScriptedReply::Close);
     let server = ScriptedServer::model(Handshake::default(), model)?;
     let mut client = Client::connect(server.addr())?;
     let acquire = ["SET", "k", "v", "NX", "GET", "PX", "60000"];
@@ -542,30 +549,30 @@ fn scripted_model_gives_wrong_replies_only_when_told_to() -> Outcome {
         client.cmd(&["SET", "held", "v", "NX", "PX", "60000"])?,
         Reply::Nil
     );
-    client.patience(Some(Duration::from_millis(100)))?;
+    client.set_reply_timeout(Some(Duration::from_millis(100)))?;
     assert!(client.cmd(&["GET", "held"]).is_err());
-    // Nor does anything else on that connection.
+    // Later commands on the stalled connection get no reply either.
     assert!(client.cmd(&["GET", "held"]).is_err());
     let mut client = Client::connect(server.addr())?;
     assert_eq!(client.get("held")?.as_deref(), Some(&b"other"[..]));
     assert!(client.cmd(&["EVAL", "", "0"]).is_err());
-    assert!(server.wait_for(1, SOON, |call| call.is("eval")));
+    assert!(server.wait_for(1, SOON, |command| command.is("eval")));
     assert_eq!(server.connections(), 2);
     Ok(())
 }
 
 #[test]
 fn fake_http_and_tls_servers_reply_like_real_ones() -> Outcome {
-    for (stranger, begins) in [
-        (Stranger::Http, &b"HTTP/1.1 400"[..]),
-        (Stranger::Tls, &[0x15, 3, 3]),
+    for (protocol, begins) in [
+        (OtherProtocol::Http, &b"HTTP/1.1 400"[..]),
+        (OtherProtocol::Tls, &[0x15, 3, 3]),
     ] {
-        let server = ScriptedServer::stranger(stranger)?;
+        let server = ScriptedServer::other_protocol(protocol)?;
         let mut stream = TcpStream::connect(server.addr())?;
         stream.write_all(b"*1\r\n$4\r\nPING\r\n")?;
-        let mut said = Vec::new();
-        stream.read_to_end(&mut said)?;
-        assert!(said.starts_with(begins), "{said:?}");
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received)?;
+        assert!(received.starts_with(begins), "{received:?}");
     }
     Ok(())
 }

@@ -1,17 +1,17 @@
-//! Locks of two older systems and of this one exclude each other on one server, and none touches another's key.
+//! Tests that Tenure and two older lock systems exclude each other on one server, and never change each other's keys.
 //!
-//! The first writes 32 hexadecimal digits to `lock:NAME` by `SET NX` with `EX` or `PX` and compares by script. The second
-//! writes a token to `PREFIX:NAME` and compares by `SET .. IFEQ` and `DELEX`, on servers that have them.
+//! The first system writes 32 hexadecimal digits to `lock:NAME` with `SET NX`, and compares tokens in scripts. The second one writes a
+//! token to `PREFIX:NAME`, and uses `SET .. IFEQ` and `DELEX` if the server has them.
 
 use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Wait};
-use tenure_tests::{Client, Failure, Reply, Server, ServerKind, Tenure};
+use tenure_tests::{Client, Failure, Reply, Server, ServerKind, TestClient};
 
 type Outcome = Result<(), Failure>;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// What such systems write: an identifier without its hyphens.
+/// The older systems use a UUID without hyphens as their token.
 const TOKEN: &str = "9b2c4e71a0d84f3c8e5d6a7b1c2d3e4f";
 const OTHER_TOKEN: &str = "00000000000040008000000000000000";
 const NAME: &str = "invoices:2026:january";
@@ -23,7 +23,7 @@ const COMPARE_AND_DELETE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then 
 
 /// One of the older systems.
 #[derive(Clone, Copy, Debug)]
-enum Older {
+enum OlderSystem {
     /// `SET key token EX s NX`, scripts.
     Seconds,
     /// `SET key token PX ms NX`, scripts.
@@ -32,34 +32,34 @@ enum Older {
     Compare,
 }
 
-use Older::{Compare, Millis, Seconds};
+use OlderSystem::{Compare, Millis, Seconds};
 
-/// How our side is set up to meet it.
+/// An older system, and the settings that Tenure uses with it.
 #[derive(Clone, Copy, Debug)]
-struct Meeting {
-    older: Older,
+struct Case {
+    older: OlderSystem,
     prefix: &'static str,
     plain: bool,
 }
 
-const MEETINGS: [Meeting; 6] = [
-    meeting(Seconds, "lock:", true),
-    meeting(Seconds, "lock:", false),
-    meeting(Millis, "lock:", true),
-    meeting(Millis, "lock:", false),
-    meeting(Compare, "myapp:lock:", true),
-    meeting(Compare, "myapp:lock:", false),
+const CASES: [Case; 6] = [
+    case(Seconds, "lock:", true),
+    case(Seconds, "lock:", false),
+    case(Millis, "lock:", true),
+    case(Millis, "lock:", false),
+    case(Compare, "myapp:lock:", true),
+    case(Compare, "myapp:lock:", false),
 ];
 
-const fn meeting(older: Older, prefix: &'static str, plain: bool) -> Meeting {
-    Meeting {
+const fn case(older: OlderSystem, prefix: &'static str, plain: bool) -> Case {
+    Case {
         older,
         prefix,
         plain,
     }
 }
 
-impl Older {
+impl OlderSystem {
     fn acquire(
         self,
         client: &mut Client,
@@ -112,9 +112,9 @@ impl Older {
     }
 }
 
-impl Meeting {
-    fn tenure(self, server: &Server) -> Result<Tenure, Failure> {
-        let tenure = Tenure::start(&server.url(), |config| {
+impl Case {
+    fn tenure(self, server: &Server) -> Result<TestClient, Failure> {
+        let tenure = TestClient::start(&server.url(), |config| {
             let config = config.prefix(self.prefix).label("me");
             match self.plain {
                 true => config.plain_keys(),
@@ -126,35 +126,35 @@ impl Meeting {
     }
 }
 
-type Test = fn(Meeting, &Server, &Tenure, &mut Client, &str) -> Outcome;
+type Test = fn(Case, &Server, &TestClient, &mut Client, &str) -> Outcome;
 
-/// Every meeting on every server, the servers side by side.
-fn on_each(test: Test) -> Outcome {
+/// Runs all cases on each kind of server. The servers run in parallel.
+fn on_each_server(test: Test) -> Outcome {
     std::thread::scope(|scope| {
         let kinds = ServerKind::selected().into_iter();
         let runs: Vec<_> = kinds
-            .map(|kind| scope.spawn(move || every_meeting(test, kind)))
+            .map(|kind| scope.spawn(move || run_cases(test, kind)))
             .collect();
         let mut ended = runs.into_iter().map(|run| run.join());
         ended.try_for_each(|ended| ended.map_err(|_| Failure::from("it panicked"))?)
     })
 }
 
-fn every_meeting(test: Test, kind: ServerKind) -> Outcome {
+fn run_cases(test: Test, kind: ServerKind) -> Outcome {
     let server = Server::start(kind, &[])?;
-    for meeting in MEETINGS {
-        let tenure = meeting.tenure(&server)?;
+    for case in CASES {
+        let tenure = case.tenure(&server)?;
         let mut client = server.client()?;
-        let key = format!("{}{NAME}", meeting.prefix);
-        test(meeting, &server, &tenure, &mut client, &key)
-            .map_err(|error| format!("{kind} {meeting:?}: {error}"))?;
-        assert_eq!(client.keys()?, [""; 0], "{kind} {meeting:?}");
+        let key = format!("{}{NAME}", case.prefix);
+        test(case, &server, &tenure, &mut client, &key)
+            .map_err(|error| format!("{kind} {case:?}: {error}"))?;
+        assert_eq!(client.keys()?, [""; 0], "{kind} {case:?}");
     }
     Ok(())
 }
 
-/// Nothing that anybody is shown has a part of the token in it.
-fn hides_the_token(shown: &str) {
+/// Checks that the text contains no eight consecutive digits of the token.
+fn assert_hides_token(shown: &str) {
     for part in TOKEN.as_bytes().windows(8) {
         let part = std::str::from_utf8(part).expect("hexadecimal digits");
         assert!(!shown.contains(part), "{part} in {shown}");
@@ -163,20 +163,20 @@ fn hides_the_token(shown: &str) {
 
 #[test]
 fn lock_of_an_older_system_excludes_tenure() -> Outcome {
-    on_each(|Meeting { older, .. }, _, tenure, client, key| {
+    on_each_server(|Case { older, .. }, _, tenure, client, key| {
         assert!(older.acquire(client, key, TOKEN, Duration::from_secs(30))?);
         let attempt = tenure.wait(tenure.locks().try_acquire(NAME))??;
         let holder = attempt.holder().ok_or("granted a second time")?;
         assert_eq!(holder.label, None);
-        let remaining = holder.remaining.ok_or("for how much longer?")?;
+        let remaining = holder.remaining.ok_or("the remaining time is unknown")?;
         assert!(remaining > Duration::from_secs(25) && remaining <= Duration::from_secs(30));
-        hides_the_token(&format!("{attempt:?} {holder}"));
+        assert_hides_token(&format!("{attempt:?} {holder}"));
 
         let wait = Wait::For(Duration::from_millis(60));
         let waited = tenure.wait(tenure.locks().lock(NAME).wait(wait).acquire())?;
         let error = waited.err().ok_or("granted a second time")?;
         assert!(matches!(&error, Error::TimedOut { holder } if holder.label.is_none()));
-        hides_the_token(&format!("{error:?} {error} {:?}", tenure.told().all()));
+        assert_hides_token(&format!("{error:?} {error} {:?}", tenure.events().all()));
 
         assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
         assert!(client.pttl(key)? <= Some(Duration::from_secs(30)));
@@ -187,10 +187,10 @@ fn lock_of_an_older_system_excludes_tenure() -> Outcome {
 
 #[test]
 fn older_systems_can_neither_take_nor_change_a_lock_of_tenure() -> Outcome {
-    on_each(|Meeting { older, .. }, server, tenure, client, key| {
+    on_each_server(|Case { older, .. }, server, tenure, client, key| {
         let kind = server.kind();
         let lock = tenure.hold(NAME, MINUTE)?;
-        let value = client.get(key)?.ok_or("there is no key")?;
+        let own_token = client.get(key)?.ok_or("there is no key")?;
         for token in [TOKEN, OTHER_TOKEN, ""] {
             assert!(!older.acquire(client, key, token, MINUTE)?);
             client.ok(&["PEXPIRE", key, "30000"])?;
@@ -198,12 +198,12 @@ fn older_systems_can_neither_take_nor_change_a_lock_of_tenure() -> Outcome {
             assert!(client.pttl(key)? <= Some(Duration::from_secs(30)));
             assert!(!older.release(kind, client, key, token)?);
         }
-        assert_eq!(client.get(key)?, Some(value));
+        assert_eq!(client.get(key)?, Some(own_token));
         tenure.wait(lock.renew_now())??;
         assert!(client.pttl(key)? > Some(Duration::from_secs(30)));
         assert!(lock.is_held());
         tenure.release(lock)?;
-        // Free for them again.
+        // After the release, the older system can use the lock.
         assert!(older.acquire(client, key, TOKEN, MINUTE)?);
         assert!(older.renew(kind, client, key, TOKEN)?);
         assert!(older.release(kind, client, key, TOKEN)?);
@@ -213,9 +213,9 @@ fn older_systems_can_neither_take_nor_change_a_lock_of_tenure() -> Outcome {
 
 #[test]
 fn tenure_never_changes_keys_of_an_older_system() -> Outcome {
-    on_each(|Meeting { older, .. }, _, tenure, client, key| {
+    on_each_server(|Case { older, .. }, _, tenure, client, key| {
         let half = Duration::from_secs(30);
-        // Ours is lost to one of theirs: its renewal, its release and its clean-up come too late.
+        // The older system takes over the key. Tenure's renewal, release and clean-up must not change it.
         for renewed in [true, false] {
             let lock = tenure.hold(NAME, MINUTE)?;
             assert!(client.del(key)?);
@@ -223,14 +223,14 @@ fn tenure_never_changes_keys_of_an_older_system() -> Outcome {
             if renewed {
                 let renewed = tenure.wait(lock.renew_now())?;
                 let Err(Error::Lost(lost)) = renewed else {
-                    return Err(format!("renewed what is theirs: {renewed:?}").into());
+                    return Err(format!("renewed a foreign lock: {renewed:?}").into());
                 };
                 assert_eq!(lost.by, None);
-                hides_the_token(&format!("{lost:?} {lost} {lock:?}"));
+                assert_hides_token(&format!("{lost:?} {lost} {lock:?}"));
             }
             let answer = tenure.wait(lock.release())?;
             assert!(matches!(&answer, Err(Error::Lost(_))), "{answer:?}");
-            hides_the_token(&format!("{answer:?} {:?}", tenure.told().all()));
+            assert_hides_token(&format!("{answer:?} {:?}", tenure.events().all()));
             assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
             let ttl = client.pttl(key)?;
             assert!(ttl <= Some(half) && ttl > Some(half / 2), "{ttl:?}");
@@ -242,7 +242,7 @@ fn tenure_never_changes_keys_of_an_older_system() -> Outcome {
 
 #[test]
 fn tenure_gets_the_lock_when_the_key_of_an_older_system_expires() -> Outcome {
-    on_each(|Meeting { older, .. }, _, tenure, client, key| {
+    on_each_server(|Case { older, .. }, _, tenure, client, key| {
         let ttl = Duration::from_secs(1);
         assert!(older.acquire(client, key, TOKEN, ttl)?);
         let began = Instant::now();
@@ -264,7 +264,7 @@ fn older_systems_share_names_with_special_characters_only_as_plain_keys() -> Out
         let mut client = server.client()?;
         let raw = format!("lock:{name}");
         for (plain, key) in [(true, raw.as_str()), (false, "lock:order:%7B42%7D%25")] {
-            let tenure = meeting(Seconds, "lock:", plain).tenure(&server)?;
+            let tenure = case(Seconds, "lock:", plain).tenure(&server)?;
             let lock = tenure.hold(name, MINUTE)?;
             assert_eq!(client.keys()?, [key], "{kind}");
             assert_eq!(Seconds.acquire(&mut client, &raw, TOKEN, MINUTE)?, !plain);

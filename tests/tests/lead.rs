@@ -1,4 +1,6 @@
-//! Three processes stand for leader while they are shut down, killed, frozen and cut off. A witness sees each step of the work.
+//! Three processes compete for leadership while they are shut down, killed, frozen and cut off.
+//!
+//! Each step of the work is checked against a shared file, the witness.
 
 use std::env;
 use std::fs::{File, OpenOptions};
@@ -18,20 +20,20 @@ use tokio::sync::watch;
 type Outcome = Result<(), Failure>;
 
 const PROCESSES: usize = 3;
-/// Longer than anything takes that happens at all.
+/// The timeout for anything that the test expects to happen.
 const LONG: Duration = Duration::from_secs(60);
 const LEASE: Duration = Duration::from_secs(1);
-/// So often each of the troubles comes.
+/// How often each fault is injected.
 const ROUNDS: usize = 3;
 
-/// The variables that make this program one of the processes.
+/// If these environment variables are set, the test runs as a candidate.
 const URL: &str = "TENURE_TEST_URL";
 const WITNESS: &str = "TENURE_TEST_WITNESS";
 
 #[test]
 fn at_most_one_of_three_processes_leads() -> Outcome {
     if let (Ok(url), Some(witness)) = (env::var(URL), env::var_os(WITNESS)) {
-        return stand(&url, Path::new(&witness));
+        return run_candidate(&url, Path::new(&witness));
     }
     for kind in ServerKind::selected() {
         let (server, folder) = (Server::start(kind, &[])?, Folder::new()?);
@@ -39,11 +41,11 @@ fn at_most_one_of_three_processes_leads() -> Outcome {
         let candidates = (0..PROCESSES).map(|_| Candidate::start(&server, &witness));
         let mut candidates = candidates.collect::<Result<Vec<_>, Failure>>()?;
         let mut hand_overs = Vec::new();
-        for trouble in [
-            Trouble::Shutdown,
-            Trouble::Kill,
-            Trouble::Freeze,
-            Trouble::Partition,
+        for fault in [
+            Fault::Shutdown,
+            Fault::Kill,
+            Fault::Freeze,
+            Fault::Partition,
         ]
         .repeat(ROUNDS)
         {
@@ -51,16 +53,16 @@ fn at_most_one_of_three_processes_leads() -> Outcome {
             let leader = candidates
                 .iter_mut()
                 .find(|it| it.process.id() == before.process);
-            let leader = leader.ok_or("the leader is none of them")?;
-            leader.suffer(trouble)?;
+            let leader = leader.ok_or("the leader is not a candidate")?;
+            leader.inject(fault)?;
             let after = next_leader(&witness, before.term)?;
-            leader.recover(trouble, &server, &witness)?;
-            if trouble == Trouble::Shutdown {
+            leader.recover(fault, &server, &witness)?;
+            if fault == Fault::Shutdown {
                 hand_overs.push(Duration::from_micros(after.began_us - after.ended_us));
             }
         }
         for candidate in &mut candidates {
-            candidate.suffer(Trouble::Shutdown)?;
+            candidate.inject(Fault::Shutdown)?;
         }
         println!(
             "{kind}: the next leader began {:?} after a shutdown, and a lock was handed over in {:?}",
@@ -72,14 +74,14 @@ fn at_most_one_of_three_processes_leads() -> Outcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Trouble {
+enum Fault {
     Shutdown,
     Kill,
     Freeze,
     Partition,
 }
 
-/// One of the processes, with a connection of its own.
+/// A child process and its proxy.
 struct Candidate {
     process: Child,
     proxy: Proxy,
@@ -102,9 +104,9 @@ impl Candidate {
         Ok(Candidate { process, proxy })
     }
 
-    fn suffer(&mut self, trouble: Trouble) -> Outcome {
-        match trouble {
-            Trouble::Shutdown => {
+    fn inject(&mut self, fault: Fault) -> Outcome {
+        match fault {
+            Fault::Shutdown => {
                 drop(self.process.stdin.take());
                 match self.process.wait()?.success() {
                     true => {}
@@ -113,26 +115,26 @@ impl Candidate {
                     }
                 }
             }
-            Trouble::Kill => {
+            Fault::Kill => {
                 self.process.kill()?;
                 self.process.wait()?;
             }
-            Trouble::Freeze => {
+            Fault::Freeze => {
                 self.signal(Signal::STOP)?;
-                // Not until another one leads: the frozen process may have the file of the witness.
+                // Do not wait for a new leader here, because the frozen process may have locked the witness file.
                 thread::sleep(2 * LEASE);
                 self.signal(Signal::CONT)?;
             }
-            Trouble::Partition => self.proxy.black_hole(true),
+            Fault::Partition => self.proxy.black_hole(true),
         }
         Ok(())
     }
 
-    fn recover(&mut self, trouble: Trouble, server: &Server, witness: &Path) -> Outcome {
-        match trouble {
-            Trouble::Shutdown | Trouble::Kill => *self = Candidate::start(server, witness)?,
-            Trouble::Freeze => {}
-            Trouble::Partition => {
+    fn recover(&mut self, fault: Fault, server: &Server, witness: &Path) -> Outcome {
+        match fault {
+            Fault::Shutdown | Fault::Kill => *self = Candidate::start(server, witness)?,
+            Fault::Freeze => {}
+            Fault::Partition => {
                 self.proxy.black_hole(false);
                 self.proxy.cut(Cut::Reset);
             }
@@ -157,8 +159,8 @@ impl Drop for Candidate {
     }
 }
 
-/// Stands for leader until the input ends.
-fn stand(url: &str, witness: &Path) -> Outcome {
+/// Competes for leadership until the input ends.
+fn run_candidate(url: &str, witness: &Path) -> Outcome {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (stop, stopped) = watch::channel(false);
     thread::spawn(move || {
@@ -187,61 +189,61 @@ async fn work(term: Held, witness: &Path, stop: watch::Receiver<bool>) -> Outcom
     step(&term, witness, true)
 }
 
-/// A step of the work. Nobody else makes one meanwhile, and nobody who leads no longer.
+/// Does one step of the work while the witness file is locked. Fails if the file shows a newer term, or another leader in this term.
 fn step(term: &Held, witness: &Path, is_last: bool) -> Outcome {
     let mut file = open(witness)?;
-    let seen = Seen::read(&mut file)?;
-    // A leader that was frozen goes on here before it can be told.
+    let record = WitnessRecord::read(&mut file)?;
+    // A leader that was frozen resumes here before its loss is reported.
     if !term.is_held() {
         return Ok(());
     }
     let (number, process) = (term.fence().ok_or("no fence")?, std::process::id());
-    let is_new = number > seen.term;
-    if !is_new && (number, process) != (seen.term, seen.process) {
+    let is_new = number > record.term;
+    if !is_new && (number, process) != (record.term, record.process) {
         let why = format!(
             "process {process} works in term {number}, and {} in term {}",
-            seen.process, seen.term
+            record.process, record.term
         );
         eprintln!("{why}");
         return Err(why.into());
     }
     let now = u64::try_from(UNIX_EPOCH.elapsed()?.as_micros())?;
-    let began = if is_new { now } else { seen.began_us };
-    let ended = if is_last { now } else { seen.ended_us };
+    let began = if is_new { now } else { record.began_us };
+    let ended = if is_last { now } else { record.ended_us };
     file.rewind()?;
     file.set_len(0)?;
     Ok(file.write_all(format!("{number} {process} {began} {ended}").as_bytes())?)
 }
 
-/// What the witness saw last.
+/// The content of the witness file.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct WitnessRecord {
     /// The fence of the leader.
     term: u64,
     process: u32,
     began_us: u64,
-    /// When a leader last finished: before this term, or at its end.
+    /// The last time at which a leader finished its work, in this term or an earlier one.
     ended_us: u64,
 }
 
-impl Seen {
-    fn read(file: &mut File) -> Result<Seen, Failure> {
+impl WitnessRecord {
+    fn read(file: &mut File) -> Result<WitnessRecord, Failure> {
         let mut text = String::new();
         file.read_to_string(&mut text)?;
         let numbers: Result<Vec<u64>, _> = text.split_whitespace().map(str::parse).collect();
         Ok(match numbers?[..] {
-            [term, process, began_us, ended_us] => Seen {
+            [term, process, began_us, ended_us] => WitnessRecord {
                 term,
                 process: u32::try_from(process)?,
                 began_us,
                 ended_us,
             },
-            _ => Seen::default(),
+            _ => WitnessRecord::default(),
         })
     }
 }
 
-/// Opens the file of the witness. Until it is closed, everybody else waits.
+/// Opens the witness file and locks it until it is closed.
 fn open(path: &Path) -> Result<File, Failure> {
     let mut options = OpenOptions::new();
     let options = options.create(true).truncate(false).read(true).write(true);
@@ -250,22 +252,22 @@ fn open(path: &Path) -> Result<File, Failure> {
     Ok(file)
 }
 
-/// Waits for the first step of a term after this one.
-fn next_leader(witness: &Path, term: u64) -> Result<Seen, Failure> {
-    let mut seen = Seen::default();
+/// Waits for the first step of a term later than `term`.
+fn next_leader(witness: &Path, term: u64) -> Result<WitnessRecord, Failure> {
+    let mut record = WitnessRecord::default();
     let has_begun = eventually(LONG, || {
-        seen = open(witness)
-            .and_then(|mut file| Seen::read(&mut file))
+        record = open(witness)
+            .and_then(|mut file| WitnessRecord::read(&mut file))
             .unwrap_or_default();
-        seen.term > term
+        record.term > term
     });
     match has_begun {
-        true => Ok(seen),
+        true => Ok(record),
         false => Err("nobody leads".into()),
     }
 }
 
-/// How long it takes until a client that waits has the lock that another one releases.
+/// Returns the median time from a release until a waiting client has the lock.
 fn plain_hand_over(server: &Server) -> Result<Duration, Failure> {
     let (one, other) = (
         tenure_blocking::connect(&server.url())?,

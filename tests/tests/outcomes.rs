@@ -7,7 +7,7 @@ use tenure_tests::{ServerKind, rows};
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_args();
-    // Servers that are required but missing have trials too: they fail and say what to do.
+    // If a required server is missing, its tests fail with installation instructions.
     let kinds = ServerKind::selected();
     let on_each = |(name, test): (&'static str, rows::Test)| {
         kinds.clone().into_iter().map(move |kind| {

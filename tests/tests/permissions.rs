@@ -1,11 +1,11 @@
-//! The tables of `docs/operations.md`, on every server: with these rights everything works, and each is needed.
+//! Tests the permission tables of `docs/operations.md` on every server: the listed rights are sufficient, and each one is necessary.
 
 use std::path::Path;
 use std::time::Duration;
 
 use tenure_client::{Error, Wait};
 use tenure_tests::{
-    Cut, Failure, Observed, Proxy, Server, ServerKind, Side, Tenure, eventually, key_of,
+    Cut, Failure, Observed, Proxy, Server, ServerKind, Side, TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -15,7 +15,7 @@ const KEYS: &str = "~lock:*";
 const SOON: Duration = Duration::from_secs(5);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The row of the table for a server, and its commands.
+/// Returns the title and the commands of the table row for a server.
 const fn row(kind: ServerKind) -> (&'static str, &'static [&'static str]) {
     match kind {
         ServerKind::Redis86 => (
@@ -31,7 +31,7 @@ const fn row(kind: ServerKind) -> (&'static str, &'static [&'static str]) {
     }
 }
 
-/// A server, and a user on it with these rights and no others.
+/// Starts a server and a proxy, and creates a user with exactly these rights. Also returns the user's URL.
 fn with_user(kind: ServerKind, rights: &[String]) -> Result<(Server, Proxy, String), Failure> {
     let server = Server::start(kind, &[])?;
     let proxy = Proxy::start(server.addr())?;
@@ -47,17 +47,22 @@ fn rights(commands: &[&str]) -> Vec<String> {
     [KEYS.to_owned()].into_iter().chain(commands).collect()
 }
 
-/// Everything that locks do. Fails of what the user may not.
-fn life(server: &Server, proxy: &Proxy, url: &str, lease: Duration) -> Result<Tenure, Failure> {
+/// Acquires, renews, releases and adopts a lock. Fails if the user lacks a right.
+fn use_all_lock_commands(
+    server: &Server,
+    proxy: &Proxy,
+    url: &str,
+    lease: Duration,
+) -> Result<TestClient, Failure> {
     let mut client = server.client()?;
     let key = key_of(NAME);
-    let tenure = Tenure::connect(url, "me")?;
-    let other = Tenure::connect(url, "the other")?;
+    let tenure = TestClient::connect(url, "me")?;
+    let other = TestClient::connect(url, "the other")?;
     let lock = tenure.hold(NAME, lease)?;
     let attempt = other.wait(other.locks().try_acquire(NAME))??;
     let holder = attempt.holder().ok_or("granted a second time")?;
     assert_eq!(holder.label.as_deref(), Some("me"));
-    // Twice: a script goes in full the first time, and by its SHA after that.
+    // The first call of a script uses `EVAL`, and the second one uses `EVALSHA`.
     tenure.wait(lock.renew_now())??;
     tenure.wait(lock.renew_now())??;
     let waiting = other.spawn(other.locks().lock(NAME).lease(lease).acquire());
@@ -67,7 +72,7 @@ fn life(server: &Server, proxy: &Proxy, url: &str, lease: Duration) -> Result<Te
     let lock = other.hold(NAME, lease)?;
     other.release(lock)?;
 
-    // The reply to an acquire is lost with its connection: its key is taken over.
+    // Lose the reply to an attempt, so that the client has to adopt it.
     proxy.hold(Side::ToClient);
     let waiting = tenure.spawn(
         tenure
@@ -94,7 +99,7 @@ fn documented_rights_are_sufficient_and_each_is_necessary() -> Outcome {
         .into_iter()
         .map(|kind| {
             std::thread::spawn(move || {
-                enough_and_needed(kind).map_err(|why| format!("{kind}: {why}"))
+                check_sufficient_and_necessary(kind).map_err(|why| format!("{kind}: {why}"))
             })
         })
         .collect();
@@ -104,22 +109,22 @@ fn documented_rights_are_sufficient_and_each_is_necessary() -> Outcome {
     Ok(())
 }
 
-fn enough_and_needed(kind: ServerKind) -> Outcome {
+fn check_sufficient_and_necessary(kind: ServerKind) -> Outcome {
     let (_, commands) = row(kind);
     let (server, proxy, url) = with_user(kind, &rights(commands))?;
-    let tenure = life(&server, &proxy, &url, MINUTE)?;
-    let complains =
-        |told: &Observed| matches!(told, Observed::Failed(..) | Observed::RenewalFailed(..));
-    assert_eq!(tenure.told().count(complains), 0);
+    let tenure = use_all_lock_commands(&server, &proxy, &url, MINUTE)?;
+    let is_failure =
+        |event: &Observed| matches!(event, Observed::Failed(..) | Observed::RenewalFailed(..));
+    assert_eq!(tenure.events().count(is_failure), 0);
     for left_out in commands {
-        let some: Vec<&str> = commands
+        let reduced: Vec<&str> = commands
             .iter()
             .copied()
             .filter(|it| it != left_out)
             .collect();
-        let (server, proxy, url) = with_user(kind, &rights(&some))?;
-        if life(&server, &proxy, &url, Duration::from_millis(500)).is_ok() {
-            return Err(format!("all of it works without {left_out}").into());
+        let (server, proxy, url) = with_user(kind, &rights(&reduced))?;
+        if use_all_lock_commands(&server, &proxy, &url, Duration::from_millis(500)).is_ok() {
+            return Err(format!("everything works without {left_out}").into());
         }
     }
     Ok(())
@@ -132,8 +137,8 @@ fn additional_rights_enable_additional_features() -> Outcome {
         for (more, known) in [(&[][..], false), (&["pttl"], true)] {
             let commands = [commands, more].concat();
             let (_server, _proxy, url) = with_user(kind, &rights(&commands))?;
-            let tenure = Tenure::connect(&url, "me")?;
-            let other = Tenure::connect(&url, "the other")?;
+            let tenure = TestClient::connect(&url, "me")?;
+            let other = TestClient::connect(&url, "the other")?;
             let _lock = tenure.hold(NAME, MINUTE)?;
             let attempt = other.wait(other.locks().try_acquire(NAME))??;
             let holder = attempt.holder().ok_or("granted a second time")?;
@@ -142,10 +147,10 @@ fn additional_rights_enable_additional_features() -> Outcome {
         for (more, waits) in [(&[][..], false), (&["type"], true)] {
             let commands = [commands, more].concat();
             let (server, _proxy, url) = with_user(kind, &rights(&commands))?;
-            // A lock that several hold.
+            // A shared lock.
             let shared = key_of(NAME);
             server.client()?.cmd(&["ZADD", &shared, "1", "somebody"])?;
-            let tenure = Tenure::connect(&url, "me")?;
+            let tenure = TestClient::connect(&url, "me")?;
             match tenure.wait(tenure.locks().try_acquire(NAME))? {
                 Ok(attempt) => assert!(waits && attempt.holder().is_some(), "{kind}"),
                 Err(Error::Denied(_)) => assert!(!waits, "{kind}"),
@@ -161,7 +166,7 @@ fn additional_rights_enable_additional_features() -> Outcome {
         ] {
             let commands = [commands, more].concat();
             let (server, _proxy, url) = with_user(kind, &rights(&commands))?;
-            let tenure = Tenure::connect(&url, "me")?;
+            let tenure = TestClient::connect(&url, "me")?;
             let lock = tenure.hold(NAME, MINUTE)?;
             server.client()?.config_set("maxmemory", "1")?;
             let renewed = tenure.wait(lock.renew_now())?;
@@ -170,7 +175,7 @@ fn additional_rights_enable_additional_features() -> Outcome {
         for (more, works) in [(&[][..], false), (&["select"], true)] {
             let commands = [commands, more].concat();
             let (_server, _proxy, url) = with_user(kind, &rights(&commands))?;
-            let connected = Tenure::connect(&format!("{url}3"), "me");
+            let connected = TestClient::connect(&format!("{url}3"), "me");
             assert_eq!(connected.is_ok(), works, "{kind}");
         }
     }
@@ -190,33 +195,33 @@ fn operations_page_lists_the_tested_rights() -> Outcome {
     Ok(())
 }
 
-/// What one thing more needs, beside what locks do.
-struct Extra {
-    /// As the page has it.
-    what: &'static str,
+/// An optional feature, and the commands that it needs.
+struct Feature {
+    /// The name in the table.
+    name: &'static str,
     commands: &'static [&'static str],
-    /// Does it, for a user of these rights alone.
+    /// Uses the feature as the user in the URL. Returns whether it worked.
     works: fn(&Server, &str) -> Result<bool, Failure>,
 }
 
-const EXTRAS: [Extra; 9] = [
-    Extra {
-        what: "`inspect`",
+const FEATURES: [Feature; 9] = [
+    Feature {
+        name: "`inspect`",
         commands: &["getrange", "pttl"],
         works: |server, url| {
             server.client()?.set(&key_of(NAME), "x", None)?;
-            let tenure = Tenure::connect(url, "me")?;
+            let tenure = TestClient::connect(url, "me")?;
             let found = tenure.wait(tenure.locks().inspect(NAME))?;
             Ok(allowed(found)?.is_some_and(|found| found.is_some()))
         },
     },
-    Extra {
-        what: "fences",
+    Feature {
+        name: "fences",
         commands: &["eval", "evalsha", "get", "time", "set"],
         works: |server, url| {
-            let tenure = Tenure::connect(url, "me")?;
+            let tenure = TestClient::connect(url, "me")?;
             let mut client = server.client()?;
-            // Twice: in full the first time, and by its SHA after that.
+            // The first call of a script uses `EVAL`, and the second one uses `EVALSHA`.
             for _ in 0..2 {
                 let request = tenure.locks().lock(NAME).lease(MINUTE).fenced();
                 match tenure.wait(request.try_acquire())? {
@@ -229,8 +234,8 @@ const EXTRAS: [Extra; 9] = [
             Ok(true)
         },
     },
-    Extra {
-        what: "`fair`",
+    Feature {
+        name: "`fair`",
         commands: &[
             "eval",
             "evalsha",
@@ -247,14 +252,17 @@ const EXTRAS: [Extra; 9] = [
             "pexpireat",
         ],
         works: |server, url| {
-            let (other, me) = (Tenure::connect(&server.url(), "other")?, hasty(url)?);
-            // Twice: in full the first time, and by its SHA after that.
+            let (other, me) = (
+                TestClient::connect(&server.url(), "other")?,
+                client_with_short_timeout(url)?,
+            );
+            // The first call of a script uses `EVAL`, and the second one uses `EVALSHA`.
             for _ in 0..2 {
                 let held =
                     other.wait(other.locks().lock(NAME).lease(MINUTE).fair().acquire())??;
                 let waiting = me.spawn(me.locks().lock(NAME).lease(MINUTE).fair().acquire());
                 let mut client = server.client()?;
-                // It waits, or it was refused.
+                // Wait until the request is in the queue, or was refused.
                 let queue = format!("lock:{{{}}}:queue", key_of(NAME));
                 eventually(SOON, || {
                     waiting.is_finished() || client.exists(&queue).is_ok_and(|waits| waits)
@@ -275,11 +283,11 @@ const EXTRAS: [Extra; 9] = [
             Ok(true)
         },
     },
-    Extra {
-        what: "minimum hold time, `min_hold`",
+    Feature {
+        name: "minimum hold time, `min_hold`",
         commands: &["eval", "evalsha", "get", "set"],
         works: |server, url| {
-            let tenure = hasty(url)?;
+            let tenure = client_with_short_timeout(url)?;
             let mut client = server.client()?;
             for _ in 0..2 {
                 let request = tenure.locks().lock(NAME).lease(MINUTE).min_hold(MINUTE);
@@ -295,23 +303,23 @@ const EXTRAS: [Extra; 9] = [
             Ok(true)
         },
     },
-    Extra {
-        what: "`list`",
+    Feature {
+        name: "`list`",
         commands: &["scan", "getrange", "pttl"],
         works: |server, url| {
             server.client()?.set(&key_of(NAME), "x", None)?;
-            let tenure = Tenure::connect(url, "me")?;
+            let tenure = TestClient::connect(url, "me")?;
             let listed = tenure.wait(tenure.locks().list(""))?;
             Ok(allowed(listed)?.is_some_and(|listed| listed.names.len() == 1))
         },
     },
-    Extra {
-        what: "`force_release`",
+    Feature {
+        name: "`force_release`",
         commands: &["eval", "evalsha", "get", "pttl", "del", "set"],
         works: |server, url| {
-            let holder = Tenure::connect(&server.url(), "holder")?;
-            let tenure = Tenure::connect(url, "me")?;
-            // Twice: in full the first time, and by its SHA after that.
+            let holder = TestClient::connect(&server.url(), "holder")?;
+            let tenure = TestClient::connect(url, "me")?;
+            // The first call of a script uses `EVAL`, and the second one uses `EVALSHA`.
             for _ in 0..2 {
                 let lock = holder.hold(NAME, MINUTE)?;
                 let removed = tenure.wait(tenure.locks().force_release(NAME))?;
@@ -326,65 +334,66 @@ const EXTRAS: [Extra; 9] = [
             Ok(true)
         },
     },
-    Extra {
-        what: "`store_info`",
+    Feature {
+        name: "`store_info`",
         commands: &["info", "time"],
         works: |_, url| {
-            let tenure = Tenure::connect(url, "me")?;
+            let tenure = TestClient::connect(url, "me")?;
             let store_info = tenure.wait(tenure.locks().store_info())??;
-            let told = !store_info.facts.is_empty() && store_info.clock.is_some();
-            assert_eq!(told, store_info.refused.is_empty());
-            Ok(told)
+            let is_complete = !store_info.facts.is_empty() && store_info.clock.is_some();
+            assert_eq!(is_complete, store_info.refused.is_empty());
+            Ok(is_complete)
         },
     },
-    Extra {
-        what: "warnings about the server, and `strict_server`",
+    Feature {
+        name: "warnings about the server, and `strict_server`",
         commands: &["info"],
         works: |server, url| {
             server
                 .client()?
                 .config_set("maxmemory-policy", "noeviction")?;
-            let tenure = Tenure::start(url, |config| config.strict_server())?;
+            let tenure = TestClient::start(url, |config| config.strict_server())?;
             Ok(allowed(tenure.wait(tenure.locks().ready())?).is_ok_and(|ready| ready.is_some()))
         },
     },
-    Extra {
-        what: "notifications",
+    Feature {
+        name: "notifications",
         commands: &["client|tracking", "client|caching", "get", "pttl"],
         works: |server, url| {
-            let tenure = Tenure::start(url, |config| config.max_poll_interval(Duration::MAX))?;
-            let other = Tenure::connect(&server.url(), "other")?;
+            let tenure = TestClient::start(url, |config| config.max_poll_interval(Duration::MAX))?;
+            let other = TestClient::connect(&server.url(), "other")?;
             let lock = other.hold(NAME, MINUTE * 5)?;
-            let unwatched = |told: &Observed| matches!(told, Observed::NoNotifications(_));
+            let is_no_notifications =
+                |event: &Observed| matches!(event, Observed::NoNotifications(_));
             let waiting =
                 tenure.spawn(tenure.locks().lock(NAME).lease(MINUTE).wait(SOON).acquire());
             let mut client = server.client()?;
-            let asked = || client.calls("set").is_ok_and(|calls| calls >= 2);
-            if !eventually(SOON, asked) {
-                return Err("nobody asks".into());
+            let has_attempted = || client.calls("set").is_ok_and(|calls| calls >= 2);
+            if !eventually(SOON, has_attempted) {
+                return Err("the waiter made no attempt".into());
             }
             other.release(lock)?;
             let lock = tenure.wait(waiting)???;
-            // The holder is told of changes to its key, long before a renewal is due, or that it will not be.
+            // Long before a renewal is due, the client either notices the deletion or reports that it gets no notifications.
             client.del(&key_of(NAME))?;
             if !eventually(SOON, || {
-                !lock.is_held() || tenure.told().count(unwatched) > 0
+                !lock.is_held() || tenure.events().count(is_no_notifications) > 0
             }) {
-                return Err("the holder was told nothing".into());
+                return Err("the holder reported neither a loss nor missing notifications".into());
             }
-            Ok(tenure.told().count(unwatched) == 0)
+            Ok(tenure.events().count(is_no_notifications) == 0)
         },
     },
 ];
 
-/// A client that does not wait long for a release that is refused.
-fn hasty(url: &str) -> Result<Tenure, Failure> {
-    Tenure::start(url, |config| {
+/// Starts a client that does not wait long if its release is refused.
+fn client_with_short_timeout(url: &str) -> Result<TestClient, Failure> {
+    TestClient::start(url, |config| {
         config.label("me").reply_timeout(Duration::from_millis(500))
     })
 }
 
-/// What was answered, or nothing where it is not permitted.
+/// Returns `None` if the operation was not permitted.
 fn allowed<T>(answer: Result<T, Error>) -> Result<Option<T>, Failure> {
     match answer {
         Ok(answer) => Ok(Some(answer)),
@@ -393,14 +402,14 @@ fn allowed<T>(answer: Result<T, Error>) -> Result<Option<T>, Failure> {
     }
 }
 
-/// The commands that the user of an extra has: for notifications those of locks as well.
-fn has(kind: ServerKind, extra: &Extra, commands: &[&'static str]) -> Vec<String> {
+/// Returns the ACL rules that allow `commands`. The test of notifications also needs the basic lock commands.
+fn rights_for(kind: ServerKind, feature: &Feature, commands: &[&'static str]) -> Vec<String> {
     let (_, locks) = row(kind);
-    let locks = match extra.what {
+    let locks = match feature.name {
         "notifications" => locks,
         _ => &[],
     };
-    let without = |it: &&&str| !extra.commands.contains(*it);
+    let without = |it: &&&str| !feature.commands.contains(*it);
     let locks: Vec<&str> = locks.iter().filter(without).copied().collect();
     rights(&[&locks, commands].concat())
 }
@@ -408,19 +417,22 @@ fn has(kind: ServerKind, extra: &Extra, commands: &[&'static str]) -> Vec<String
 #[test]
 fn rights_for_each_extra_feature_are_sufficient_and_necessary() -> Outcome {
     for kind in ServerKind::selected() {
-        for extra in &EXTRAS {
-            let failed = |why| format!("{kind}, {}: {why}", extra.what);
-            let (server, _proxy, url) = with_user(kind, &has(kind, extra, extra.commands))?;
-            if !(extra.works)(&server, &url).map_err(failed)? {
-                return Err(format!("{kind}, {}: not enough", extra.what).into());
+        for feature in &FEATURES {
+            let failed = |why| format!("{kind}, {}: {why}", feature.name);
+            let (server, _proxy, url) =
+                with_user(kind, &rights_for(kind, feature, feature.commands))?;
+            if !(feature.works)(&server, &url).map_err(failed)? {
+                return Err(
+                    format!("{kind}, {}: the rights are not sufficient", feature.name).into(),
+                );
             }
-            for left_out in extra.commands {
-                let some = extra.commands.iter().copied();
-                let some: Vec<&str> = some.filter(|it| it != left_out).collect();
-                let (server, _proxy, url) = with_user(kind, &has(kind, extra, &some))?;
-                if (extra.works)(&server, &url).map_err(failed)? {
-                    let what = extra.what;
-                    return Err(format!("{kind}, {what}: works without {left_out}").into());
+            for left_out in feature.commands {
+                let reduced = feature.commands.iter().copied();
+                let reduced: Vec<&str> = reduced.filter(|it| it != left_out).collect();
+                let (server, _proxy, url) = with_user(kind, &rights_for(kind, feature, &reduced))?;
+                if (feature.works)(&server, &url).map_err(failed)? {
+                    let name = feature.name;
+                    return Err(format!("{kind}, {name}: works without {left_out}").into());
                 }
             }
         }
@@ -432,10 +444,10 @@ fn rights_for_each_extra_feature_are_sufficient_and_necessary() -> Outcome {
 fn operations_page_lists_the_rights_for_each_extra_feature() -> Outcome {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations.md");
     let page = std::fs::read_to_string(page)?;
-    for Extra { what, commands, .. } in &EXTRAS {
+    for Feature { name, commands, .. } in &FEATURES {
         let commands: Vec<String> = commands.iter().map(|it| format!("+{it}")).collect();
         let commands = commands.join(" ").replace('|', "\\|");
-        let line = format!("| {what} | `{commands}` |");
+        let line = format!("| {name} | `{commands}` |");
         assert!(page.contains(&line), "no line {line}");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A5 on real servers: two copies of one machine, each on a connection of its own, and what rotation costs.
+//! Tests of token rotation (assumption A5) on real servers, including two copies of one process.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 use tenure_tests::{
-    Client, Cut, Failure, Proxy, Server, ServerKind, Side, Tenure, eventually, key_of,
+    Client, Cut, Failure, Proxy, Server, ServerKind, Side, TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -19,22 +19,22 @@ type Outcome = Result<(), Failure>;
 const MINUTE: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(5);
 
-fn each(show: impl Fn(&mut Server, &mut Client) -> Outcome) -> Outcome {
+fn on_each_server(test: impl Fn(&mut Server, &mut Client) -> Outcome) -> Outcome {
     for kind in ServerKind::selected() {
         let mut server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        show(&mut server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&mut server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
     }
     Ok(())
 }
 
-/// A machine on a socket of its own.
+/// A `RedisClient` with its own socket.
 struct Process {
     redis: RedisClient,
     socket: Option<TcpStream>,
-    told: Vec<(LeaseId, EventKind)>,
+    events: Vec<(LeaseId, EventKind)>,
     began: Instant,
-    /// What its system gives for entropy.
+    /// The source of its random bytes. A copy gets different bytes.
     entropy: u8,
 }
 
@@ -45,7 +45,7 @@ impl Process {
         Ok(Process {
             redis: RedisClient::new(config, 1),
             socket: None,
-            told: Vec::new(),
+            events: Vec::new(),
             began: Instant::now(),
             entropy: 1,
         })
@@ -57,7 +57,7 @@ impl Process {
         Process {
             redis,
             socket: None,
-            told: Vec::new(),
+            events: Vec::new(),
             began: self.began,
             entropy: 101,
         }
@@ -68,8 +68,8 @@ impl Process {
         Tick::from_micros(1_000_000 + u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// Drives it until this is true.
-    fn until(
+    /// Runs the client until `done` returns `true`.
+    fn run_until(
         &mut self,
         server: &Server,
         mut done: impl FnMut(&Process) -> bool,
@@ -77,14 +77,14 @@ impl Process {
         let end = Instant::now() + SOON;
         while !done(self) {
             if Instant::now() > end {
-                return Err(format!("nothing came of it: {:?}", self.told).into());
+                return Err(format!("timed out; events: {:?}", self.events).into());
             }
-            self.turn(server)?;
+            self.step(server)?;
         }
         Ok(())
     }
 
-    fn turn(&mut self, server: &Server) -> Result<(), Failure> {
+    fn step(&mut self, server: &Server) -> Result<(), Failure> {
         let now = self.now();
         if let Some(socket) = &mut self.socket {
             match socket.read(self.redis.recv_space()) {
@@ -102,7 +102,7 @@ impl Process {
             }
             let now = self.now();
             match self.redis.poll_output(now) {
-                Output::Lease(event) => self.told.push((event.id, event.kind)),
+                Output::Lease(event) => self.events.push((event.id, event.kind)),
                 Output::Connect => {
                     let socket = TcpStream::connect(server.addr())?;
                     socket.set_read_timeout(Some(Duration::from_millis(5)))?;
@@ -123,14 +123,14 @@ impl Process {
     }
 
     fn renewed(&self) -> usize {
-        let notices = self.told.iter();
-        notices
+        let events = self.events.iter();
+        events
             .filter(|(_, kind)| matches!(kind, EventKind::Renewed { .. }))
             .count()
     }
 
     fn lost(&self) -> Option<Cause> {
-        self.told.iter().find_map(|(_, kind)| match kind {
+        self.events.iter().find_map(|(_, kind)| match kind {
             EventKind::Lost { lost, .. } => Some(lost.cause),
             _ => None,
         })
@@ -143,7 +143,7 @@ impl Process {
 
 #[test]
 fn a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
-    each(|server, client| {
+    on_each_server(|server, client| {
         for copied_after in 0..2 {
             let mut one = Process::new()?;
             let timing = LeaseConfig::new(MINUTE).build()?;
@@ -159,26 +159,26 @@ fn a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
                 requested_at_ms: 0,
             };
             let id = one.redis.acquire(one.now(), &request)?;
-            one.until(server, |one| one.holds(id))?;
+            one.run_until(server, |one| one.holds(id))?;
             for _ in 0..copied_after {
                 one.redis.renew_now(one.now(), id);
-                one.until(server, |one| one.renewed() == 1)?;
+                one.run_until(server, |one| one.renewed() == 1)?;
             }
             let renewed = one.renewed();
             let mut other = one.copy();
             assert!(one.holds(id) && other.holds(id));
             one.redis.renew_now(one.now(), id);
-            one.until(server, |one| one.renewed() > renewed)?;
-            // Its first renewal comes with its connection.
-            other.until(server, |other| other.lost().is_some())?;
+            one.run_until(server, |one| one.renewed() > renewed)?;
+            // The copy renews the lock as soon as it has connected.
+            other.run_until(server, |other| other.lost().is_some())?;
             assert_eq!(other.lost(), Some(Cause::Replaced));
-            let value = client.get(&key_of("a"))?;
+            let token = client.get(&key_of("a"))?;
             other.redis.drop_guard(other.now(), id);
-            other.until(server, |other| other.redis.leases().is_empty())?;
-            assert_eq!(client.get(&key_of("a"))?, value);
+            other.run_until(server, |other| other.redis.leases().is_empty())?;
+            assert_eq!(client.get(&key_of("a"))?, token);
             assert!(one.holds(id));
             one.redis.release(one.now(), id);
-            one.until(server, |one| one.redis.leases().is_empty())?;
+            one.run_until(server, |one| one.redis.leases().is_empty())?;
             assert!(!client.exists(&key_of("a"))?);
         }
         Ok(())
@@ -187,18 +187,18 @@ fn a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
 
 #[test]
 fn a5_every_renewal_writes_a_new_token_and_release_deletes_the_last() -> Outcome {
-    each(|server, client| {
-        let tenure = Tenure::connect(&server.url(), "me")?;
+    on_each_server(|server, client| {
+        let tenure = TestClient::connect(&server.url(), "me")?;
         for fenced in [false, true] {
             let request = tenure.locks().lock("a").lease(MINUTE).rotate_token();
             let request = if fenced { request.fenced() } else { request };
             let lock = tenure.wait(request.acquire())??;
             let mut seen = Vec::new();
             for _ in 0..5 {
-                let value = client.get(&key_of("a"))?.ok_or("no key")?;
-                assert!(value.starts_with(if fenced { b"tn1:f:" } else { b"tn1:p:" }));
-                assert!(!seen.contains(&value));
-                seen.push(value);
+                let token = client.get(&key_of("a"))?.ok_or("no key")?;
+                assert!(token.starts_with(if fenced { b"tn1:f:" } else { b"tn1:p:" }));
+                assert!(!seen.contains(&token));
+                seen.push(token);
                 tenure.wait(lock.renew_now())??;
             }
             tenure.release(lock)?;
@@ -210,9 +210,9 @@ fn a5_every_renewal_writes_a_new_token_and_release_deletes_the_last() -> Outcome
 
 #[test]
 fn a5_lock_survives_an_unanswered_token_rotation() -> Outcome {
-    each(|server, client| {
+    on_each_server(|server, client| {
         let proxy = Proxy::start(server.addr())?;
-        let tenure = Tenure::connect(&proxy.url(), "me")?;
+        let tenure = TestClient::connect(&proxy.url(), "me")?;
         let lock = tenure.wait(
             tenure
                 .locks()
@@ -229,7 +229,7 @@ fn a5_lock_survives_an_unanswered_token_rotation() -> Outcome {
         if !eventually(SOON, || {
             client
                 .get(&key_of("a"))
-                .is_ok_and(|value| value.is_some() && value != before)
+                .is_ok_and(|token| token.is_some() && token != before)
         }) {
             return Err("nothing was written".into());
         }
@@ -246,8 +246,8 @@ fn a5_lock_survives_an_unanswered_token_rotation() -> Outcome {
 
 #[test]
 fn s7_server_out_of_memory_renews_without_a_new_token() -> Outcome {
-    each(|server, client| {
-        let tenure = Tenure::connect(&server.url(), "me")?;
+    on_each_server(|server, client| {
+        let tenure = TestClient::connect(&server.url(), "me")?;
         let lock = tenure.wait(
             tenure
                 .locks()
@@ -272,8 +272,8 @@ fn s7_server_out_of_memory_renews_without_a_new_token() -> Outcome {
 
 #[test]
 fn s3_restored_old_token_counts_as_another_holder() -> Outcome {
-    each(|server, client| {
-        let tenure = Tenure::connect(&server.url(), "me")?;
+    on_each_server(|server, client| {
+        let tenure = TestClient::connect(&server.url(), "me")?;
         let lock = tenure.wait(
             tenure
                 .locks()

@@ -1,8 +1,6 @@
-//! No output shows the secret of a value or a password: neither what an observer is told, nor an error, nor the debug
-//! form of anything public.
+//! Tests that no event, error or `Debug` output shows a password or the secret of a token.
 //!
-//! Everything that can be shown is collected over whole lives, on servers that work and on those that repeat what they were
-//! told; then it is searched for what only the server should know.
+//! The tests collect all such output and search it for secrets. They use real servers, and servers that repeat commands in their errors.
 
 use std::error::Error as _;
 use std::fmt::{Debug, Write as _};
@@ -19,10 +17,10 @@ use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::resp::Value;
 use tenure_core::time::Tick;
-use tenure_tests::fake::Stranger;
+use tenure_tests::fake::OtherProtocol;
 use tenure_tests::{
-    Answer, Authority, Call, Client, Cut, Failure, Handshake, Hello, Model, Proxy, ScriptedServer,
-    Server, ServerKind, Side, eventually,
+    Authority, Client, Cut, Failure, Handshake, Hello, Model, Proxy, ReceivedCommand,
+    ScriptedReply, ScriptedServer, Server, ServerKind, Side, eventually,
 };
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
@@ -32,22 +30,22 @@ type Outcome = Result<(), Failure>;
 const NAME: &str = "orders";
 const KEY: &str = "lock:orders";
 const PASSWORD: &str = "hunter2/h%s:e@cret";
-const IN_A_URL: &str = "hunter2%2Fh%25s%3Ae%40cret";
+const ESCAPED_PASSWORD: &str = "hunter2%2Fh%25s%3Ae%40cret";
 const MINUTE: Duration = Duration::from_secs(60);
-/// It is renewed, but for once.
+/// Short, because one test waits for a lock to end while the server is unreachable.
 const LEASE: Duration = Duration::from_secs(2);
-/// The wait for what is not granted.
+/// The wait of requests that are expected to fail.
 const SHORT: Duration = Duration::from_millis(30);
 const SOON: Duration = Duration::from_secs(5);
 
-/// Everything that was shown.
+/// All text that a user could see.
 #[derive(Default)]
-struct Shown(Mutex<String>);
+struct CollectedOutput(Mutex<String>);
 
-impl Shown {
-    fn debug(&self, what: &dyn Debug) {
+impl CollectedOutput {
+    fn debug(&self, item: &dyn Debug) {
         let mut text = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        writeln!(text, "{what:?} {what:#?}").expect("a string takes all");
+        writeln!(text, "{item:?} {item:#?}").expect("writing to a string cannot fail");
     }
 
     fn error(&self, error: &Error) {
@@ -89,7 +87,7 @@ impl Shown {
     }
 }
 
-impl Observer for Shown {
+impl Observer for CollectedOutput {
     fn event(&self, event: &Event<'_>) {
         self.debug(event);
         match event {
@@ -102,15 +100,15 @@ impl Observer for Shown {
     }
 }
 
-/// A client that shows all it can.
-struct Life {
-    shown: Arc<Shown>,
+/// A client that collects the `Debug` and `Display` output of every value it handles.
+struct RecordingClient {
+    output: Arc<CollectedOutput>,
     runtime: Runtime,
     locks: Locks,
 }
 
-impl Life {
-    fn begin(url: &str, shown: &Arc<Shown>) -> Result<Life, Failure> {
+impl RecordingClient {
+    fn start(url: &str, output: &Arc<CollectedOutput>) -> Result<RecordingClient, Failure> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -118,23 +116,23 @@ impl Life {
         let config = Config::from_url(url)?
             .label("me")
             .defaults_for_locks(LockOptions::new().lease(LEASE))
-            .observe(Arc::<Shown>::clone(shown));
-        shown.debug(&config);
-        shown.debug(&config.endpoint());
+            .observe(Arc::<CollectedOutput>::clone(output));
+        output.debug(&config);
+        output.debug(&config.endpoint());
         let entered = runtime.enter();
         let client_runtime = TokioRuntime::new();
-        shown.debug(&client_runtime);
+        output.debug(&client_runtime);
         let (locks, driver): (Locks, Driver) = connect_with(client_runtime, &config)?;
-        shown.debug(&driver);
-        shown.debug(&locks);
-        shown.debug(&locks.ready());
+        output.debug(&driver);
+        output.debug(&locks);
+        output.debug(&locks.ready());
         drop(entered);
         runtime.spawn(driver);
         if let Err(error) = runtime.block_on(locks.ready()) {
-            shown.error(&error);
+            output.error(&error);
         }
-        Ok(Life {
-            shown: Arc::clone(shown),
+        Ok(RecordingClient {
+            output: Arc::clone(output),
             runtime,
             locks,
         })
@@ -142,93 +140,93 @@ impl Life {
 
     fn attempt(&self, wait: Duration) -> Option<tenure_client::Lock> {
         let request = self.locks.lock(NAME).wait(Wait::For(wait));
-        self.shown.debug(&request);
+        self.output.debug(&request);
         let (trying, acquiring) = (request.clone().try_acquire(), request.acquire());
-        self.shown.debug(&trying);
-        self.shown.debug(&acquiring);
+        self.output.debug(&trying);
+        self.output.debug(&acquiring);
         match self.runtime.block_on(trying) {
             Ok(attempt) => {
-                self.shown.debug(&attempt);
+                self.output.debug(&attempt);
                 if let Some(holder) = attempt.holder() {
-                    self.shown.debug(&holder.to_string());
+                    self.output.debug(&holder.to_string());
                 }
                 if let Attempt::Acquired(lock) = attempt {
-                    self.show_lock(&lock);
+                    self.record_lock(&lock);
                     return Some(lock);
                 }
             }
-            Err(error) => self.shown.error(&error),
+            Err(error) => self.output.error(&error),
         }
         match self.runtime.block_on(acquiring) {
             Ok(lock) => {
-                self.show_lock(&lock);
+                self.record_lock(&lock);
                 Some(lock)
             }
             Err(error) => {
-                self.shown.error(&error);
+                self.output.error(&error);
                 None
             }
         }
     }
 
-    fn show_lock(&self, lock: &tenure_client::Lock) {
-        self.shown.debug(lock);
-        self.shown.debug(&lock.held());
-        self.shown.debug(&lock.lost());
+    fn record_lock(&self, lock: &tenure_client::Lock) {
+        self.output.debug(lock);
+        self.output.debug(&lock.held());
+        self.output.debug(&lock.lost());
         if let Err(error) = lock.check() {
-            self.shown.error(&error);
+            self.output.error(&error);
         }
         match self.runtime.block_on(lock.renew_now()) {
             Ok(()) => {}
-            Err(error) => self.shown.error(&error),
+            Err(error) => self.output.error(&error),
         }
     }
 
     fn release(&self, lock: tenure_client::Lock) {
         let release = lock.release();
-        self.shown.debug(&release);
+        self.output.debug(&release);
         match self.runtime.block_on(release) {
-            Ok(released) => self.shown.debug(&released),
-            Err(error) => self.shown.error(&error),
+            Ok(released) => self.output.debug(&released),
+            Err(error) => self.output.error(&error),
         }
     }
 
     fn close(&self) {
         let closing = self.locks.close();
-        self.shown.debug(&closing);
+        self.output.debug(&closing);
         self.runtime.block_on(closing);
         self.attempt(SHORT);
     }
 }
 
-/// The secrets of the values that were seen on the server: what stands between the last two dots.
+/// The secrets of the tokens seen on the server. A secret is the part between the last two dots.
 #[derive(Default)]
 struct Secrets(Vec<String>);
 
 impl Secrets {
     fn read(&mut self, client: &mut Client) -> Outcome {
-        if let Some(value) = client.get(KEY)? {
-            self.add(&value)?;
+        if let Some(token) = client.get(KEY)? {
+            self.add(&token)?;
         }
         Ok(())
     }
 
-    fn add(&mut self, value: &[u8]) -> Outcome {
-        let text = String::from_utf8(value.to_vec())?;
+    fn add(&mut self, token: &[u8]) -> Outcome {
+        let text = String::from_utf8(token.to_vec())?;
         let mut parts = text.rsplit('.');
-        let secret = parts.nth(1).ok_or("a value without a secret")?;
+        let secret = parts.nth(1).ok_or("a token without a secret")?;
         assert_eq!(secret.len(), 32, "{text}");
         self.0.push(secret.to_owned());
         Ok(())
     }
 
-    /// No eight digits of any of them were shown, and nothing of the password.
-    fn are_in(&self, shown: &Shown, least: usize) {
-        let text = shown.text();
+    /// Checks that the output contains neither eight consecutive digits of a secret, nor a part of the password.
+    fn assert_not_in(&self, output: &CollectedOutput, min_count: usize) {
+        let text = output.text();
         let mut found: Vec<&String> = self.0.iter().collect();
         found.dedup();
         assert!(
-            found.len() >= least,
+            found.len() >= min_count,
             "only {} secrets were seen",
             found.len()
         );
@@ -238,23 +236,23 @@ impl Secrets {
                 assert!(
                     !text.contains(part),
                     "{part} was shown: {}",
-                    around(&text, part)
+                    line_with(&text, part)
                 );
             }
         }
-        for part in [PASSWORD, IN_A_URL, "hunter2", "cret"] {
+        for part in [PASSWORD, ESCAPED_PASSWORD, "hunter2", "cret"] {
             assert!(
                 !text.contains(part),
                 "{part} was shown: {}",
-                around(&text, part)
+                line_with(&text, part)
             );
         }
-        // The search would have found something: labels and names are shown.
+        // Check that output was collected at all: labels and names are not secret.
         assert!(text.contains(NAME) && text.contains("me"));
     }
 }
 
-fn around<'a>(text: &'a str, part: &str) -> &'a str {
+fn line_with<'a>(text: &'a str, part: &str) -> &'a str {
     text.lines()
         .find(|line| line.contains(part))
         .unwrap_or_default()
@@ -266,34 +264,39 @@ fn with_password(server: &Server, address: &str) -> Result<String, Failure> {
     client.ok(&[
         "ACL", "SETUSER", "app", "reset", "on", &password, "~lock:*", "+@all",
     ])?;
-    Ok(format!("redis://app:{IN_A_URL}@{address}/"))
+    Ok(format!("redis://app:{ESCAPED_PASSWORD}@{address}/"))
 }
 
-/// Every end that a request and a hold can have on a server that works.
-fn a_whole_life(server: &Server, secrets: &mut Secrets, shown: &Arc<Shown>) -> Outcome {
+/// Goes through every way in which a request or a lock can end on a real server.
+fn run_all_outcomes(
+    server: &Server,
+    secrets: &mut Secrets,
+    output: &Arc<CollectedOutput>,
+) -> Outcome {
     let proxy = Proxy::start(server.addr())?;
     let mut client = server.client()?;
-    let me = Life::begin(&with_password(server, &proxy.addr().to_string())?, shown)?;
-    let other = Life::begin(&with_password(server, &server.addr().to_string())?, shown)?;
+    let me = RecordingClient::start(&with_password(server, &proxy.addr().to_string())?, output)?;
+    let other =
+        RecordingClient::start(&with_password(server, &server.addr().to_string())?, output)?;
 
-    // Held, by this process and by another; released.
+    // The lock is refused to this client and to another one, and then released.
     let lock = me.attempt(SOON).ok_or("not acquired")?;
     secrets.read(&mut client)?;
-    let value = client.get(KEY)?.ok_or("there is no key")?;
+    let token = client.get(KEY)?.ok_or("there is no key")?;
     assert!(me.attempt(SHORT).is_none() && other.attempt(SHORT).is_none());
     me.release(lock);
-    // Replaced by a value of ours, abandoned, deleted, dropped, cancelled.
+    // The key is replaced with an earlier token or deleted, or the lock is abandoned or dropped.
     for end in 0..4 {
         let lock = me.attempt(SOON).ok_or("not acquired")?;
         secrets.read(&mut client)?;
         match end {
             0 => client
-                .ok(&[&b"SET"[..], KEY.as_bytes(), &value])
+                .ok(&[&b"SET"[..], KEY.as_bytes(), &token])
                 .map(drop)?,
             1 => drop(client.del(KEY)?),
             _ => {}
         }
-        me.show_lock(&lock);
+        me.record_lock(&lock);
         match end {
             2 => lock.abandon(),
             3 => drop(lock),
@@ -301,14 +304,14 @@ fn a_whole_life(server: &Server, secrets: &mut Secrets, shown: &Arc<Shown>) -> O
         }
         client.del(KEY)?;
     }
-    // Another type, and a right that is missing.
+    // The key has the wrong type. Then a permission is missing.
     client.ok(&["RPUSH", KEY, "x"])?;
     assert!(me.attempt(SHORT).is_none());
     client.del(KEY)?;
     client.ok(&["ACL", "SETUSER", "app", "-set"])?;
     assert!(me.attempt(SHORT).is_none());
     client.ok(&["ACL", "SETUSER", "app", "+set"])?;
-    // A reply that is lost, and a take-over.
+    // A reply is lost, and the attempt is adopted.
     proxy.hold(Side::ToClient);
     let waiting = me.runtime.spawn(me.locks.acquire(NAME));
     if !eventually(SOON, || client.exists(KEY).unwrap_or(false)) {
@@ -318,16 +321,16 @@ fn a_whole_life(server: &Server, secrets: &mut Secrets, shown: &Arc<Shown>) -> O
     proxy.cut(Cut::Reset);
     proxy.release(Side::ToClient);
     let lock = me.runtime.block_on(waiting)??;
-    me.show_lock(&lock);
-    // The server is gone, and so is the lock.
+    me.record_lock(&lock);
+    // The server becomes unreachable.
     proxy.refuse(true);
     proxy.cut(Cut::Reset);
-    me.show_lock(&lock);
+    me.record_lock(&lock);
     assert!(me.attempt(SHORT).is_none());
     drop(lock);
     proxy.refuse(false);
     let gone = eventually(SOON, || !client.exists(KEY).unwrap_or(true));
-    assert!(gone, "the key is left");
+    assert!(gone, "the key still exists");
     me.close();
     other.close();
     Ok(())
@@ -336,60 +339,64 @@ fn a_whole_life(server: &Server, secrets: &mut Secrets, shown: &Arc<Shown>) -> O
 #[test]
 #[should_panic(expected = "was shown")]
 fn secret_search_finds_a_leaked_secret() {
-    let (shown, mut secrets) = (Shown::default(), Secrets::default());
-    let value = format!("tn1:p:1:me.{}.1", "0123456789abcdef".repeat(2));
-    secrets.add(value.as_bytes()).expect("a value");
-    shown.debug(&format!("{NAME} me 6789abcd"));
-    secrets.are_in(&shown, 1);
+    let (output, mut secrets) = (CollectedOutput::default(), Secrets::default());
+    let token = format!("tn1:p:1:me.{}.1", "0123456789abcdef".repeat(2));
+    secrets.add(token.as_bytes()).expect("a token");
+    output.debug(&format!("{NAME} me 6789abcd"));
+    secrets.assert_not_in(&output, 1);
 }
 
 #[test]
 fn no_secret_is_shown_during_the_life_of_a_lock() -> Outcome {
     for kind in ServerKind::selected() {
-        let (shown, mut secrets) = (Arc::new(Shown::default()), Secrets::default());
+        let (output, mut secrets) = (Arc::new(CollectedOutput::default()), Secrets::default());
         let server = Server::start(kind, &[])?;
-        a_whole_life(&server, &mut secrets, &shown)?;
-        secrets.are_in(&shown, 6);
+        run_all_outcomes(&server, &mut secrets, &output)?;
+        secrets.assert_not_in(&output, 6);
     }
     Ok(())
 }
 
-/// Neither what goes through it, nor the key of a certificate.
+/// Also checks the private key of the client certificate.
 #[test]
 fn tls_shows_no_secret() -> Outcome {
-    let (authority, stranger) = (Authority::new()?, Authority::named("a stranger")?);
-    let mine = authority.client()?;
+    let (authority, other) = (Authority::new()?, Authority::named("another authority")?);
+    let client_certificate = authority.client()?;
     for kind in ServerKind::selected() {
         let pair = authority.server(&["127.0.0.1"])?;
         let server = Server::setup(kind).tls(&pair, &authority, "yes").start()?;
-        let (cert, key) = mine.write(server.dir(), "mine")?;
+        let (cert, key) = client_certificate.write(server.dir(), "mine")?;
         let ca = authority.write(server.dir(), "own.pem")?;
-        let other_ca = stranger.write(server.dir(), "other.pem")?;
+        let other_ca = other.write(server.dir(), "other.pem")?;
         let url = with_password(&server, &server.addr().to_string())?;
         let url = url.replacen("redis:", "rediss:", 1);
         let (ca, other_ca) = (format!("?ca={}", ca.display()), other_ca.display());
-        let mine_too = format!("&cert={}&key={}", cert.display(), key.display());
-        let (shown, mut secrets) = (Arc::<Shown>::default(), Secrets::default());
-        let me = Life::begin(&format!("{url}{ca}{mine_too}"), &shown)?;
+        let client_parameters = format!("&cert={}&key={}", cert.display(), key.display());
+        let (output, mut secrets) = (Arc::<CollectedOutput>::default(), Secrets::default());
+        let me = RecordingClient::start(&format!("{url}{ca}{client_parameters}"), &output)?;
         let lock = me.attempt(SOON).ok_or("not acquired")?;
         secrets.read(&mut server.client()?)?;
         me.release(lock);
         me.close();
-        // No certificate, another authority, a parameter that is none, another password.
-        Life::begin(&format!("{url}{ca}"), &shown)?;
-        Life::begin(&format!("{url}?ca={other_ca}{mine_too}"), &shown)?;
-        if let Err(error) = Config::from_url(&format!("{url}{ca}&{IN_A_URL}=1")) {
-            shown.error(&error);
+        // Cause errors: a missing certificate, an unknown authority, an unknown parameter, and a wrong password.
+        RecordingClient::start(&format!("{url}{ca}"), &output)?;
+        RecordingClient::start(&format!("{url}?ca={other_ca}{client_parameters}"), &output)?;
+        if let Err(error) = Config::from_url(&format!("{url}{ca}&{ESCAPED_PASSWORD}=1")) {
+            output.error(&error);
         }
         server
             .client()?
             .ok(&["ACL", "SETUSER", "app", "resetpass", ">x"])?;
-        Life::begin(&format!("{url}{ca}{mine_too}"), &shown)?;
-        secrets.are_in(&shown, 1);
-        let text = shown.text();
+        RecordingClient::start(&format!("{url}{ca}{client_parameters}"), &output)?;
+        secrets.assert_not_in(&output, 1);
+        let text = output.text();
         assert!(text.contains("requires a client certificate"), "{text}");
         assert!(text.contains("not signed by a trusted authority"), "{text}");
-        let body = mine.key.lines().nth(1).ok_or("the key has no body")?;
+        let body = client_certificate
+            .key
+            .lines()
+            .nth(1)
+            .ok_or("the key has no body")?;
         assert!(!text.contains(&body[..16]));
     }
     Ok(())
@@ -398,7 +405,7 @@ fn tls_shows_no_secret() -> Outcome {
 #[test]
 fn a_wrong_password_is_not_shown() -> Outcome {
     for kind in ServerKind::selected() {
-        // Servers that do not know HELLO or AUTH repeat what they were told.
+        // A server that does not know `HELLO` or `AUTH` repeats the arguments in its error.
         for renamed in [
             &[][..],
             &["--rename-command", "HELLO", ""],
@@ -411,29 +418,29 @@ fn a_wrong_password_is_not_shown() -> Outcome {
                 "",
             ],
         ] {
-            let shown = Arc::new(Shown::default());
+            let output = Arc::new(CollectedOutput::default());
             let server = Server::start(kind, renamed)?;
             let url = with_password(&server, &server.addr().to_string())?;
             server
                 .client()?
                 .ok(&["ACL", "SETUSER", "app", "resetpass", ">another"])?;
-            let life = Life::begin(&url, &shown)?;
-            assert!(life.attempt(SHORT).is_none());
-            life.close();
-            Secrets::default().are_in(&shown, 0);
+            let client = RecordingClient::start(&url, &output)?;
+            assert!(client.attempt(SHORT).is_none());
+            client.close();
+            Secrets::default().assert_not_in(&output, 0);
         }
     }
     Ok(())
 }
 
-/// As servers do that do not know a command, and as none should.
-fn echoes(call: &Call, quote: &str, how: usize) -> Answer {
-    let words: Vec<String> = (0..call.args.len()).map(|at| call.arg(at)).collect();
+/// Returns an error that repeats the arguments of the command.
+fn echo_command(command: &ReceivedCommand, quote: &str, style: usize) -> ScriptedReply {
+    let words: Vec<String> = (0..command.args.len()).map(|at| command.arg(at)).collect();
     let rest: Vec<String> = words[1..]
         .iter()
         .map(|it| format!("{quote}{it}{quote}"))
         .collect();
-    Answer::error(&match how {
+    ScriptedReply::error(&match style {
         0 => format!(
             "ERR unknown command {quote}{}{quote}, with args beginning with: {}",
             words[0],
@@ -444,7 +451,7 @@ fn echoes(call: &Call, quote: &str, how: usize) -> Answer {
             words[0],
             rest.join(" ")
         ),
-        // Not in the words of any server that is known, but a value is known by its form.
+        // No known server uses these texts, but the client recognises a token by its format.
         2 => format!("ERR what is {}?", words.join(" ")),
         _ => format!("OOM no room for {}", rest.join(" ")),
     })
@@ -452,35 +459,35 @@ fn echoes(call: &Call, quote: &str, how: usize) -> Answer {
 
 #[test]
 fn secrets_repeated_by_the_server_are_not_shown() -> Outcome {
-    for how in 0..4 {
+    for style in 0..4 {
         for quote in ["'", "`", "\""] {
             for refuses_at_once in [true, false] {
-                let shown = Arc::new(Shown::default());
+                let output = Arc::new(CollectedOutput::default());
                 let handshake = Handshake {
                     hello: Hello::Unknown,
                     ..Handshake::with_password("app", PASSWORD)
                 };
                 let mut model = Model::new(ServerKind::Redis86);
-                let server = ScriptedServer::start(handshake, move |call| {
-                    // The acquire itself, or everything that comes after it.
-                    let acquire = call.is("SET") && call.has("NX");
+                let server = ScriptedServer::start(handshake, move |command| {
+                    // Refuse either the attempt, or all later commands.
+                    let acquire = command.is("SET") && command.has("NX");
                     if acquire == refuses_at_once {
-                        return echoes(call, quote, how);
+                        return echo_command(command, quote, style);
                     }
-                    model.answer(call)
+                    model.reply(command)
                 })?;
-                let url = format!("redis://app:{IN_A_URL}@{}/", server.addr());
-                let life = Life::begin(&url, &shown)?;
-                let lock = life.attempt(SHORT);
-                assert_eq!(lock.is_none(), refuses_at_once, "{}", shown.text());
+                let url = format!("redis://app:{ESCAPED_PASSWORD}@{}/", server.addr());
+                let client = RecordingClient::start(&url, &output)?;
+                let lock = client.attempt(SHORT);
+                assert_eq!(lock.is_none(), refuses_at_once, "{}", output.text());
                 drop(lock);
                 let mut secrets = Secrets::default();
-                for call in server.commands().iter().filter(|call| call.is("SET")) {
-                    secrets.add(&call.args[2])?;
+                for command in server.commands().iter().filter(|command| command.is("SET")) {
+                    secrets.add(&command.args[2])?;
                 }
-                secrets.are_in(&shown, 1);
-                // Say that the error was shown at all.
-                assert!(!refuses_at_once || how == 3 || shown.text().contains("ERR "));
+                secrets.assert_not_in(&output, 1);
+                // Check that the error was collected at all.
+                assert!(!refuses_at_once || style == 3 || output.text().contains("ERR "));
             }
         }
     }
@@ -489,17 +496,20 @@ fn secrets_repeated_by_the_server_are_not_shown() -> Outcome {
 
 #[test]
 fn errors_about_other_services_show_no_secret() -> Outcome {
-    for stranger in [Stranger::Http, Stranger::Tls] {
-        let shown = Arc::new(Shown::default());
-        let server = ScriptedServer::stranger(stranger)?;
-        let life = Life::begin(&format!("redis://:{IN_A_URL}@{}/", server.addr()), &shown)?;
-        assert!(life.attempt(SHORT).is_none());
-        Secrets::default().are_in(&shown, 0);
+    for other in [OtherProtocol::Http, OtherProtocol::Tls] {
+        let output = Arc::new(CollectedOutput::default());
+        let server = ScriptedServer::other_protocol(other)?;
+        let client = RecordingClient::start(
+            &format!("redis://:{ESCAPED_PASSWORD}@{}/", server.addr()),
+            &output,
+        )?;
+        assert!(client.attempt(SHORT).is_none());
+        Secrets::default().assert_not_in(&output, 0);
     }
-    let error = Config::from_url(&format!("redis://app:{IN_A_URL}@h:0/")).err();
-    let shown = Shown::default();
-    shown.error(&error.ok_or("accepted")?);
-    assert!(!shown.text().contains("hunter2"));
+    let error = Config::from_url(&format!("redis://app:{ESCAPED_PASSWORD}@h:0/")).err();
+    let output = CollectedOutput::default();
+    output.error(&error.ok_or("accepted")?);
+    assert!(!output.text().contains("hunter2"));
     Ok(())
 }
 
@@ -507,7 +517,7 @@ fn errors_about_other_services_show_no_secret() -> Outcome {
 fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     let secret = [0xa7; 16];
     let hex = "a7".repeat(16);
-    let shown = Shown::default();
+    let output = CollectedOutput::default();
     let now = Tick::from_micros(0);
     let mut config = RedisConfig::new(Names::new("lock:", "me")?);
     config.connection = ConnectionConfig {
@@ -515,8 +525,8 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
         password: Some(PASSWORD.into()),
         ..ConnectionConfig::default()
     };
-    shown.debug(&config);
-    shown.debug(&config.connection);
+    output.debug(&config);
+    output.debug(&config.connection);
     let request = Request {
         name: NAME.as_bytes(),
         timing: LeaseConfig::new(MINUTE).build()?,
@@ -525,22 +535,22 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
         options: Options::default(),
         requested_at_ms: 0,
     };
-    shown.debug(&request);
+    output.debug(&request);
 
     let mut leases = LeaseTable::new(config.names.clone(), 1);
     let id = leases.acquire(now, &request)?;
     let tokens = leases.tokens(id);
-    shown.debug(&tokens);
-    shown.debug(&tokens.map(|tokens| tokens.token(1)));
+    output.debug(&tokens);
+    output.debug(&tokens.map(|tokens| tokens.token(1)));
     while let Some(op) = leases.poll_op(now) {
-        shown.debug(&op);
+        output.debug(&op);
     }
-    shown.debug(&leases);
+    output.debug(&leases);
 
     let mut redis = RedisClient::new(config, 1);
     redis.acquire(now, &request)?;
     let mut sent = Vec::new();
-    // The bytes lie in the machine; a transport takes a part of them, then the rest.
+    // The commands are in the client's buffer. The transport accepts first half of the bytes, and then the rest.
     for half in [true, false, true, false, true, false] {
         loop {
             match redis.poll_output(now) {
@@ -552,11 +562,11 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
                     break;
                 }
                 Output::Idle => break,
-                other => shown.debug(&other),
+                other => output.debug(&other),
             }
         }
-        shown.debug(&redis);
-        // A greeting, then the reply to the acquire, which shows a value: the bytes lie in the machine as well.
+        output.debug(&redis);
+        // Put a token into the receive buffer too: reply first to `HELLO`, and then to the attempt.
         let reply = match half {
             true => Vec::new(),
             false if !redis.is_up() => b"%1\r\n+proto\r\n:3\r\n".to_vec(),
@@ -564,13 +574,13 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
         };
         redis.recv_space()[..reply.len()].copy_from_slice(&reply);
         redis.received(now, reply.len());
-        shown.debug(&redis);
+        output.debug(&redis);
     }
     let sent = String::from_utf8(sent)?;
     assert!(sent.contains(PASSWORD) && sent.contains(&hex), "{sent:?}");
-    shown.debug(&LockState::new(NAME.as_bytes().into()));
-    // Its bytes may show up as numbers, too.
-    let text = shown.text();
+    output.debug(&LockState::new(NAME.as_bytes().into()));
+    // `Debug` could also show the bytes as numbers.
+    let text = output.text();
     for part in [
         "a7a7a7a7",
         "A7A7",
@@ -582,7 +592,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
         assert!(
             !text.contains(part),
             "{part} was shown: {}",
-            around(&text, part)
+            line_with(&text, part)
         );
     }
     let error = format!("ERR no {PASSWORD} {hex}");

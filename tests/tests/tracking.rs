@@ -1,9 +1,9 @@
-//! What a server remembers of keys that are watched, and what happens when it has no room for that.
+//! Tests that the client leaves no entries in the server's tracking table, and copes with a full table.
 
 use std::time::Duration;
 
 use tenure_client::{Error, Lock, Locks};
-use tenure_tests::{Client, Failure, Observed, Server, ServerKind, Tenure, eventually, key_of};
+use tenure_tests::{Client, Failure, Observed, Server, ServerKind, TestClient, eventually, key_of};
 
 const LEASE: Duration = Duration::from_secs(300);
 const LONG: Duration = Duration::from_secs(120);
@@ -11,7 +11,7 @@ const NAMES: usize = 2_000;
 /// How many requests are made at once.
 const TASKS: usize = 50;
 
-fn tracked(client: &mut Client) -> Result<u64, Failure> {
+fn tracked_keys(client: &mut Client) -> Result<u64, Failure> {
     let keys = client.info_field("stats", "tracking_total_keys")?;
     Ok(keys.ok_or("no tracking_total_keys")?.parse()?)
 }
@@ -21,8 +21,8 @@ async fn release(lock: Lock) -> Result<(), Error> {
     Ok(())
 }
 
-/// A name is acquired in one of the ways there are, some are watched, and nobody holds it in the end.
-async fn live(locks: &Locks, number: usize) -> Result<(), Error> {
+/// Uses a name in one of several ways, depending on `number`. The lock is free afterwards.
+async fn use_name(locks: &Locks, number: usize) -> Result<(), Error> {
     let name = format!("name:{number}");
     let lock = locks.lock(&*name).lease(LEASE);
     match number % 8 {
@@ -35,15 +35,15 @@ async fn live(locks: &Locks, number: usize) -> Result<(), Error> {
             assert!(locks.try_acquire(&*name).await?.acquired().is_none());
             release(held).await?;
         }
-        // The holder is told, which takes a look at the key.
+        // The holder reads the key to find out that it has lost the lock.
         5 => {
             let held = lock.acquire().await?;
             locks.force_release(&*name).await?;
             held.lost().await;
-            // The holder may have looked at the key right after it was deleted. The server remembers that until somebody writes the key.
+            // The holder may have read the key after its deletion. The server then tracks the key until the next write.
             release(locks.acquire(&*name).await?).await?;
         }
-        // Watched, since it lasts.
+        // Hold the lock long enough for the client to watch its key.
         6 if number % 80 == 6 => {
             let held = lock.fair().acquire().await?;
             tokio::time::sleep(Duration::from_millis(150)).await;
@@ -51,8 +51,8 @@ async fn live(locks: &Locks, number: usize) -> Result<(), Error> {
         }
         _ => {
             let held = lock.fair().acquire().await?;
-            let waits = Duration::from_millis(5);
-            let refused = locks.lock(&*name).fair().wait(waits).acquire().await;
+            let wait = Duration::from_millis(5);
+            let refused = locks.lock(&*name).fair().wait(wait).acquire().await;
             assert!(
                 matches!(refused, Err(Error::TimedOut { .. })),
                 "{refused:?}"
@@ -68,14 +68,14 @@ fn no_entries_are_left_in_the_tracking_table_of_the_server() -> Result<(), Failu
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        let before = tracked(&mut client)?;
-        let tenure = Tenure::start(&server.url(), |config| config)?;
+        let before = tracked_keys(&mut client)?;
+        let tenure = TestClient::start(&server.url(), |config| config)?;
         let tasks: Vec<_> = (0..TASKS)
             .map(|task| {
                 let locks = tenure.locks().clone();
                 tenure.spawn(async move {
                     for number in (task..NAMES).step_by(TASKS) {
-                        live(&locks, number).await?;
+                        use_name(&locks, number).await?;
                     }
                     Ok::<_, Error>(())
                 })
@@ -84,7 +84,7 @@ fn no_entries_are_left_in_the_tracking_table_of_the_server() -> Result<(), Failu
         for task in tasks {
             tenure.wait_at_most(LONG, task)???;
         }
-        let after = tracked(&mut client)?;
+        let after = tracked_keys(&mut client)?;
         assert_eq!(
             after, before,
             "{kind}: entries are left in the tracking table"
@@ -98,26 +98,26 @@ fn client_does_not_poll_endlessly_when_the_tracking_table_is_full() -> Result<()
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &["--tracking-table-max-keys", "20"])?;
         let mut client = server.client()?;
-        let tenure = Tenure::start(&server.url(), |config| config)?;
+        let tenure = TestClient::start(&server.url(), |config| config)?;
         let locks: Result<Vec<_>, _> = (0..100)
             .map(|n| tenure.hold(&format!("name:{n}"), LEASE))
             .collect();
         let _locks = locks?;
-        let crowded = |told: &Observed| match told {
+        let is_table_full = |event: &Observed| match event {
             Observed::NoNotifications(why) => why.contains("tracking-table-max-keys"),
             _ => false,
         };
-        tenure.told().wait_for(1, LONG, crowded)?;
-        // What was on its way by then is answered.
+        tenure.events().wait_for(1, LONG, is_table_full)?;
+        // The client must stop reading keys once its commands in flight are answered.
         client.ok(&["DEL", &key_of("name:0")])?;
         let mut last = 0;
         let quiet = eventually(LONG, || {
-            let asked = client.calls("get").unwrap_or_default();
+            let reads = client.calls("get").unwrap_or_default();
             std::thread::sleep(Duration::from_millis(200));
-            std::mem::replace(&mut last, asked) == asked
+            std::mem::replace(&mut last, reads) == reads
         });
-        assert!(quiet, "{kind}: {last} GET, and no end");
-        assert_eq!(tenure.told().count(crowded), 1);
+        assert!(quiet, "{kind}: still polling after {last} GET commands");
+        assert_eq!(tenure.events().count(is_table_full), 1);
     }
     Ok(())
 }

@@ -162,7 +162,7 @@ fn servers(steps: &mut Steps, selected: Option<&[ServerKind]>) {
     if !fetch(steps, &selected) {
         return;
     }
-    let filter = "-E 'package(/^tenure-(tests|event-loops|cli|conformance)$/) and kind(test) and not binary(/^(bad_input|commands|file_alone|strangers)$/) and not test(/::(memory|SQLite|file)::/)'";
+    let filter = "-E 'package(/^tenure-(tests|event-loops|cli|conformance)$/) and kind(test) and not binary(/^(bad_input|commands|sqlite_processes|bad_servers)$/) and not test(/::(memory|SQLite|file)::/)'";
     steps.run(
         "tests on other servers",
         &[(KINDS_VARIABLE, &selected)],

@@ -1,4 +1,4 @@
-//! What a store gives a scenario: somewhere to open clients, and something to be done to it.
+//! The interface through which scenarios open clients on a store and inject faults.
 
 use std::time::Duration;
 
@@ -9,78 +9,78 @@ use crate::runtime::TestRuntime;
 use crate::test_client::ClientApi;
 use crate::{Boxed, Need};
 
-/// A store, for one scenario.
+/// The store of one scenario.
 ///
-/// What it cannot do fails with a message; no scenario asks for it, since it would have said so in its needs.
+/// Unsupported operations return an error. A scenario that declares its needs correctly never calls them.
 pub trait Backend: Send + Sync + 'static {
-    /// Whether it can do this.
+    /// Returns whether the store meets this need.
     fn can(&self, need: Need) -> bool;
 
-    /// A client on it with these settings, on a connection of its own.
+    /// Opens a client with these settings and its own connection.
     ///
     /// # Errors
-    /// When the settings are refused.
+    /// If the settings are refused.
     fn open(
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
     ) -> Result<Connected, Error>;
 
-    /// The value of a key, and how long it has left.
+    /// Returns the token and the TTL of a key.
     ///
     /// # Errors
-    /// When nobody can tell.
-    fn look(&self, key: &str) -> Result<Option<Key>, Failure>;
+    /// If the store does not support this, or the operation fails.
+    fn read_key(&self, key: &str) -> Result<Option<Key>, Failure>;
 
-    /// Somebody else deletes a key. Whether it was there.
+    /// Deletes a key, as another program would. Returns whether it existed.
     ///
     /// # Errors
-    /// When nobody can.
+    /// If the store does not support this, or the operation fails.
     fn delete(&self, key: &str) -> Result<bool, Failure>;
 
-    /// Somebody else writes a key.
+    /// Writes a key, as another program would.
     ///
     /// # Errors
-    /// When nobody can.
+    /// If the store does not support this, or the operation fails.
     fn put(&self, key: &str, value: &str, ttl: Option<Duration>) -> Result<(), Failure>;
 
-    /// Somebody else makes a list of a key.
+    /// Replaces a key with a list, as another program would.
     ///
     /// # Errors
-    /// When nobody can.
+    /// If the store does not support this, or the operation fails.
     fn make_list(&self, key: &str) -> Result<(), Failure>;
 
-    /// Does something to the server, beside whatever the runtime has to do meanwhile.
-    fn server(&self, what: ServerEvent) -> Boxed<Result<(), Failure>>;
+    /// Applies an event to the server, without blocking the runtime.
+    fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>>;
 
-    /// The ways in which the server can refuse writes for a while.
+    /// Returns the ways in which the server can refuse writes for a while.
     fn refusals(&self) -> &[Refusal] {
         &[]
     }
 }
 
-/// What makes a server refuse writes, or accept them again, and a word of the error that it gives.
+/// The event that starts or ends a refusal of writes, and a word from the server's error.
 pub type Refusal = (fn(bool) -> ServerEvent, &'static str);
 
 /// A client and its connection.
 pub type Connected = (Box<dyn ClientApi>, Box<dyn Link>);
 
-/// The value of a key, and how long it has left if it expires.
+/// The token of a key, and its TTL if it expires.
 pub type Key = (Vec<u8>, Option<Duration>);
 
 /// The connection of one client.
 pub trait Link: Send + Sync + 'static {
-    /// Does something to it.
+    /// Applies a fault to the connection.
     ///
     /// # Errors
-    /// When there is none.
-    fn link(&self, what: NetworkFault) -> Result<(), Failure>;
+    /// If the store has no connections.
+    fn link(&self, event: NetworkFault) -> Result<(), Failure>;
 }
 
-/// What can happen to a server.
+/// An event on the server. `true` starts a fault, and `false` ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerEvent {
-    /// It stops, and starts again with every key or with none.
+    /// The server restarts.
     Restart {
         /// Whether it has kept its keys.
         with_data: bool,
@@ -89,32 +89,32 @@ pub enum ServerEvent {
     Flush,
     /// Every script is forgotten.
     ForgetScripts,
-    /// It stops answering, or continues with what has arrived since.
+    /// The server is suspended. When it resumes, it executes the commands that have arrived.
     Freeze(bool),
-    /// It refuses writes: it became a replica.
+    /// The server is read-only, like a replica.
     ReadOnly(bool),
-    /// It refuses everything: it is a replica without its primary.
+    /// The server refuses commands, because it is a replica without its primary.
     PrimaryDown(bool),
-    /// It refuses everything: a script runs for too long.
+    /// The server refuses commands, because a script runs for too long.
     Busy(bool),
-    /// It refuses what needs memory.
+    /// The server refuses commands that need memory.
     OutOfMemory(bool),
-    /// It refuses writes for want of replicas.
+    /// The server refuses writes, because it has too few replicas.
     NoReplicas(bool),
 }
 
-/// What can happen to a connection.
+/// A fault of a connection. `true` starts it, and `false` ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkFault {
-    /// It is reset.
+    /// The connection is reset.
     Cut,
-    /// Nothing arrives any more in either direction, until it does again.
+    /// Traffic in both directions is held back.
     Silent(bool),
-    /// The client is heard, and hears nothing.
-    Deaf(bool),
-    /// New ones are refused.
+    /// Commands arrive, but replies are held back.
+    HoldReplies(bool),
+    /// New connections are refused.
     Refused(bool),
-    /// Whatever arrives is this late, in both directions.
+    /// Traffic in each direction is delayed by this time.
     Slow(Duration),
     /// Everything arrives one byte at a time.
     InPieces(bool),

@@ -1,4 +1,4 @@
-//! The stores there are: real servers behind a proxy, memory, a file, and the simulated server.
+//! The backends: real servers and databases behind a proxy, memory, a file, and the simulated server.
 
 mod database;
 mod file;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error};
 use tenure_sim::{Client as SimClient, ServerHandle, ServerMode, World};
-use tenure_tests::trouble::{Busy, Trouble};
+use tenure_tests::faults::{Busy, ServerFault};
 use tenure_tests::{Client, Cut, Failure, Proxy, Server, ServerKind, Side};
 
 use crate::backend::{Backend, Connected, Key, Link, NetworkFault, Refusal, ServerEvent};
@@ -20,35 +20,35 @@ pub use database::{Database, InDatabase};
 pub use file::InFile;
 
 /// A real server.
-pub struct Real(Arc<Mutex<Site>>);
+pub struct RealServer(Arc<Mutex<State>>);
 
-struct Site {
+struct State {
     server: Server,
     client: Client,
     busy: Option<Busy>,
 }
 
-impl Real {
-    /// A server of its own, which keeps its keys over a restart that is with data.
+impl RealServer {
+    /// Starts a server that can keep its keys across a restart.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// If the server does not start.
     pub fn start(kind: ServerKind) -> Result<Self, Failure> {
         let server = Server::start_with_data(kind, &[])?;
         let client = server.client()?;
-        Ok(Self(Arc::new(Mutex::new(Site {
+        Ok(Self(Arc::new(Mutex::new(State {
             server,
             client,
             busy: None,
         }))))
     }
 
-    fn site(&self) -> MutexGuard<'_, Site> {
+    fn state(&self) -> MutexGuard<'_, State> {
         locked(&self.0)
     }
 }
 
-impl Backend for Real {
+impl Backend for RealServer {
     fn can(&self, _: Need) -> bool {
         true
     }
@@ -58,16 +58,17 @@ impl Backend for Real {
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
     ) -> Result<Connected, Error> {
-        let proxy = Proxy::start(self.site().server.addr()).map_err(|error| unusable(&error))?;
+        let proxy =
+            Proxy::start(self.state().server.addr()).map_err(|error| proxy_error(&error))?;
         let config = settings(Config::from_url(&proxy.url())?);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 
-    fn look(&self, key: &str) -> Result<Option<Key>, Failure> {
-        let client = &mut self.site().client;
+    fn read_key(&self, key: &str) -> Result<Option<Key>, Failure> {
+        let client = &mut self.state().client;
         let value = client.get(key)?;
         Ok(match value {
-            // The client says `MAX` for a key that never expires.
+            // `pttl` returns `Duration::MAX` for a key that never expires.
             Some(value) => Some((
                 value,
                 client.pttl(key)?.filter(|left| *left != Duration::MAX),
@@ -77,36 +78,36 @@ impl Backend for Real {
     }
 
     fn delete(&self, key: &str) -> Result<bool, Failure> {
-        self.site().client.del(key)
+        self.state().client.del(key)
     }
 
     fn put(&self, key: &str, value: &str, ttl: Option<Duration>) -> Result<(), Failure> {
-        self.site().client.set(key, value, ttl)
+        self.state().client.set(key, value, ttl)
     }
 
     fn make_list(&self, key: &str) -> Result<(), Failure> {
-        let client = &mut self.site().client;
-        // In one step, so that nobody finds the key missing.
+        let client = &mut self.state().client;
+        // Use a transaction, so that no client finds the key missing.
         client.ok(&["MULTI"])?;
         client.ok(&["DEL", key])?;
         client.ok(&["RPUSH", key, "an element"])?;
         client.ok(&["EXEC"]).map(drop)
     }
 
-    fn server(&self, what: ServerEvent) -> Boxed<Result<(), Failure>> {
-        let site = Arc::clone(&self.0);
-        // It may take as long as it likes: the runtime goes on.
+    fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {
+        let state = Arc::clone(&self.0);
+        // These calls block, so they must not run on the runtime.
         crate::runtimes::off_thread(move || {
-            let Site {
+            let State {
                 server,
                 client,
                 busy,
-            } = &mut *locked(&site);
-            let trouble = |trouble: Trouble, on| match on {
-                true => trouble.enter(server),
-                false => trouble.leave(server),
+            } = &mut *locked(&state);
+            let set_fault = |fault: ServerFault, on| match on {
+                true => fault.enter(server),
+                false => fault.leave(server),
             };
-            match what {
+            match event {
                 ServerEvent::Restart { with_data } => {
                     match with_data {
                         true => server.restart_with_data()?,
@@ -119,14 +120,14 @@ impl Backend for Real {
                 ServerEvent::ForgetScripts => client.ok(&["SCRIPT", "FLUSH"]).map(drop),
                 ServerEvent::Freeze(true) => server.freeze(),
                 ServerEvent::Freeze(false) => server.thaw(),
-                ServerEvent::PrimaryDown(on) => trouble(Trouble::PrimaryDown, on),
+                ServerEvent::PrimaryDown(on) => set_fault(ServerFault::PrimaryDown, on),
                 ServerEvent::Busy(on) => {
                     *busy = on.then(|| Busy::start(server)).transpose()?;
                     Ok(())
                 }
-                ServerEvent::ReadOnly(on) => trouble(Trouble::ReadOnly, on),
-                ServerEvent::OutOfMemory(on) => trouble(Trouble::OutOfMemory, on),
-                ServerEvent::NoReplicas(on) => trouble(Trouble::NoReplicas, on),
+                ServerEvent::ReadOnly(on) => set_fault(ServerFault::ReadOnly, on),
+                ServerEvent::OutOfMemory(on) => set_fault(ServerFault::OutOfMemory, on),
+                ServerEvent::NoReplicas(on) => set_fault(ServerFault::NoReplicas, on),
             }
         })
     }
@@ -145,18 +146,18 @@ const REDIS_REFUSALS: &[Refusal] = &[
 ];
 
 impl Link for Proxy {
-    fn link(&self, what: NetworkFault) -> Result<(), Failure> {
+    fn link(&self, event: NetworkFault) -> Result<(), Failure> {
         let hold = |side, on| match on {
             true => self.hold(side),
             false => self.release(side),
         };
-        match what {
+        match event {
             NetworkFault::Cut => self.cut(Cut::Reset),
             NetworkFault::Silent(on) => {
                 hold(Side::ToServer, on);
                 hold(Side::ToClient, on);
             }
-            NetworkFault::Deaf(on) => hold(Side::ToClient, on),
+            NetworkFault::HoldReplies(on) => hold(Side::ToClient, on),
             NetworkFault::Refused(on) => self.refuse(on),
             NetworkFault::Slow(delay) => {
                 self.delay(Side::ToServer, delay);
@@ -171,7 +172,7 @@ impl Link for Proxy {
     }
 }
 
-/// The store in memory: every client of a scene is a handle of the same one.
+/// The store in memory. All clients of a scenario are clones of one client.
 #[derive(Default)]
 pub struct Memory(Mutex<Option<Box<dyn ClientApi>>>);
 
@@ -187,47 +188,47 @@ impl Backend for Memory {
     ) -> Result<Connected, Error> {
         let config = settings(Config::in_memory());
         let mut first = locked(&self.0);
-        let verbs = match &*first {
-            Some(verbs) => verbs.another(),
+        let api = match &*first {
+            Some(api) => api.clone_handle(),
             None => {
-                let verbs = runtime.memory(&config)?;
-                first.insert(verbs).another()
+                let api = runtime.memory(&config)?;
+                first.insert(api).clone_handle()
             }
         };
-        Ok((verbs, Box::new(Nothing)))
+        Ok((api, Box::new(NoLink)))
     }
 
-    fn look(&self, _: &str) -> Result<Option<Key>, Failure> {
-        nothing()
+    fn read_key(&self, _: &str) -> Result<Option<Key>, Failure> {
+        unsupported()
     }
 
     fn delete(&self, _: &str) -> Result<bool, Failure> {
-        nothing()
+        unsupported()
     }
 
     fn put(&self, _: &str, _: &str, _: Option<Duration>) -> Result<(), Failure> {
-        nothing()
+        unsupported()
     }
 
     fn make_list(&self, _: &str) -> Result<(), Failure> {
-        nothing()
+        unsupported()
     }
 
     fn server(&self, _: ServerEvent) -> Boxed<Result<(), Failure>> {
-        Box::pin(async { nothing() })
+        Box::pin(async { unsupported() })
     }
 }
 
-struct Nothing;
+struct NoLink;
 
-impl Link for Nothing {
+impl Link for NoLink {
     fn link(&self, _: NetworkFault) -> Result<(), Failure> {
-        nothing()
+        unsupported()
     }
 }
 
-fn nothing<T>() -> Result<T, Failure> {
-    Err("the store cannot do this: the scenario needs more than it says".into())
+fn unsupported<T>() -> Result<T, Failure> {
+    Err("the store does not support this: the scenario must declare the need".into())
 }
 
 /// The simulated server, in its world.
@@ -256,7 +257,7 @@ impl Backend for Simulated {
         Ok((Box::new(locks), Box::new(link)))
     }
 
-    fn look(&self, key: &str) -> Result<Option<Key>, Failure> {
+    fn read_key(&self, key: &str) -> Result<Option<Key>, Failure> {
         Ok(self.server.text(key))
     }
 
@@ -274,11 +275,11 @@ impl Backend for Simulated {
         Ok(())
     }
 
-    fn server(&self, what: ServerEvent) -> Boxed<Result<(), Failure>> {
+    fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {
         let server = &self.server;
         let server_mode =
             |server_mode, on| server.server_mode(if on { server_mode } else { ServerMode::Well });
-        match what {
+        match event {
             ServerEvent::Restart { with_data } => {
                 server.stop();
                 server.start(with_data);
@@ -302,12 +303,12 @@ impl Backend for Simulated {
 }
 
 impl Link for SimLink {
-    fn link(&self, what: NetworkFault) -> Result<(), Failure> {
+    fn link(&self, event: NetworkFault) -> Result<(), Failure> {
         let SimLink(client, server) = self;
-        match what {
+        match event {
             NetworkFault::Cut => client.cut(server),
             NetworkFault::Silent(on) => client.link(server, |link| link.silent = on),
-            NetworkFault::Deaf(on) => client.link(server, |link| link.deaf = on),
+            NetworkFault::HoldReplies(on) => client.link(server, |link| link.deaf = on),
             NetworkFault::Refused(on) => client.link(server, |link| link.refuses = on),
             NetworkFault::Slow(delay) => client.link(server, |link| link.latency = (delay, delay)),
             NetworkFault::InPieces(on) => {
@@ -318,8 +319,8 @@ impl Link for SimLink {
     }
 }
 
-fn unusable(error: &std::io::Error) -> Error {
-    // There is no better one for a proxy that does not start.
+fn proxy_error(error: &std::io::Error) -> Error {
+    // `Error` has no variant for this, so use the error of an invalid URL.
     Config::from_url(&format!("the proxy does not start: {error}"))
         .map_or_else(|error| error, |_| Error::Closed)
 }

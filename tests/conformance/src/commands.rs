@@ -1,9 +1,8 @@
-//! Random commands, to which every store has to give the replies of a [`Record`].
+//! Sends random commands to a store, and compares its replies with those of a [`Record`].
 //!
-//! Nobody sleeps until a lease ends: the times in the store are moved instead. A lease is so long that the time which a test takes, even on
-//! a busy machine, decides nothing.
+//! To let leases expire, the test shifts the times in the store instead of sleeping. Leases are so long that real time does not matter.
 
-mod author;
+mod generator;
 pub mod redis;
 
 use std::collections::BTreeMap;
@@ -17,38 +16,38 @@ use tenure_core::record::Record;
 use tenure_core::store::OwnedCommand;
 use tenure_tests::Failure;
 
-use author::Author;
+use generator::Generator;
 
 /// How many steps a sequence has.
 const STEPS: usize = 60;
-/// How often a sequence is played at most to find a shorter one that fails as well.
-const SHORTER: usize = 400;
+/// The maximum number of runs used to shrink a failing sequence.
+const MAX_SHRINK_RUNS: usize = 400;
 /// How long a command may take.
-const LIMIT: Duration = Duration::from_secs(60);
-/// Stores count in whole milliseconds, or say the time in whole seconds.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Stores round times to whole milliseconds or whole seconds.
 const ROUNDING: Duration = Duration::from_millis(1_010);
 
 /// A step of a sequence.
 #[derive(Clone, Debug)]
 enum Step {
-    /// A command of this request. The engine gets it together with the one before if `joins` is set.
+    /// A command of this request. If `joins` is set, it is in one batch with the previous command.
     Execute {
         request: usize,
         command: Box<OwnedCommand>,
         joins: bool,
     },
-    /// A removal by force, of any token or only this one.
+    /// A forced release, optionally only of this token.
     Remove {
         key: Bytes,
         only_token: Option<Bytes>,
     },
     /// Reads all keys.
     Inspect,
-    /// So many seconds pass. If they are negative, somebody sets the clock back.
-    Pass(i64),
+    /// Advances the time by this many seconds. A negative number sets the clock back.
+    AdvanceTime(i64),
 }
 
-/// What a store says to a step.
+/// The response of a store to a step.
 #[derive(Clone, Debug, PartialEq)]
 enum Response {
     Replies(Vec<Result<Reply<'static>, StoreError>>),
@@ -57,42 +56,42 @@ enum Response {
     Nothing,
 }
 
-/// A store, and what a test does to it beside the commands.
+/// A store, and the functions with which the test manipulates it.
 pub struct TestedStore {
-    /// Open and empty.
+    /// The engine of an empty store.
     pub engine: Box<dyn Engine>,
     /// Removes all rows.
     pub clear: Box<dyn FnMut() -> Result<(), Failure>>,
-    /// Subtracts so many seconds from all times in the store, and from the fences, which are times as well.
-    pub pass: Box<dyn FnMut(i64) -> Result<(), Failure>>,
-    /// What the store does that the others do not.
-    pub traits: Traits,
+    /// Simulates that this many seconds pass, by subtracting them from all times and fences in the store.
+    pub advance_time: Box<dyn FnMut(i64) -> Result<(), Failure>>,
+    /// How the store differs from the reference.
+    pub quirks: Quirks,
 }
 
-/// What one store does and another does not.
+/// The ways in which stores may differ.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Traits {
-    /// A lease that has ended is over for its own holder as well, even if nobody else has the lock.
-    pub forgets_ended: bool,
-    /// The limit of a shared lock stays for a while when the holder that asked for it has left.
+pub struct Quirks {
+    /// An expired lease cannot be renewed or released, even if no other client has taken the lock.
+    pub forgets_expired: bool,
+    /// The limit of a shared lock still applies for a while after the holder that set it has left.
     pub keeps_limits: bool,
 }
 
-/// Plays a sequence for each seed and compares the replies with those of the reference.
+/// Runs a sequence for each seed, and compares the replies with those of the reference.
 ///
 /// # Errors
-/// The seed, and the shortest sequence that was found to show the difference.
+/// If a reply differs. The error contains the seed and the shortest failing sequence that was found.
 pub fn compare(
-    subject: &mut TestedStore,
+    store: &mut TestedStore,
     seeds: impl IntoIterator<Item = u64>,
 ) -> Result<(), Failure> {
-    subject.engine.open(LIMIT).map_err(|error| error.text)?;
+    store.engine.open(TIMEOUT).map_err(|error| error.text)?;
     for seed in seeds {
-        let steps: Vec<Step> = Author::new(seed, !subject.traits.keeps_limits)
+        let steps: Vec<Step> = Generator::new(seed, !store.quirks.keeps_limits)
             .take(STEPS)
             .collect();
-        if let Some(difference) = play(subject, &steps)? {
-            let (steps, difference) = shorten(subject, steps, difference)?;
+        if let Some(difference) = run_sequence(store, &steps)? {
+            let (steps, difference) = shrink(store, steps, difference)?;
             let mut text = format!("seed {seed}, {} steps:\n", steps.len());
             for step in &steps {
                 let _ = writeln!(text, "  {step}");
@@ -104,15 +103,15 @@ pub fn compare(
 }
 
 /// Returns the first difference.
-fn play(subject: &mut TestedStore, steps: &[Step]) -> Result<Option<String>, Failure> {
+fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String>, Failure> {
     let names = names();
-    (subject.clear)()?;
+    (store.clear)()?;
     let began = Instant::now();
     let mut reference = Reference {
         now: SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros() as i64,
         passed: 0,
         records: BTreeMap::new(),
-        traits: subject.traits,
+        quirks: store.quirks,
     };
     let joins = |_: &Step, next: &Step| matches!(next, Step::Execute { joins: true, .. });
     for steps in steps.chunk_by(joins) {
@@ -121,58 +120,58 @@ fn play(subject: &mut TestedStore, steps: &[Step]) -> Result<Option<String>, Fai
             _ => None,
         });
         let commands: Vec<_> = commands.collect();
-        let engine = &mut subject.engine;
-        let (said, expected) = match &steps[0] {
+        let engine = &mut store.engine;
+        let (actual, expected) = match &steps[0] {
             Step::Execute { .. } => {
                 let expected = commands.iter().map(|command| reference.execute(command));
                 let expected = expected.map(Ok).collect();
-                let said = engine.execute(&commands, LIMIT);
-                (Response::Replies(said), Response::Replies(expected))
+                let actual = engine.execute(&commands, TIMEOUT);
+                (Response::Replies(actual), Response::Replies(expected))
             }
             Step::Remove { key, only_token } => {
                 let removed = reference.remove(key, only_token.as_deref());
-                let said = engine.remove(key, author::OPERATOR, only_token.as_deref());
-                (Response::Removed(said), Response::Removed(Ok(removed)))
+                let actual = engine.remove(key, generator::OPERATOR, only_token.as_deref());
+                (Response::Removed(actual), Response::Removed(Ok(removed)))
             }
             Step::Inspect => {
-                let keys = author::keys();
-                let said = engine.inspect(&keys);
-                let said = said.and_then(|infos| Ok((infos, engine.list(author::PREFIX)?)));
+                let keys = generator::keys();
+                let actual = engine.inspect(&keys);
+                let actual = actual.and_then(|infos| Ok((infos, engine.list(generator::PREFIX)?)));
                 (
-                    Response::Keys(said),
+                    Response::Keys(actual),
                     Response::Keys(Ok(reference.inspect(&keys))),
                 )
             }
-            Step::Pass(seconds) => {
-                (subject.pass)(*seconds)?;
-                reference.pass(*seconds);
+            Step::AdvanceTime(seconds) => {
+                (store.advance_time)(*seconds)?;
+                reference.advance_time(*seconds);
                 (Response::Nothing, Response::Nothing)
             }
         };
-        if !agree(&expected, &said, began.elapsed() + ROUNDING) {
+        if !agree(&expected, &actual, began.elapsed() + ROUNDING) {
             let last = steps.last().unwrap_or(&steps[0]);
             return Ok(Some(format!(
-                "at the step {last}\n  expected {expected:?}\n  but got  {said:?}"
+                "at the step {last}\n  expected {expected:?}\n  but got  {actual:?}"
             )));
         }
     }
     Ok(None)
 }
 
-/// Leaves out steps as long as there is a difference.
-fn shorten(
-    subject: &mut TestedStore,
+/// Removes steps for as long as the sequence still fails.
+fn shrink(
+    store: &mut TestedStore,
     mut steps: Vec<Step>,
     mut difference: String,
 ) -> Result<(Vec<Step>, String), Failure> {
-    let (mut plays, mut size) = (0, steps.len() / 2);
+    let (mut runs, mut size) = (0, steps.len() / 2);
     while size > 0 {
         let (mut at, before) = (0, steps.len());
-        while at < steps.len() && plays < SHORTER {
+        while at < steps.len() && runs < MAX_SHRINK_RUNS {
             let mut fewer = steps.clone();
             fewer.drain(at..(at + size).min(steps.len()));
-            plays += 1;
-            match play(subject, &fewer)? {
+            runs += 1;
+            match run_sequence(store, &fewer)? {
                 Some(other) => (steps, difference) = (fewer, other),
                 None => at += size,
             }
@@ -184,17 +183,17 @@ fn shorten(
     Ok((steps, difference))
 }
 
-/// What every store has to reply. Its clock stands still but for a microsecond with each step.
+/// Computes the expected replies. Apart from explicit steps, its clock advances by one microsecond per access.
 struct Reference {
     now: i64,
-    /// How many microseconds were passed over. Fences are times, and those of the store are moved instead.
+    /// The simulated time that has passed, in microseconds. The fences in the store are lower by this amount.
     passed: i64,
     records: BTreeMap<Bytes, Record>,
-    traits: Traits,
+    quirks: Quirks,
 }
 
 impl Reference {
-    /// The record of a key, and the time.
+    /// Returns the record of a key, and the current time.
     fn record(&mut self, key: &[u8]) -> (&mut Record, u64) {
         self.now += 1;
         let now = self.now.unsigned_abs();
@@ -203,7 +202,7 @@ impl Reference {
 
     fn execute(&mut self, command: &Command<'_>) -> Reply<'static> {
         let passed = self.passed;
-        // The floors are by the clock of the store.
+        // Floors that are times refer to the clock of the store.
         let fence = command.fence.map(|floor| match floor {
             0..=1_000 | u64::MAX => floor,
             floor => floor.saturating_add_signed(passed),
@@ -219,15 +218,15 @@ impl Reference {
 
     fn remove(&mut self, key: &[u8], only_token: Option<&[u8]>) -> Option<Bytes> {
         let (record, now) = self.record(key);
-        record.remove(now, author::OPERATOR, only_token)
+        record.remove(now, generator::OPERATOR, only_token)
     }
 
-    /// What each of the keys has, and those that are taken.
+    /// Returns the state of each key, and the keys that are taken.
     fn inspect(&mut self, keys: &[Bytes]) -> (Vec<KeyInfo>, Vec<Bytes>) {
         let passed = self.passed;
         let mut info = |key: &Bytes| {
             let (record, now) = self.record(key);
-            let last = record.current_holders(now).map(|place| place.until).max();
+            let last = record.current_holders(now).map(|holder| holder.until).max();
             KeyInfo {
                 tokens: record
                     .current_holders(now)
@@ -244,10 +243,10 @@ impl Reference {
         (infos, taken)
     }
 
-    fn pass(&mut self, seconds: i64) {
+    fn advance_time(&mut self, seconds: i64) {
         self.now += seconds * 1_000_000;
         self.passed += seconds * 1_000_000;
-        if !self.traits.forgets_ended {
+        if !self.quirks.forgets_expired {
             return;
         }
         let now = self.now.unsigned_abs();
@@ -267,10 +266,10 @@ impl Reference {
     }
 }
 
-/// Whether both said the same, up to the time that has passed since the sequence began.
-fn agree(expected: &Response, said: &Response, slack: Duration) -> bool {
+/// Returns whether two responses are equal. Times and fences may differ by `tolerance`.
+fn agree(expected: &Response, actual: &Response, tolerance: Duration) -> bool {
     let near = |one: &Option<Duration>, other: &Option<Duration>| match (one, other) {
-        (Some(one), Some(other)) => one.abs_diff(*other) <= slack,
+        (Some(one), Some(other)) => one.abs_diff(*other) <= tolerance,
         _ => one == other,
     };
     let near_fence = |one: &Option<u64>, other: &Option<u64>| {
@@ -288,30 +287,30 @@ fn agree(expected: &Response, said: &Response, slack: Duration) -> bool {
         | (Reply::QueueFull(one), Reply::QueueFull(other)) => same_found(one, other),
         _ => one == other,
     };
-    match (expected, said) {
-        (Response::Replies(expected), Response::Replies(said)) => {
-            let mut pairs = expected.iter().zip(said);
+    match (expected, actual) {
+        (Response::Replies(expected), Response::Replies(actual)) => {
+            let mut pairs = expected.iter().zip(actual);
             let same = |(one, other): (&Result<_, _>, &Result<_, _>)| match (one, other) {
                 (Ok(one), Ok(other)) => same_reply(one, other),
                 _ => false,
             };
-            expected.len() == said.len() && pairs.all(same)
+            expected.len() == actual.len() && pairs.all(same)
         }
-        (Response::Keys(Ok((expected, names))), Response::Keys(Ok((said, listed)))) => {
-            let mut pairs = expected.iter().zip(said);
+        (Response::Keys(Ok((expected, names))), Response::Keys(Ok((actual, listed)))) => {
+            let mut pairs = expected.iter().zip(actual);
             names == listed
-                && expected.len() == said.len()
+                && expected.len() == actual.len()
                 && pairs.all(|(one, other)| {
                     sorted(&one.tokens) == sorted(&other.tokens)
                         && near(&one.remaining, &other.remaining)
                         && near_fence(&one.fence, &other.fence)
                 })
         }
-        // Of several tokens, any is returned.
-        (Response::Removed(Ok(expected)), Response::Removed(Ok(said))) => {
-            expected.is_some() == said.is_some()
+        // For a shared lock, the store may return the token of any holder.
+        (Response::Removed(Ok(expected)), Response::Removed(Ok(actual))) => {
+            expected.is_some() == actual.is_some()
         }
-        _ => expected == said,
+        _ => expected == actual,
     }
 }
 
@@ -338,7 +337,7 @@ fn readable(text: &str) -> String {
     readable
 }
 
-/// The names of the client whose commands these are.
+/// Returns the prefix and the label that all commands use.
 fn names() -> Names {
     Names::new("lock:", "me").unwrap_or_else(|error| panic!("{error}"))
 }
@@ -372,6 +371,6 @@ impl fmt::Display for Step {
 
 impl fmt::Debug for TestedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subject").finish_non_exhaustive()
+        f.debug_struct("TestedStore").finish_non_exhaustive()
     }
 }

@@ -1,12 +1,13 @@
-//! What every runtime and every store has to do, as scenarios that are written once.
+//! Scenarios that every runtime and every store must pass.
 //!
-//! A [`Scenario`] is an `async fn` of a [`TestContext`]: it opens clients, lets time pass, looks at keys and makes trouble,
-//! and never learns which runtime drives it or which store it works on. A [`TestRuntime`](runtime::TestRuntime) gives it
-//! clients and time, a [`Backend`](backend::Backend) the store and what may be done to it. There is no list of scenarios to skip:
-//! a scenario says what it [needs](Need), a backend says what it [can](backend::Backend::can), and `docs/runtimes.md` shows both
-//! tables with the results.
+//! A [`Scenario`] is an `async fn` that takes a [`TestContext`]. It opens clients, sleeps, reads keys and injects faults, without knowing
+//! the runtime or the store. A [`TestRuntime`](runtime::TestRuntime) provides clients and time. A [`Backend`](backend::Backend) provides
+//! the store and its faults.
 //!
-//! A new runtime is one more file beside those in [`runtimes`].
+//! There is no list of scenarios to skip. A scenario declares its [needs](Need), and runs on each backend that
+//! [meets](backend::Backend::can) them. `docs/runtimes.md` shows the result.
+//!
+//! To add a runtime, see [`runtimes`].
 
 #![forbid(unsafe_code)]
 
@@ -27,45 +28,45 @@ use std::pin::Pin;
 
 pub use runtime::open;
 pub use tenure_tests::Failure;
-pub use test_client::{Guard, TestClient, Tried};
+pub use test_client::{Guard, TestAttempt, TestClient};
 pub use test_context::TestContext;
 
-/// What becomes of a scenario.
+/// The result of a scenario.
 pub type Outcome = Result<(), Failure>;
 
-/// A future of whatever runtime.
+/// A boxed future.
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// One promise, shown.
+/// The test of one guarantee.
 #[derive(Clone, Copy)]
 pub struct Scenario {
-    /// Its name, which says what is promised.
+    /// The name, which states the guarantee.
     pub name: &'static str,
-    /// What it cannot do without.
+    /// The capabilities that the store must have.
     pub needs: &'static [Need],
-    /// Shows it.
-    pub show: fn(TestContext) -> Boxed<Outcome>,
+    /// Runs the scenario.
+    pub run: fn(TestContext) -> Boxed<Outcome>,
 }
 
-/// Something that not every store can do, or have done to it.
+/// A capability that only some stores have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// Somebody else can read and write the keys.
+    /// Other programs can read and write the keys.
     Keys,
-    /// What they write may be of another type than a string.
+    /// Keys can have types other than string.
     Types,
-    /// There is a connection, to be cut, silenced, slowed down and refused.
+    /// Clients have connections, which tests can cut, stall, delay and refuse.
     Link,
-    /// There is a server, to be stopped, emptied and made to refuse.
+    /// The store has a server, which tests can stop, flush and make refuse writes.
     Server,
-    /// The server is one of the kind of Redis, with scripts and a limit of memory.
+    /// The server has Lua scripts and a memory limit, like Redis.
     Redis,
-    /// It tells of changes by itself.
+    /// The server notifies clients of changes.
     Push,
 }
 
 impl Need {
-    /// All there are.
+    /// All needs.
     pub const ALL: [Need; 6] = [
         Need::Keys,
         Need::Types,

@@ -6,33 +6,33 @@ use tenure_sim::ServerModel;
 use tenure_tests::ServerKind;
 
 use crate::backend::Backend;
-use crate::backends::{Database, InDatabase, InFile, Memory, Real};
-use crate::runtime::Kind;
+use crate::backends::{Database, InDatabase, InFile, Memory, RealServer};
+use crate::runtime::RuntimeKind;
 use crate::test_context::TestContext;
 use crate::{Need, Outcome, Scenario, runtimes};
 
 /// A runtime and a store.
 #[derive(Clone, Copy, Debug)]
-pub enum Field {
+pub enum Combination {
     /// On a real server.
-    Server(Kind, ServerKind),
+    Server(RuntimeKind, ServerKind),
     /// In memory.
-    Memory(Kind),
+    Memory(RuntimeKind),
     /// In a file, by SQLite.
-    File(Kind),
+    File(RuntimeKind),
     /// In a database.
-    Database(Kind, Database),
-    /// In the simulated world, on a server of a dialect or in memory.
+    Database(RuntimeKind, Database),
+    /// In the simulation, on this server model or in memory.
     Simulated(Option<ServerModel>),
 }
 
-/// The servers of the matrix: the newest of each kind, and the oldest that is worth having.
+/// The newest Redis, the newest Valkey, and the oldest tested Redis.
 const SERVERS: [ServerKind; 3] = [
     ServerKind::Redis86,
     ServerKind::Valkey91,
     ServerKind::Redis70,
 ];
-const DIALECTS: [ServerModel; 3] = [
+const SERVER_MODELS: [ServerModel; 3] = [
     ServerModel::Redis8,
     ServerModel::Valkey9,
     ServerModel::Redis7,
@@ -41,32 +41,33 @@ const DIALECTS: [ServerModel; 3] = [
 /// The runtimes that `cargo xtask test` covers.
 const DEFAULT_RUNTIMES: [&str; 2] = ["tokio, threads", "threads"];
 
-/// All there are.
+/// Returns all combinations.
 #[must_use]
-pub fn all() -> Vec<Field> {
-    let mut fields: Vec<Field> = Vec::new();
+pub fn all() -> Vec<Combination> {
+    let mut combinations: Vec<Combination> = Vec::new();
     for runtime in runtimes::REAL {
-        fields.extend(SERVERS.map(|server| Field::Server(runtime, server)));
+        combinations.extend(SERVERS.map(|server| Combination::Server(runtime, server)));
         if runtime.name == runtimes::REAL[0].name {
-            // Its commands lie between those of the others, which does not concern the runtimes.
-            fields.push(Field::Server(runtime, ServerKind::Valkey81));
+            // One runtime is enough for this version, because it differs only in the commands that it supports.
+            combinations.push(Combination::Server(runtime, ServerKind::Valkey81));
         }
-        fields.push(Field::Memory(runtime));
-        fields.push(Field::File(runtime));
-        fields.extend(Database::ALL.map(|database| Field::Database(runtime, database)));
+        combinations.push(Combination::Memory(runtime));
+        combinations.push(Combination::File(runtime));
+        combinations.extend(Database::ALL.map(|database| Combination::Database(runtime, database)));
     }
-    fields.extend(DIALECTS.map(|server_model| Field::Simulated(Some(server_model))));
-    fields.push(Field::Simulated(None));
-    fields
+    combinations
+        .extend(SERVER_MODELS.map(|server_model| Combination::Simulated(Some(server_model))));
+    combinations.push(Combination::Simulated(None));
+    combinations
 }
 
-impl Field {
-    /// The runtime and the store, as a path. All databases have the same beginning, because their tests run in one process.
+impl Combination {
+    /// Returns the prefix of the test names. All databases start with `databases::`, because their tests run in one process.
     #[must_use]
     pub fn name(&self) -> String {
         let (runtime, store) = (self.runtime(), self.store());
         let group = match self {
-            Field::Database(..) => "databases::",
+            Combination::Database(..) => "databases::",
             _ => "",
         };
         format!("{group}{runtime}::{store}")
@@ -78,11 +79,11 @@ impl Field {
     #[must_use]
     pub fn runtime(&self) -> &'static str {
         match self {
-            Field::Server(kind, _)
-            | Field::Memory(kind)
-            | Field::File(kind)
-            | Field::Database(kind, _) => kind.name,
-            Field::Simulated(_) => "simulated",
+            Combination::Server(kind, _)
+            | Combination::Memory(kind)
+            | Combination::File(kind)
+            | Combination::Database(kind, _) => kind.name,
+            Combination::Simulated(_) => "simulated",
         }
     }
 
@@ -90,76 +91,81 @@ impl Field {
     #[must_use]
     pub fn store(&self) -> String {
         match self {
-            Field::Server(_, kind) => kind.to_string(),
-            Field::Memory(_) | Field::Simulated(None) => "memory".to_owned(),
-            Field::File(_) => "SQLite".to_owned(),
-            Field::Database(_, database) => database.name().to_owned(),
-            Field::Simulated(Some(server_model)) => format!("{server_model:?}"),
+            Combination::Server(_, kind) => kind.to_string(),
+            Combination::Memory(_) | Combination::Simulated(None) => "memory".to_owned(),
+            Combination::File(_) => "SQLite".to_owned(),
+            Combination::Database(_, database) => database.name().to_owned(),
+            Combination::Simulated(Some(server_model)) => format!("{server_model:?}"),
         }
     }
 
-    /// Whether it is left to `cargo xtask verify`. Not everybody has databases.
+    /// Returns whether only `cargo xtask verify` runs this combination. Databases are not installed everywhere.
     #[must_use]
-    pub fn is_unusual(&self) -> bool {
-        matches!(self, Field::Database(..)) || !DEFAULT_RUNTIMES.contains(&self.runtime())
+    pub fn is_verify_only(&self) -> bool {
+        matches!(self, Combination::Database(..)) || !DEFAULT_RUNTIMES.contains(&self.runtime())
     }
 
-    /// Whether tests run on it: its server may not have been chosen.
+    /// Returns `false` if the kind of server is not selected for this test run.
     #[must_use]
     pub fn is_selected(&self) -> bool {
         match self {
-            Field::Server(_, kind) => ServerKind::selected().contains(kind),
-            Field::Memory(_) | Field::File(_) | Field::Database(..) | Field::Simulated(_) => true,
+            Combination::Server(_, kind) => ServerKind::selected().contains(kind),
+            Combination::Memory(_)
+            | Combination::File(_)
+            | Combination::Database(..)
+            | Combination::Simulated(_) => true,
         }
     }
 
-    /// What the store can do, or have done to it.
+    /// Returns whether the store meets this need.
     #[must_use]
     pub const fn can(&self, need: Need) -> bool {
         match self {
-            Field::Server(..) | Field::Simulated(Some(_)) => true,
-            Field::File(_) => matches!(need, Need::Keys),
-            Field::Database(..) => matches!(need, Need::Keys | Need::Link | Need::Server),
-            Field::Memory(_) | Field::Simulated(None) => false,
+            Combination::Server(..) | Combination::Simulated(Some(_)) => true,
+            Combination::File(_) => matches!(need, Need::Keys),
+            Combination::Database(..) => matches!(need, Need::Keys | Need::Link | Need::Server),
+            Combination::Memory(_) | Combination::Simulated(None) => false,
         }
     }
 
-    /// Whether the store has all that the scenario needs.
+    /// Returns whether the store meets all needs of the scenario.
     #[must_use]
-    pub fn shows(&self, scenario: &Scenario) -> bool {
+    pub fn supports(&self, scenario: &Scenario) -> bool {
         scenario.needs.iter().all(|need| self.can(*need))
     }
 
-    /// Plays a scenario on a store of its own.
+    /// Runs a scenario on a new store.
     ///
     /// # Errors
-    /// What went wrong.
-    pub fn play(&self, scenario: &Scenario) -> Outcome {
-        let Scenario { name, show, .. } = *scenario;
-        let play = move |runtime, backend| {
-            show(TestContext {
+    /// If the store does not start, or the scenario fails.
+    pub fn run(&self, scenario: &Scenario) -> Outcome {
+        let Scenario {
+            name, run: body, ..
+        } = *scenario;
+        let run = move |runtime, backend| {
+            body(TestContext {
                 scenario: name,
                 runtime,
                 backend,
             })
         };
         let (kind, backend): (_, Arc<dyn Backend>) = match *self {
-            Field::Simulated(server_model) => {
+            Combination::Simulated(server_model) => {
                 let seed = name.bytes().map(u64::from).sum();
-                return runtimes::simulate(seed, server_model, play);
+                return runtimes::simulate(seed, server_model, run);
             }
-            Field::Memory(kind) => (kind, Arc::new(Memory::default())),
-            Field::File(kind) => (kind, Arc::new(InFile::new()?)),
-            Field::Database(kind, database) => {
+            Combination::Memory(kind) => (kind, Arc::new(Memory::default())),
+            Combination::File(kind) => (kind, Arc::new(InFile::new()?)),
+            Combination::Database(kind, database) => {
                 let backend = match scenario.needs.contains(&Need::Server) {
-                    true => InDatabase::alone(database)?,
+                    true => InDatabase::on_own_server(database)?,
                     false => InDatabase::new(database)?,
                 };
                 (kind, Arc::new(backend))
             }
-            Field::Server(kind, server) => (kind, Arc::new(Real::start(server)?)),
+            Combination::Server(kind, server) => (kind, Arc::new(RealServer::start(server)?)),
         };
-        (kind.play)(Box::new(move |runtime| play(runtime, backend)))
+        (kind.run)(Box::new(move |runtime| run(runtime, backend)))
     }
 }
 
@@ -167,11 +173,16 @@ impl Field {
 mod tests {
     use super::*;
 
-    /// A misspelt one would leave its runtime to `cargo xtask verify`, without a word.
+    /// With a misspelt name, `cargo xtask test` would silently skip the runtime.
     #[test]
     fn the_default_runtimes_exist() {
         for name in DEFAULT_RUNTIMES {
-            assert!(all().iter().any(|field| field.runtime() == name), "{name}");
+            assert!(
+                all()
+                    .iter()
+                    .any(|combination| combination.runtime() == name),
+                "{name}"
+            );
         }
     }
 }

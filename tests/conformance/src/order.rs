@@ -1,4 +1,4 @@
-//! In which order those who wait get a lock.
+//! Records the order in which waiters get a lock.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,51 +10,51 @@ use crate::TestContext;
 use crate::test_client::TestClient;
 use crate::test_context::SOON;
 
-/// Those who ask for a lock one after the other, and in which order they get it.
+/// Starts numbered requests one after the other, and records their grants.
 #[derive(Default)]
 pub(crate) struct Order {
-    /// How many have asked for it.
-    came: AtomicUsize,
-    /// Who got it, with the fence.
-    got: Mutex<Vec<(usize, Option<u64>)>>,
+    /// The number of started requests.
+    started: AtomicUsize,
+    /// The number and the fence of each granted request.
+    grants: Mutex<Vec<(usize, Option<u64>)>>,
 }
 
 impl Order {
-    /// Asks for the lock after the one with the number before, notes that it got it, and gives it back.
-    pub(crate) async fn come(
+    /// Waits until request `number - 1` has started. Then acquires the lock, records the grant, and releases it.
+    pub(crate) async fn acquire_in_turn(
         &self,
         test: &TestContext,
         number: usize,
         (client, options): (&TestClient, LockOptions),
         name: &str,
     ) -> Result<Released, Error> {
-        self.have_come(test, number - 1).await;
-        self.came.fetch_add(1, Ordering::SeqCst);
+        self.wait_until_started(test, number - 1).await;
+        self.started.fetch_add(1, Ordering::SeqCst);
         let guard = client.acquire(name, options).await?;
-        self.got().push((number, guard.held().fence()));
+        self.grants().push((number, guard.held().fence()));
         guard.release().await
     }
 
-    /// Waits until that many have asked for it, and a moment more, for the last of them to be in the queue.
-    pub(crate) async fn have_come(&self, test: &TestContext, count: usize) {
-        // On a busy machine sleeps of different lengths may end together, so nobody relies on them alone.
-        while self.came.load(Ordering::SeqCst) < count {
+    /// Waits until `count` requests have started, and gives the last one time to enter the queue.
+    pub(crate) async fn wait_until_started(&self, test: &TestContext, count: usize) {
+        // Sleeps alone cannot order the requests: on a busy machine, sleeps of different lengths may end together.
+        while self.started.load(Ordering::SeqCst) < count {
             test.sleep(Duration::from_millis(1)).await;
         }
         test.sleep(SOON / 3).await;
     }
 
-    /// The numbers of those who got it, in order.
+    /// Returns the numbers of the requests, in the order of their grants.
     pub(crate) fn numbers(&self) -> Vec<usize> {
-        self.got().iter().map(|(number, _)| *number).collect()
+        self.grants().iter().map(|(number, _)| *number).collect()
     }
 
-    /// The fences of those who got it, in order.
+    /// Returns the fences, in the order of the grants.
     pub(crate) fn fences(&self) -> Vec<Option<u64>> {
-        self.got().iter().map(|(_, fence)| *fence).collect()
+        self.grants().iter().map(|(_, fence)| *fence).collect()
     }
 
-    fn got(&self) -> MutexGuard<'_, Vec<(usize, Option<u64>)>> {
-        self.got.lock().unwrap_or_else(PoisonError::into_inner)
+    fn grants(&self) -> MutexGuard<'_, Vec<(usize, Option<u64>)>> {
+        self.grants.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -76,9 +76,12 @@ const fn column_title(need: Need) -> &'static str {
 /// Returns the text of the page.
 #[must_use]
 pub fn page() -> String {
-    let fields = matrix::all();
+    let combinations = matrix::all();
     let mut page = HEAD.to_owned();
-    let mut runtimes: Vec<&str> = fields.iter().map(matrix::Field::runtime).collect();
+    let mut runtimes: Vec<&str> = combinations
+        .iter()
+        .map(matrix::Combination::runtime)
+        .collect();
     runtimes.dedup();
     for runtime in runtimes {
         let description = RUNTIMES.iter().find(|(name, _)| *name == runtime);
@@ -92,9 +95,9 @@ pub fn page() -> String {
     }
 
     let mut stores: Vec<String> = Vec::new();
-    for field in &fields {
-        if !stores.contains(&field.store()) {
-            stores.push(field.store());
+    for combination in &combinations {
+        if !stores.contains(&combination.store()) {
+            stores.push(combination.store());
         }
     }
     page.push_str(STORES);
@@ -102,9 +105,11 @@ pub fn page() -> String {
     head.extend(Need::ALL.map(column_title));
     table(&mut page, &head);
     for store in &stores {
-        let field = fields.iter().find(|field| field.store() == *store);
+        let combination = combinations
+            .iter()
+            .find(|combination| combination.store() == *store);
         let mut cells = vec![store.as_str()];
-        let can = |need| field.is_some_and(|field| field.can(need));
+        let can = |need| combination.is_some_and(|combination| combination.can(need));
         cells.extend(Need::ALL.map(|need| if can(need) { "yes" } else { "no" }));
         line(&mut page, &cells);
     }
@@ -116,8 +121,10 @@ pub fn page() -> String {
     for scenario in scenarios::all() {
         let mut cells = vec![scenario.name.replace('_', " ")];
         for store in &stores {
-            let shows = |field: &&matrix::Field| field.store() == *store && field.shows(&scenario);
-            cells.push(match fields.iter().filter(shows).count() {
+            let supports = |combination: &&matrix::Combination| {
+                combination.store() == *store && combination.supports(&scenario)
+            };
+            cells.push(match combinations.iter().filter(supports).count() {
                 0 => "-".to_owned(),
                 runtimes => runtimes.to_string(),
             });

@@ -1,4 +1,4 @@
-//! What a runtime gives a scenario: clients and time.
+//! The interface through which a runtime provides clients and time to a scenario.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tenure_client::{Config, Error, Locks};
 use crate::test_client::ClientApi;
 use crate::{Boxed, Outcome};
 
-/// Opens the store that the settings name.
+/// Opens the store that `config` specifies.
 ///
 /// # Errors
-/// What the store says to these settings.
+/// If the settings are refused.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     match config.database().map(|url| url.kind()) {
         Some("postgres") => tenure_postgres::open(runtime, config),
@@ -22,45 +22,45 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
     }
 }
 
-/// A running runtime with its binding. One is made for each scenario, and it ends with it.
+/// A running runtime. Each scenario gets a new one.
 pub trait TestRuntime: Send + Sync + 'static {
-    /// A client of the server that the settings name, without waiting for it.
+    /// Opens a client, without waiting for its connection.
     ///
     /// # Errors
-    /// What the binding says to these settings.
+    /// If the settings are refused.
     fn open(&self, config: &Config) -> Result<Box<dyn ClientApi>, Error>;
 
-    /// A store in memory, with a client on it.
+    /// Opens a client on a new store in memory.
     ///
     /// # Errors
-    /// What the binding says to these settings.
+    /// If the settings are refused.
     fn memory(&self, config: &Config) -> Result<Box<dyn ClientApi>, Error>;
 
-    /// Lets time pass.
+    /// Sleeps for `span`.
     fn sleep(&self, span: Duration) -> Boxed<()>;
 
-    /// The time since some fixed moment.
+    /// Returns the time since a fixed moment.
     fn now(&self) -> Duration;
 
-    /// Tasks that have not ended, beside the scenario itself, where the runtime or whoever spawns on it can tell.
+    /// Returns the number of running tasks, if the runtime can count them.
     fn tasks(&self) -> Option<usize> {
         None
     }
 }
 
-/// A runtime by its name.
+/// A kind of runtime.
 #[derive(Clone, Copy)]
-pub struct Kind {
-    /// Its name.
+pub struct RuntimeKind {
+    /// The name, as in `docs/runtimes.md`.
     pub name: &'static str,
-    /// Makes one, runs a scenario on it to its end, and ends it.
-    pub play: fn(Play) -> Outcome,
+    /// Starts the runtime, runs a scenario on it, and shuts it down.
+    pub run: fn(StartScenario) -> Outcome,
 }
 
-/// A scenario, once it has a runtime.
-pub type Play = Box<dyn FnOnce(Arc<dyn TestRuntime>) -> Boxed<Outcome> + Send>;
+/// Starts a scenario on the given runtime.
+pub type StartScenario = Box<dyn FnOnce(Arc<dyn TestRuntime>) -> Boxed<Outcome> + Send>;
 
-impl std::fmt::Debug for Kind {
+impl std::fmt::Debug for RuntimeKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name)
     }

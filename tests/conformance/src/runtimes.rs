@@ -1,4 +1,4 @@
-//! The runtimes there are. A new one is a file here and a line in [`REAL`].
+//! The runtimes. To add one, add a module here and an entry to [`REAL`].
 
 mod blocking;
 mod simulated;
@@ -10,11 +10,11 @@ use std::task::{Poll, Waker};
 
 pub use simulated::simulate;
 
-use crate::runtime::{Kind, Play};
+use crate::runtime::{RuntimeKind, StartScenario};
 use crate::{Boxed, Outcome};
 
 /// Every runtime on real sockets and clocks.
-pub const REAL: [Kind; 5] = [
+pub const REAL: [RuntimeKind; 5] = [
     kind("tokio, threads", tokio::on_threads),
     kind("tokio, one thread", tokio::on_one_thread),
     kind("smol", smol::on_smol),
@@ -22,19 +22,19 @@ pub const REAL: [Kind; 5] = [
     kind("threads", blocking::on_threads),
 ];
 
-const fn kind(name: &'static str, play: fn(Play) -> Outcome) -> Kind {
-    Kind { name, play }
+const fn kind(name: &'static str, run: fn(StartScenario) -> Outcome) -> RuntimeKind {
+    RuntimeKind { name, run }
 }
 
-/// Runs something that blocks on a thread of its own.
+/// Runs blocking work on a new thread.
 pub(crate) fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Boxed<T> {
     struct Slot<T>(Option<T>, Option<Waker>);
 
     let slot = Arc::new(Mutex::new(Slot(None, None)));
-    let theirs = Arc::clone(&slot);
+    let thread_slot = Arc::clone(&slot);
     std::thread::spawn(move || {
         let value = work();
-        let mut slot = theirs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = thread_slot.lock().unwrap_or_else(PoisonError::into_inner);
         slot.0 = Some(value);
         if let Some(waker) = slot.1.take() {
             waker.wake();

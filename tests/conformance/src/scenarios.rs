@@ -1,10 +1,10 @@
 //! The scenarios.
 
+mod drop_and_close;
 mod fair;
 mod fencing;
-mod keeping;
-mod leaving;
-mod losing;
+mod holding;
+mod loss;
 mod min_hold;
 mod network;
 mod notifications;
@@ -15,15 +15,15 @@ mod shared;
 
 use crate::Scenario;
 
-/// All there are.
+/// Returns all scenarios.
 #[must_use]
 pub fn all() -> Vec<Scenario> {
     [
         requests::ALL,
-        keeping::ALL,
-        losing::ALL,
+        holding::ALL,
+        loss::ALL,
         notifications::ALL,
-        leaving::ALL,
+        drop_and_close::ALL,
         operator::ALL,
         fencing::ALL,
         fair::ALL,
@@ -35,13 +35,13 @@ pub fn all() -> Vec<Scenario> {
     .concat()
 }
 
-/// The list of a module: the name of each scenario and what it needs.
+/// Defines the list `ALL` of a module from the name and the needs of each scenario.
 macro_rules! scenarios {
     ($($name:ident: [$($need:ident),*];)*) => {
         pub(super) const ALL: &[crate::Scenario] = &[$(crate::Scenario {
             name: stringify!($name),
             needs: &[$(crate::Need::$need),*],
-            show: |test| Box::pin($name(test)),
+            run: |test| Box::pin($name(test)),
         }),*];
     };
 }

@@ -1,4 +1,4 @@
-//! One client of a scenario, with the same verbs whatever its runtime.
+//! A client of a scenario. It has the same methods on every runtime.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,132 +12,139 @@ use tenure_tests::Failure;
 use crate::Boxed;
 use crate::backend::{Link, NetworkFault};
 
-/// A client, its connection, and what its observer was told.
+/// A client, its connection, and its recorded events.
 pub struct TestClient {
-    pub(crate) verbs: Box<dyn ClientApi>,
+    pub(crate) api: Box<dyn ClientApi>,
     pub(crate) link: Box<dyn Link>,
-    pub(crate) told: Arc<Observed>,
+    pub(crate) events: Arc<Recorder>,
 }
 
 impl TestClient {
-    /// Waits for a lock as long as the options say.
+    /// Acquires a lock, and waits for as long as the options allow.
     ///
     /// # Errors
-    /// As the client's.
+    /// Returns the error of the client.
     pub async fn acquire(&self, name: &str, options: LockOptions) -> Result<Guard, Error> {
-        self.verbs.acquire(name.as_bytes(), options).await
+        self.api.acquire(name.as_bytes(), options).await
     }
 
     /// Makes one attempt.
     ///
     /// # Errors
-    /// As the client's.
-    pub async fn attempt(&self, name: &str, options: LockOptions) -> Result<Tried, Error> {
-        self.verbs.attempt(name.as_bytes(), options).await
+    /// Returns the error of the client.
+    pub async fn try_acquire(
+        &self,
+        name: &str,
+        options: LockOptions,
+    ) -> Result<TestAttempt, Error> {
+        self.api.try_acquire(name.as_bytes(), options).await
     }
 
-    /// Takes a lock that must be free.
+    /// Acquires a lock that must be free.
     ///
     /// # Errors
-    /// When it is not, or cannot be had.
-    pub async fn take(&self, name: &str, options: LockOptions) -> Result<Guard, Failure> {
-        match self.attempt(name, options).await? {
-            Tried::Acquired(guard) => Ok(guard),
-            Tried::Held(holder) => Err(format!("{name} is held by {holder}").into()),
+    /// If the attempt fails, or the lock is taken.
+    pub async fn acquire_free(&self, name: &str, options: LockOptions) -> Result<Guard, Failure> {
+        match self.try_acquire(name, options).await? {
+            TestAttempt::Acquired(guard) => Ok(guard),
+            TestAttempt::Held(holder) => Err(format!("{name} is held by {holder}").into()),
         }
     }
 
-    /// Works under a lock.
+    /// Runs work under a lock.
     ///
     /// # Errors
-    /// As the client's.
-    pub async fn run(&self, name: &str, options: LockOptions, work: Work) -> Ran {
-        self.verbs.run(name.as_bytes(), options, work).await
+    /// Returns the error of the client.
+    pub async fn run(&self, name: &str, options: LockOptions, work: Work) -> RunResult {
+        self.api.run(name.as_bytes(), options, work).await
     }
 
-    /// Asks who holds a name.
+    /// Returns who holds a lock.
     ///
     /// # Errors
-    /// As the client's.
+    /// Returns the error of the client.
     pub async fn inspect(&self, name: &str) -> Result<Option<Inspection>, Error> {
-        self.verbs.inspect(name.as_bytes()).await
+        self.api.inspect(name.as_bytes()).await
     }
 
-    /// Asks which names that begin so are held.
+    /// Lists the locks whose names begin with `prefix`.
     ///
     /// # Errors
-    /// As the client's.
-    pub async fn list(&self, start: &str) -> Result<Listed, Error> {
-        self.verbs.list(start.as_bytes()).await
+    /// Returns the error of the client.
+    pub async fn list(&self, prefix: &str) -> Result<Listed, Error> {
+        self.api.list(prefix.as_bytes()).await
     }
 
-    /// Frees a name, whoever holds it.
+    /// Releases a lock regardless of its holder.
     ///
     /// # Errors
-    /// As the client's.
+    /// Returns the error of the client.
     pub async fn force_release(&self, name: &str) -> Result<Option<Removed>, Error> {
-        self.verbs.force_release(name.as_bytes()).await
+        self.api.force_release(name.as_bytes()).await
     }
 
-    /// Frees a name if it is held with this token.
+    /// Releases a lock if it is held with this token.
     ///
     /// # Errors
-    /// As the client's.
+    /// Returns the error of the client.
     pub async fn release_by_token(
         &self,
         name: &str,
         token: &OwnerToken,
     ) -> Result<Option<Removed>, Error> {
-        self.verbs.release_by_token(name.as_bytes(), token).await
+        self.api.release_by_token(name.as_bytes(), token).await
     }
 
-    /// Waits until the store was reached.
+    /// Waits until the client has connected.
     ///
     /// # Errors
-    /// Why it was not.
+    /// If the connection attempt fails.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.verbs.ready().await
+        self.api.ready().await
     }
 
     /// Closes the client.
     pub async fn close(&self) {
-        self.verbs.close().await;
+        self.api.close().await;
     }
 
-    /// The client without its runtime's verbs: for futures that are polled and dropped by hand.
+    /// Returns the async client, for tests that poll and drop futures themselves.
     #[must_use]
     pub fn locks(&self) -> Locks {
-        self.verbs.locks()
+        self.api.locks()
     }
 
-    /// Lets go of the client, and only of that: its connection lives as long as what is given back.
-    #[must_use = "the connection ends with this"]
-    pub fn leave(self) -> Box<dyn Link> {
+    /// Drops the client handle, but returns its link. The connection works until the link is dropped.
+    #[must_use = "dropping the link ends the connection"]
+    pub fn into_link(self) -> Box<dyn Link> {
         self.link
     }
 
-    /// Does something to its connection.
+    /// Applies a fault to the connection.
     ///
     /// # Errors
-    /// When it has none.
-    pub fn inject_fault(&self, what: NetworkFault) -> Result<(), Failure> {
-        self.link.link(what)
+    /// If the store has no connections.
+    pub fn inject_fault(&self, fault: NetworkFault) -> Result<(), Failure> {
+        self.link.link(fault)
     }
 
-    /// What its observer was told, a word and a name each.
+    /// Returns the recorded events, such as `connected` or `renewed n`.
     #[must_use]
-    pub fn told(&self) -> Vec<String> {
-        self.told
+    pub fn events(&self) -> Vec<String> {
+        self.events
             .0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    /// How often it was told this.
+    /// Returns how often this event was recorded.
     #[must_use]
-    pub fn count(&self, what: &str) -> usize {
-        self.told().iter().filter(|told| *told == what).count()
+    pub fn count(&self, expected: &str) -> usize {
+        self.events()
+            .iter()
+            .filter(|event| *event == expected)
+            .count()
     }
 }
 
@@ -145,31 +152,31 @@ impl TestClient {
 pub type Guard = Box<dyn LockApi>;
 
 /// The outcome of one attempt.
-pub enum Tried {
-    /// It was had.
+pub enum TestAttempt {
+    /// The lock was granted.
     Acquired(Guard),
-    /// Somebody else has it.
+    /// The lock is taken.
     Held(Holder),
 }
 
 /// Work to be done under a lock.
 pub type Work = Box<dyn FnOnce(Held) -> Boxed<u32> + Send>;
 
-/// What became of such work.
-pub type Ran = Result<u32, RunError<u32>>;
+/// The result of [`TestClient::run`].
+pub type RunResult = Result<u32, RunError<u32>>;
 
-/// The verbs of a client, as futures.
+/// The operations of a client, as futures.
 pub trait ClientApi: Send + Sync + 'static {
     /// As [`TestClient::acquire`].
     fn acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<Guard, Error>>;
-    /// As [`TestClient::attempt`].
-    fn attempt(&self, name: &[u8], options: LockOptions) -> Boxed<Result<Tried, Error>>;
+    /// As [`TestClient::try_acquire`].
+    fn try_acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<TestAttempt, Error>>;
     /// As [`TestClient::run`].
-    fn run(&self, name: &[u8], options: LockOptions, work: Work) -> Boxed<Ran>;
+    fn run(&self, name: &[u8], options: LockOptions, work: Work) -> Boxed<RunResult>;
     /// As [`TestClient::inspect`].
     fn inspect(&self, name: &[u8]) -> Boxed<Result<Option<Inspection>, Error>>;
     /// As [`TestClient::list`].
-    fn list(&self, start: &[u8]) -> Boxed<Result<Listed, Error>>;
+    fn list(&self, prefix: &[u8]) -> Boxed<Result<Listed, Error>>;
     /// As [`TestClient::force_release`].
     fn force_release(&self, name: &[u8]) -> Boxed<Result<Option<Removed>, Error>>;
     /// As [`TestClient::release_by_token`].
@@ -185,20 +192,20 @@ pub trait ClientApi: Send + Sync + 'static {
     /// As [`TestClient::locks`].
     fn locks(&self) -> Locks;
     /// Another handle of the same client.
-    fn another(&self) -> Box<dyn ClientApi>;
+    fn clone_handle(&self) -> Box<dyn ClientApi>;
 }
 
-/// The verbs of a lock, as futures.
+/// The operations of a lock, as futures.
 pub trait LockApi: Send + Sync + 'static {
-    /// Its read view.
+    /// Returns a handle that shows the state of the lock.
     fn held(&self) -> Held;
-    /// Waits for its loss, no longer than this.
+    /// Waits at most `span` until the lock is lost. `sleep` must complete after `span`.
     fn lost_within(&self, span: Duration, sleep: Boxed<()>) -> Boxed<Option<Lost>>;
-    /// Renews it now.
+    /// Renews the lock now.
     fn renew_now(&self) -> Boxed<Result<(), Error>>;
-    /// Releases it.
+    /// Releases the lock.
     fn release(self: Box<Self>) -> Boxed<Result<Released, Error>>;
-    /// Leaves it to its TTL.
+    /// Leaves the lock to expire.
     fn abandon(self: Box<Self>);
 }
 
@@ -208,17 +215,17 @@ impl ClientApi for Locks {
         Box::pin(async { Ok(Box::new(acquiring.await?) as Guard) })
     }
 
-    fn attempt(&self, name: &[u8], options: LockOptions) -> Boxed<Result<Tried, Error>> {
+    fn try_acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<TestAttempt, Error>> {
         let trying = self.lock(name).options(options).try_acquire();
         Box::pin(async {
             Ok(match trying.await? {
-                Attempt::Acquired(lock) => Tried::Acquired(Box::new(lock)),
-                Attempt::Held(holder) => Tried::Held(holder),
+                Attempt::Acquired(lock) => TestAttempt::Acquired(Box::new(lock)),
+                Attempt::Held(holder) => TestAttempt::Held(holder),
             })
         })
     }
 
-    fn run(&self, name: &[u8], options: LockOptions, work: Work) -> Boxed<Ran> {
+    fn run(&self, name: &[u8], options: LockOptions, work: Work) -> Boxed<RunResult> {
         Box::pin(self.lock(name).options(options).run(work))
     }
 
@@ -226,8 +233,8 @@ impl ClientApi for Locks {
         Box::pin(Locks::inspect(self, name))
     }
 
-    fn list(&self, start: &[u8]) -> Boxed<Result<Listed, Error>> {
-        Box::pin(Locks::list(self, start))
+    fn list(&self, prefix: &[u8]) -> Boxed<Result<Listed, Error>> {
+        Box::pin(Locks::list(self, prefix))
     }
 
     fn force_release(&self, name: &[u8]) -> Boxed<Result<Option<Removed>, Error>> {
@@ -254,7 +261,7 @@ impl ClientApi for Locks {
         self.clone()
     }
 
-    fn another(&self) -> Box<dyn ClientApi> {
+    fn clone_handle(&self) -> Box<dyn ClientApi> {
         Box::new(self.clone())
     }
 }
@@ -288,19 +295,19 @@ impl LockApi for Lock {
     }
 }
 
-/// What an observer was told.
+/// An observer that records events as short texts.
 #[derive(Debug, Default)]
-pub(crate) struct Observed(Mutex<Vec<String>>);
+pub(crate) struct Recorder(Mutex<Vec<String>>);
 
-impl Observer for Observed {
+impl Observer for Recorder {
     fn event(&self, event: &Event<'_>) {
         let named = |word: &str, name: &[u8]| {
-            // Names begin with that of the scenario, which would only be in the way.
+            // Remove the name of the scenario from the name of the lock.
             let name = name.escape_ascii().to_string();
             let short = name.rsplit_once('/').map_or(&*name, |(_, short)| short);
             format!("{word} {short}")
         };
-        let told = match event {
+        let text = match event {
             Event::Connected(_) => "connected".to_owned(),
             Event::ConnectFailed { .. } => "connect failed".to_owned(),
             Event::Disconnected(_) => "disconnected".to_owned(),
@@ -319,15 +326,15 @@ impl Observer for Observed {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .push(told);
+            .push(text);
     }
 }
 
-impl std::fmt::Debug for Tried {
+impl std::fmt::Debug for TestAttempt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Tried::Acquired(guard) => f.debug_tuple("Acquired").field(&guard.held()).finish(),
-            Tried::Held(holder) => f.debug_tuple("Held").field(holder).finish(),
+            TestAttempt::Acquired(guard) => f.debug_tuple("Acquired").field(&guard.held()).finish(),
+            TestAttempt::Held(holder) => f.debug_tuple("Held").field(holder).finish(),
         }
     }
 }
@@ -340,8 +347,8 @@ impl std::fmt::Debug for dyn LockApi {
 
 impl std::fmt::Debug for TestClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Party")
-            .field("told", &self.told())
+        f.debug_struct("TestClient")
+            .field("events", &self.events())
             .finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Where a scenario plays.
+//! The environment of a scenario.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use tenure_client::{Config, Error, LockOptions};
 use crate::Failure;
 use crate::backend::{Backend, Key, Refusal, ServerEvent};
 use crate::runtime::TestRuntime;
-use crate::test_client::{Guard, Observed, TestClient};
+use crate::test_client::{Guard, Recorder, TestClient};
 
-/// A lease, short since tests on real servers live through it.
+/// The default lease. It is short, because tests on real servers wait for it to end.
 pub const LEASE: Duration = Duration::from_secs(2);
-/// Longer than anything takes that works.
+/// The timeout for anything that a scenario expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
-/// Shorter than anything that takes a lease or a part of it; long enough for a busy machine.
+/// Much shorter than a lease, but enough for a command on a busy machine.
 pub const SOON: Duration = Duration::from_millis(350);
 
-/// Where a scenario plays: a runtime, a store, and names that are its own.
+/// The runtime, the store and the lock names of a scenario.
 #[derive(Clone)]
 pub struct TestContext {
     pub(crate) scenario: &'static str,
@@ -26,55 +26,55 @@ pub struct TestContext {
 }
 
 impl TestContext {
-    /// A client with this label that has reached the store.
+    /// Opens a client with this label, and waits until it has connected.
     ///
     /// # Errors
-    /// When it cannot.
+    /// If the connection attempt fails.
     pub async fn client(&self, label: &str) -> Result<TestClient, Failure> {
-        let client = self.party_with(label, |config| config)?;
+        let client = self.client_with(label, |config| config)?;
         client.ready().await?;
         Ok(client)
     }
 
-    /// A client with these settings, which may never reach the store.
+    /// Opens a client with these settings, without waiting for its connection.
     ///
     /// # Errors
-    /// When they are refused.
-    pub fn party_with(
+    /// If the settings are refused.
+    pub fn client_with(
         &self,
         label: &str,
         settings: impl Fn(Config) -> Config,
     ) -> Result<TestClient, Error> {
-        let told = Arc::new(Observed::default());
-        let (verbs, link) = self.backend.open(&*self.runtime, &|config| {
-            settings(config.label(label).observe(Arc::<Observed>::clone(&told)))
+        let events = Arc::new(Recorder::default());
+        let (api, link) = self.backend.open(&*self.runtime, &|config| {
+            settings(config.label(label).observe(Arc::<Recorder>::clone(&events)))
         })?;
-        Ok(TestClient { verbs, link, told })
+        Ok(TestClient { api, link, events })
     }
 
-    /// A name that no other scenario uses.
+    /// Returns a lock name that no other scenario uses.
     #[must_use]
     pub fn name(&self, name: &str) -> String {
         format!("{}/{name}", self.scenario)
     }
 
-    /// Options with the usual lease and a wait that ends.
+    /// Returns options with the default lease and a wait of [`LONG`].
     pub fn options(&self) -> LockOptions {
         LockOptions::new().lease(LEASE).wait(LONG)
     }
 
-    /// Lets time pass.
+    /// Sleeps for `span`.
     pub async fn sleep(&self, span: Duration) {
         self.runtime.sleep(span).await;
     }
 
-    /// The time since some fixed moment.
+    /// Returns the time since a fixed moment.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.runtime.now()
     }
 
-    /// Runs a future for no longer than this.
+    /// Runs a future. Returns `None` if it takes longer than `span`.
     pub async fn within<T>(&self, span: Duration, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! { biased;
             value = future => Some(value),
@@ -82,10 +82,10 @@ impl TestContext {
         }
     }
 
-    /// Waits for a condition.
+    /// Waits until the condition is true.
     ///
     /// # Errors
-    /// When it does not come true in a long time.
+    /// If that takes longer than [`LONG`].
     pub async fn until(
         &self,
         what: &str,
@@ -94,74 +94,74 @@ impl TestContext {
         let end = self.now() + LONG;
         while !condition() {
             if self.now() > end {
-                return Err(format!("not within {LONG:?}: {what}").into());
+                return Err(format!("timed out after {LONG:?} while waiting for: {what}").into());
             }
             self.sleep(Duration::from_millis(3)).await;
         }
         Ok(())
     }
 
-    /// Waits for the loss of a lock, no longer than this.
+    /// Waits at most `span` until a lock is lost.
     pub async fn lost_within(&self, guard: &Guard, span: Duration) -> Option<tenure_client::Lost> {
         guard.lost_within(span, self.runtime.sleep(span)).await
     }
 
-    /// Waits for the loss of a lock that must be lost.
+    /// Waits until a lock is lost.
     ///
     /// # Errors
-    /// When it is not.
+    /// If that takes longer than [`LONG`].
     pub async fn lost(&self, guard: &Guard) -> Result<tenure_client::Lost, Failure> {
         let lost = self.lost_within(guard, LONG).await;
-        lost.ok_or_else(|| "the loss was not told".into())
+        lost.ok_or_else(|| "no loss was reported".into())
     }
 
-    /// The value of the key of a name, and how long it has left.
+    /// Returns the token and the TTL of a lock's key.
     ///
     /// # Errors
-    /// When nobody can tell.
-    pub fn look(&self, name: &str) -> Result<Option<Key>, Failure> {
-        self.backend.look(&key_of(name))
+    /// If the store does not support this, or the operation fails.
+    pub fn read_key(&self, name: &str) -> Result<Option<Key>, Failure> {
+        self.backend.read_key(&key_of(name))
     }
 
-    /// Returns the value of the key of a name: the token of its lock. `None` if there is no key, or the store has none.
+    /// Returns the token of a lock. Returns `None` if its key does not exist or cannot be read.
     #[must_use]
     pub fn token(&self, name: &str) -> Option<Vec<u8>> {
-        self.look(name).ok().flatten().map(|(value, _)| value)
+        self.read_key(name).ok().flatten().map(|(token, _)| token)
     }
 
-    /// Whether there are keys to be looked at.
+    /// Returns whether tests can read and write the keys of this store.
     #[must_use]
     pub fn has_keys(&self) -> bool {
         self.backend.can(crate::Need::Keys)
     }
 
-    /// Whether a key can be of another type than a string.
+    /// Returns whether keys can have types other than string.
     #[must_use]
     pub fn has_types(&self) -> bool {
         self.backend.can(crate::Need::Types)
     }
 
-    /// Whether the name has a key.
+    /// Returns whether the key of a lock exists.
     #[must_use]
     pub fn is_taken(&self, name: &str) -> bool {
-        self.look(name).is_ok_and(|key| key.is_some())
+        self.read_key(name).is_ok_and(|key| key.is_some())
     }
 
-    /// Waits until a name has no key.
+    /// Waits until the key of a lock no longer exists.
     ///
     /// # Errors
-    /// When it stays.
-    pub async fn free(&self, name: &str) -> Result<(), Failure> {
+    /// If that takes longer than [`LONG`].
+    pub async fn wait_until_free(&self, name: &str) -> Result<(), Failure> {
         self.until(&format!("{name} has no key"), || {
-            self.look(name).is_ok_and(|key| key.is_none())
+            self.read_key(name).is_ok_and(|key| key.is_none())
         })
         .await
     }
 
-    /// Somebody else deletes the key of a name.
+    /// Deletes the key of a lock, as another program would.
     ///
     /// # Errors
-    /// When it is not there.
+    /// If the key does not exist.
     pub fn delete(&self, name: &str) -> Result<(), Failure> {
         match self.backend.delete(&key_of(name))? {
             true => Ok(()),
@@ -169,31 +169,31 @@ impl TestContext {
         }
     }
 
-    /// Somebody else writes the key of a name.
+    /// Writes the key of a lock, as another program would.
     ///
     /// # Errors
-    /// When nobody can.
+    /// If the store does not support this, or the operation fails.
     pub fn put(&self, name: &str, value: &str, ttl: Option<Duration>) -> Result<(), Failure> {
         self.backend.put(&key_of(name), value, ttl)
     }
 
-    /// Somebody else makes a list of the key of a name.
+    /// Replaces the key of a lock with a list, as another program would.
     ///
     /// # Errors
-    /// When nobody can.
+    /// If the store does not support this, or the operation fails.
     pub fn make_list(&self, name: &str) -> Result<(), Failure> {
         self.backend.make_list(&key_of(name))
     }
 
-    /// Does something to the server.
+    /// Applies an event to the server.
     ///
     /// # Errors
-    /// When it goes wrong.
+    /// If the store does not support this, or the operation fails.
     pub async fn server(&self, what: ServerEvent) -> Result<(), Failure> {
         self.backend.server(what).await
     }
 
-    /// The ways in which the server can refuse writes for a while.
+    /// Returns the ways in which the server can refuse writes for a while.
     #[must_use]
     pub fn refusals(&self) -> &[Refusal] {
         self.backend.refusals()

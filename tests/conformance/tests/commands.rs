@@ -1,4 +1,4 @@
-//! Random commands get the same replies from every store. `TENURE_SEEDS=1000..9000` plays other sequences than usual.
+//! Tests that every store gives the same replies to random commands. Set `TENURE_SEEDS=1000..9000` to run other sequences.
 
 use std::env;
 use std::ops::Range;
@@ -9,13 +9,13 @@ use tempfile::TempDir;
 use tenure_client::Config;
 use tenure_conformance::Failure;
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_conformance::commands::{TestedStore, Traits, compare, redis};
+use tenure_conformance::commands::{Quirks, TestedStore, compare, redis};
 use tenure_core::connection::{self, ServerInfo};
 use tenure_tests::{Server, ServerKind};
 
-/// The usual sequences, and two more that have found defects. Each has 60 steps.
+/// The default seeds. Each one gives a sequence of 60 steps.
 const SEEDS: Range<u64> = 0..60;
-const FOUND: [u64; 2] = [74, 1017];
+const REGRESSION_SEEDS: [u64; 2] = [74, 1017];
 
 #[test]
 fn postgresql_replies_match_the_reference() {
@@ -53,12 +53,12 @@ fn redis_and_valkey_replies_match_the_reference() {
             .map(|part| part.parse().unwrap());
         info.version = version.next().zip(version.next());
         println!("on {info:?}");
-        check(redis::subject(&server, &info));
+        check(redis::tested_store(&server, &info));
     }
 }
 
-fn check(subject: Result<TestedStore, Failure>) {
-    let compared = subject.and_then(|mut subject| compare(&mut subject, seeds()?));
+fn check(store: Result<TestedStore, Failure>) {
+    let compared = store.and_then(|mut store| compare(&mut store, seeds()?));
     compared.unwrap_or_else(|difference| panic!("{difference}"));
 }
 
@@ -70,7 +70,7 @@ fn file(path: &Path) -> Result<TestedStore, Failure> {
     };
     let clear = other.clone();
     Ok(TestedStore {
-        traits: Traits::default(),
+        quirks: Quirks::default(),
         engine: Box::new(tenure_sqlite::engine(&Config::in_file(&path))?),
         clear: Box::new(move || {
             clear(
@@ -78,7 +78,7 @@ fn file(path: &Path) -> Result<TestedStore, Failure> {
                 delete from tenure_queue; delete from tenure_holders;",
             )
         }),
-        pass: Box::new(move |seconds| {
+        advance_time: Box::new(move |seconds| {
             let (ms, us) = (seconds * 1_000, seconds * 1_000_000);
             other(&format!(
                 "update tenure_locks set until_ms = until_ms - {ms};
@@ -98,7 +98,7 @@ fn database(kind: Database) -> Result<TestedStore, Failure> {
     let config = Config::from_url(&database.url())?;
     let other = database.clone();
     Ok(TestedStore {
-        traits: Traits::default(),
+        quirks: Quirks::default(),
         engine: match kind {
             Database::PostgreSql => Box::new(tenure_postgres::engine(&config)?),
             Database::MariaDb | Database::MySql => Box::new(tenure_mysql::engine(&config)?),
@@ -108,22 +108,22 @@ fn database(kind: Database) -> Result<TestedStore, Failure> {
                 "delete from tenure_locks; delete from tenure_holders; delete from tenure_queue";
             other.run(clear).map(drop)
         }),
-        pass: Box::new(move |seconds| {
+        advance_time: Box::new(move |seconds| {
             let us = seconds * 1_000_000;
-            let pass = format!(
+            let advance_time = format!(
                 "update tenure_locks set until_us = until_us - {us}, note_until_us = note_until_us - {us},
                   fence = case when fence > 0 then fence - {us} else 0 end;
                 update tenure_holders set until_us = until_us - {us};
                 update tenure_queue set came_us = came_us - {us}, alive_us = alive_us - {us}"
             );
-            database.run(&pass).map(drop)
+            database.run(&advance_time).map(drop)
         }),
     })
 }
 
 fn seeds() -> Result<Vec<u64>, Failure> {
     let Ok(seeds) = env::var("TENURE_SEEDS") else {
-        return Ok(SEEDS.chain(FOUND).collect());
+        return Ok(SEEDS.chain(REGRESSION_SEEDS).collect());
     };
     let (from, to) = seeds
         .split_once("..")

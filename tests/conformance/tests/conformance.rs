@@ -1,36 +1,42 @@
-//! Every scenario on every runtime and store, a test each. `cargo xtask test` covers the usual runtimes; the others are
-//! marked as ignored, and `cargo xtask verify runtimes databases` runs them.
+//! Defines one test for each scenario, runtime and store.
+//!
+//! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and `cargo xtask verify runtimes databases` runs
+//! them.
 
 use std::env;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Failed, Trial};
-use tenure_conformance::matrix::Field;
+use tenure_conformance::matrix::Combination;
 use tenure_conformance::{Scenario, matrix, scenarios};
 
 fn main() -> ExitCode {
     let mut trials = Vec::new();
-    for field in matrix::all().into_iter().filter(Field::is_selected) {
+    for combination in matrix::all().into_iter().filter(Combination::is_selected) {
         for scenario in scenarios::all() {
-            if field.shows(&scenario) {
-                let name = format!("{}::{}", field.name(), scenario.name);
-                let (is_unusual, shown) = (field.is_unusual(), name.clone());
-                let play = move || play(&field, &scenario, &shown);
-                trials.push(Trial::test(name, play).with_ignored_flag(is_unusual));
+            if combination.supports(&scenario) {
+                let name = format!("{}::{}", combination.name(), scenario.name);
+                let (is_verify_only, test_name) = (combination.is_verify_only(), name.clone());
+                let run = move || run_with_retries(&combination, &scenario, &test_name);
+                trials.push(Trial::test(name, run).with_ignored_flag(is_verify_only));
             }
         }
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
-/// Repeats a scenario that fails, because a busy machine may have given it no time for as long as a lease. nextest does so by itself.
-fn play(field: &Field, scenario: &Scenario, name: &str) -> Result<(), Failed> {
+/// Retries a failed scenario, because a busy machine can stall it for a whole lease. Under nextest, the runner does the retries.
+fn run_with_retries(
+    combination: &Combination,
+    scenario: &Scenario,
+    name: &str,
+) -> Result<(), Failed> {
     let is_repeated = env::var_os("NEXTEST").is_some();
     let mut tries = if is_repeated { 1 } else { 3 };
     loop {
         tries -= 1;
-        let why = match catch_unwind(AssertUnwindSafe(|| field.play(scenario))) {
+        let why = match catch_unwind(AssertUnwindSafe(|| combination.run(scenario))) {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(why)) => why.to_string(),
             Err(_) => "it panicked, as shown above".to_owned(),

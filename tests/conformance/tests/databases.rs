@@ -1,4 +1,4 @@
-//! What can happen to a database and to no other store, on each of them.
+//! Tests of faults that only databases have, on each kind of database.
 
 use std::env;
 use std::process::{self, Command};
@@ -9,17 +9,17 @@ use tenure_blocking::{Attempt, Cause, Config, Error, Locks, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tokio::runtime::Builder;
 
-/// Longer than anything takes that happens at all.
+/// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);
 
-/// Longer than a client takes a connection for alive without a look.
+/// After this idle time, a client no longer assumes that its connection is alive.
 const IDLE: Duration = Duration::from_millis(1_500);
 
-/// Runs a test on a server of its own for each kind.
-fn on_each(test: impl Fn(Database, &InDatabase)) {
+/// Runs a test on a new server of each kind.
+fn on_each_database(test: impl Fn(Database, &InDatabase)) {
     for kind in Database::ALL {
         println!("on {}", kind.name());
-        test(kind, &InDatabase::alone(kind).unwrap());
+        test(kind, &InDatabase::on_own_server(kind).unwrap());
     }
 }
 
@@ -45,7 +45,7 @@ fn is_acquired(locks: &Locks, name: &str) -> bool {
 
 #[test]
 fn client_works_despite_an_idle_session_timeout() {
-    on_each(|kind, database| {
+    on_each_database(|kind, database| {
         let limit = match kind {
             Database::PostgreSql => "alter system set idle_session_timeout = '1s'",
             _ => "set global wait_timeout = 1",
@@ -61,7 +61,6 @@ fn client_works_despite_an_idle_session_timeout() {
     });
 }
 
-/// The last thing that a program does may be to drop a lock.
 #[test]
 fn a_lock_that_is_dropped_at_the_end_of_a_program_is_released() {
     const URL: &str = "TENURE_TEST_URL";
@@ -71,7 +70,7 @@ fn a_lock_that_is_dropped_at_the_end_of_a_program_is_released() {
         drop(held);
         process::exit(0);
     }
-    on_each(|_, database| {
+    on_each_database(|_, database| {
         let this = "a_lock_that_is_dropped_at_the_end_of_a_program_is_released";
         let output = Command::new(env::current_exe().unwrap())
             .args(["--exact", this, "--nocapture"])
@@ -85,7 +84,7 @@ fn a_lock_that_is_dropped_at_the_end_of_a_program_is_released() {
 
 #[test]
 fn idle_session_ended_by_an_administrator_is_replaced() {
-    on_each(|kind, database| {
+    on_each_database(|kind, database| {
         let locks = connect(database);
         assert!(is_acquired(&locks, "a"));
         let others = match kind {
@@ -107,7 +106,7 @@ fn idle_session_ended_by_an_administrator_is_replaced() {
 
 #[test]
 fn lock_survives_while_another_transaction_locks_its_row() {
-    on_each(|_, database| {
+    on_each_database(|_, database| {
         let locks = connect(database);
         let lease = Duration::from_secs(6);
         let held = locks.lock("a").lease(lease).acquire().unwrap();
@@ -124,7 +123,7 @@ fn lock_survives_while_another_transaction_locks_its_row() {
 
 #[test]
 fn lock_dropped_after_its_runtime_ended_is_still_released() {
-    on_each(|_, database| {
+    on_each_database(|_, database| {
         let runtime = || Builder::new_multi_thread().enable_all().build().unwrap();
         let first = runtime();
         let config = Config::from_url(&database.url()).unwrap();
@@ -143,10 +142,10 @@ fn lock_dropped_after_its_runtime_ended_is_still_released() {
     });
 }
 
-/// The server waits for a standby that is not there before it confirms a commit.
+/// The server does not confirm a commit until the standby has it.
 #[test]
 fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
-    let database = InDatabase::alone(Database::PostgreSql).unwrap();
+    let database = InDatabase::on_own_server(Database::PostgreSql).unwrap();
     let locks = connect_to(&format!("{}?reply_timeout=1s", database.url()));
     let held = locks.lock("held").lease(LONG).acquire().unwrap();
     let wait_for = |standby: &str| {
@@ -165,7 +164,7 @@ fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
 
 #[test]
 fn dropped_tables_end_their_locks_and_are_created_again() {
-    on_each(|_, database| {
+    on_each_database(|_, database| {
         let locks = connect(database);
         let held = locks.lock("a").lease(LONG).acquire().unwrap();
         database

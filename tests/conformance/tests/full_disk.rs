@@ -1,4 +1,4 @@
-//! On a full disk locks are renewed and released, and whoever is refused is told about the disk: that of a file, and that of a server.
+//! Tests with a full disk, for SQLite and for database servers. Held locks are still renewed and released, and errors mention the disk.
 
 #![cfg(target_os = "linux")]
 
@@ -15,7 +15,7 @@ use tenure_conformance::backends::{Database, InDatabase};
 
 /// Long enough that a busy machine does not lose the lock.
 const LEASE: Duration = Duration::from_secs(3);
-/// Names the folder of the small disk to the process that was started for it.
+/// The environment variable that passes the mount point of the small disk to the child process.
 const DISK: &str = "TENURE_TEST_DISK";
 
 #[test]
@@ -24,14 +24,14 @@ fn locks_are_renewed_while_the_disk_is_full() {
     on_small_disk(this, "1m", |disk| {
         let locks = connect(disk);
         let held: Vec<Lock> = (0..20).map(|n| acquire(&locks, n).unwrap()).collect();
-        // On a slow machine, the log of the renewals fills the disk before all readers have come.
+        // On a slow machine, the log of the renewals fills the disk before all readers have the lock.
         let request = || locks.lock("catalogue").shared().lease(LEASE).wait(LEASE);
         let readers: Vec<Lock> = (0..100).map_while(|_| request().acquire().ok()).collect();
         fill(disk);
         assert_eq!(held[0].lost_timeout(2 * LEASE), None);
         assert!(readers.iter().all(|reader| reader.is_held()));
-        // Names that still fit into the file are granted. The first that does not is refused, and harms nobody: the log stays
-        // where it is, with the room that it has.
+        // Locks that still fit into the file are granted. The first refusal must not affect the held locks, so the write-ahead log has to
+        // keep its disk space.
         let log = || fs::metadata(disk.join("locks.db-wal")).unwrap().ino();
         let before = log();
         let mut more = Vec::new();
@@ -44,8 +44,8 @@ fn locks_are_renewed_while_the_disk_is_full() {
         };
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
         let text = error.to_string();
-        let says = format!("make room on the disk of {}", disk.display());
-        assert!(text.contains(&says), "{text}");
+        let expected = format!("make room on the disk of {}", disk.display());
+        assert!(text.contains(&expected), "{text}");
         assert_eq!(held[0].lost_timeout(LEASE), None);
         assert_eq!(log(), before);
         for lock in held.into_iter().chain(more).chain(readers) {
@@ -65,8 +65,8 @@ fn error_names_a_disk_that_is_full_from_the_start() {
         let error = connect_to(disk).unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
         let text = error.to_string();
-        let says = format!("make room on the disk of {}", disk.display());
-        assert!(text.contains(&says), "{text}");
+        let expected = format!("make room on the disk of {}", disk.display());
+        assert!(text.contains(&expected), "{text}");
     });
 }
 
@@ -90,9 +90,9 @@ fn mysql_renews_locks_while_its_disk_is_full() {
     on_small_disk(this, "300m", |disk| on_full_disk(Database::MySql, disk));
 }
 
-/// The server keeps its data on this disk, because that has the temporary folder.
+/// The server keeps its data on `disk`, because `TMPDIR` points there.
 fn on_full_disk(kind: Database, disk: &Path) {
-    let database = InDatabase::alone(kind).unwrap();
+    let database = InDatabase::on_own_server(kind).unwrap();
     let config = Config::from_url(&database.url()).unwrap();
     let locks = match kind {
         Database::PostgreSql => open_with(&config, tenure_postgres::open),
@@ -154,7 +154,7 @@ fn fill(disk: &Path) {
     }
 }
 
-/// Runs a test of this file in a process of its own that has a disk of this size.
+/// Runs a test of this file in a child process that has a disk of this size.
 fn on_small_disk(name: &str, size: &str, test: impl FnOnce(&Path)) {
     if let Some(disk) = std::env::var_os(DISK) {
         return test(Path::new(&disk));

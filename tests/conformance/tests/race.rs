@@ -1,6 +1,6 @@
-//! Readers, writers and permits race for one name, on every store. A witness that knows nothing of Tenure sees who is at work.
+//! Readers, writers and semaphore users race for one lock, on every store. A file, the witness, checks the holders independently of Tenure.
 //!
-//! The contenders are processes: this program plays them itself, started again. In memory they are threads.
+//! The contenders are child processes that run this same program. For the store in memory, they are threads.
 
 use std::env;
 use std::fs::{File, OpenOptions};
@@ -19,22 +19,22 @@ use tenure_core::rng::Rng;
 use tenure_tests::{Server, ServerKind};
 
 const CONTENDERS: u64 = 8;
-const SPAN: Duration = Duration::from_secs(10);
+const RACE_TIME: Duration = Duration::from_secs(10);
 const MIN_GRANTS: u64 = 100;
-/// The lease of those who never release.
-const SHORT: Duration = Duration::from_secs(1);
+/// The lease of the locks that are abandoned.
+const SHORT_LEASE: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     let words: Vec<String> = env::args().collect();
-    if let [_, how, url, witness, seed] = &words[..]
-        && how == "contend"
+    if let [_, mode, url, witness, seed] = &words[..]
+        && mode == "contend"
     {
-        let played =
+        let result =
             connect(url).and_then(|locks| contend(&locks, witness.as_ref(), seed.parse()?));
-        if let Err(why) = &played {
+        if let Err(why) = &result {
             eprintln!("{why}");
         }
-        return ExitCode::from(u8::from(played.is_err()));
+        return ExitCode::from(u8::from(result.is_err()));
     }
     let mut trials = vec![trial("memory", || {
         let folder = TempDir::new()?;
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
             let mut ended = contenders.into_iter().map(|one| one.join());
             ended.try_for_each(|ended| ended.map_err(|_| "it has panicked")?)
         })?;
-        Witness::open(&witness)?.sum_up()
+        Witness::open(&witness)?.print_summary()
     })];
     trials.push(trial("SQLite", || {
         let folder = TempDir::new()?;
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
     }
     for kind in Database::ALL {
         trials.push(trial(kind.name(), move || {
-            race(&InDatabase::alone(kind)?.url())
+            race(&InDatabase::on_own_server(kind)?.url())
         }));
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
@@ -84,7 +84,7 @@ fn connect(url: &str) -> Result<Locks, Failure> {
 fn race(url: &str) -> Outcome {
     let folder = TempDir::new()?;
     let witness = folder.path().join("witness");
-    // The tables of a database are there before all come at once.
+    // Create the tables before the contenders start.
     connect(url)?;
     let contend = |seed: u64| {
         let mut contend = Command::new(env::current_exe()?);
@@ -103,12 +103,12 @@ fn race(url: &str) -> Outcome {
             return Err(String::from_utf8_lossy(&output.stderr).into());
         }
     }
-    Witness::open(&witness)?.sum_up()
+    Witness::open(&witness)?.print_summary()
 }
 
 fn contend(locks: &Locks, witness: &Path, seed: u64) -> Outcome {
     let mut random = Rng::new(seed);
-    let until = Instant::now() + SPAN;
+    let until = Instant::now() + RACE_TIME;
     let mut grants = 0;
     // A slow machine needs more time for enough grants.
     while Instant::now() < until || grants < MIN_GRANTS {
@@ -120,25 +120,25 @@ fn contend(locks: &Locks, witness: &Path, seed: u64) -> Outcome {
             u32::MAX => request.shared(),
             limit => request.limit(limit),
         };
-        let is_left = random.next_u64().is_multiple_of(300);
-        let request = match is_left {
-            true => request.lease(SHORT).no_renew(),
+        let is_abandoned = random.next_u64().is_multiple_of(300);
+        let request = match is_abandoned {
+            true => request.lease(SHORT_LEASE).no_renew(),
             false => request,
         };
         let begun = Instant::now();
         let lock = request.acquire()?;
         let (waited, fence) = (begun.elapsed(), lock.fence().ok_or("no fence")?);
-        let mut seen = Witness::open(witness)?;
-        // If the machine stood still for so long, the lease may be over.
+        let mut record = Witness::open(witness)?;
+        // The lease may have ended if the machine has stalled.
         if !lock.is_held() {
             continue;
         }
-        seen.enter(limit, fence, waited)?;
-        grants = seen.grants;
-        drop(seen);
+        record.enter(limit, fence, waited)?;
+        grants = record.grants;
+        drop(record);
         thread::sleep(Duration::from_micros(random.next_u64() % 2_000));
         Witness::open(witness)?.leave(limit)?;
-        match is_left {
+        match is_abandoned {
             true => lock.abandon(),
             false => drop(lock.release()?),
         }
@@ -146,11 +146,11 @@ fn contend(locks: &Locks, witness: &Path, seed: u64) -> Outcome {
     Ok(())
 }
 
-/// What goes on under the lock: a file with numbers, locked by the system while this is there.
+/// A file that records the current holders. The file is locked while this value exists.
 struct Witness {
     file: File,
-    /// The limit of each who is at work.
-    at_work: Vec<u32>,
+    /// The limit of each current holder.
+    holder_limits: Vec<u32>,
     last_fence: u64,
     /// Whether the holder of the last fence shared the lock.
     was_shared: bool,
@@ -172,11 +172,11 @@ impl Witness {
         file.read_to_string(&mut text)?;
         let numbers: Result<Vec<u64>, _> = text.split_whitespace().map(str::parse).collect();
         let numbers = numbers?;
-        let (first, at_work) = numbers.split_at(numbers.len().min(4));
+        let (first, holder_limits) = numbers.split_at(numbers.len().min(4));
         let first = |at: usize| first.get(at).copied().unwrap_or(0);
         Ok(Witness {
             file,
-            at_work: at_work.iter().map(|limit| *limit as u32).collect(),
+            holder_limits: holder_limits.iter().map(|limit| *limit as u32).collect(),
             last_fence: first(0),
             was_shared: first(1) == 1,
             grants: first(2),
@@ -185,10 +185,14 @@ impl Witness {
     }
 
     fn enter(&mut self, limit: u32, fence: u64, waited: Duration) -> Outcome {
-        self.at_work.push(limit);
-        let most = self.at_work.iter().min().copied().unwrap_or(u32::MAX);
-        if self.at_work.len() > most as usize {
-            return Err(format!("limits of those at work: {:?}", self.at_work).into());
+        self.holder_limits.push(limit);
+        let lowest_limit = self.holder_limits.iter().min().copied().unwrap_or(u32::MAX);
+        if self.holder_limits.len() > lowest_limit as usize {
+            return Err(format!(
+                "too many holders; their limits are {:?}",
+                self.holder_limits
+            )
+            .into());
         }
         let joins = fence == self.last_fence && self.was_shared && limit > 1;
         if fence <= self.last_fence && !joins {
@@ -204,8 +208,9 @@ impl Witness {
     }
 
     fn leave(&mut self, limit: u32) -> Outcome {
-        let at = self.at_work.iter().position(|other| *other == limit);
-        self.at_work.swap_remove(at.ok_or("it has not entered")?);
+        let at = self.holder_limits.iter().position(|other| *other == limit);
+        self.holder_limits
+            .swap_remove(at.ok_or("the holder is not recorded")?);
         self.write()
     }
 
@@ -215,7 +220,7 @@ impl Witness {
             "{} {shared} {} {}",
             self.last_fence, self.grants, self.longest_wait_ms
         );
-        for limit in &self.at_work {
+        for limit in &self.holder_limits {
             text += &format!(" {limit}");
         }
         self.file.rewind()?;
@@ -223,7 +228,7 @@ impl Witness {
         Ok(self.file.write_all(text.as_bytes())?)
     }
 
-    fn sum_up(self) -> Outcome {
+    fn print_summary(self) -> Outcome {
         println!(
             "{} grants; a writer waited for {} ms at most",
             self.grants, self.longest_wait_ms

@@ -1,7 +1,6 @@
-//! When a client is over nothing of it is left, on every runtime: no task, no thread, no file, and on the server neither a key
-//! nor a connection.
+//! Tests that a client leaves no task, thread, file, key or connection when it ends, on every runtime.
 //!
-//! Counted for the whole process, so that each runtime is played in a process of its own: this program, started again.
+//! Resources are counted for the whole process, so each runtime is tested in a child process that runs this same program.
 
 use std::future::Future;
 use std::ops::DerefMut;
@@ -19,24 +18,23 @@ use tenure_conformance::{Boxed, Failure, Guard, Outcome, runtimes};
 use tenure_tests::server::free_port;
 use tenure_tests::{Client, Server, ServerKind};
 
-/// The first argument of this program when it plays one runtime.
-const PLAY: &str = "play-on";
-/// Longer than anything here takes that happens at all.
+/// The first argument of a child process.
+const RUN_ON: &str = "run-on";
+/// The timeout for anything that the test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(3);
-/// So many looks in a row that give the same count are a count: executors start their own threads when they like.
-const STEADY: usize = 20;
-/// Lives of each kind: what each leaves adds up.
-const LIVES: usize = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// The counts must be equal this many times in a row, because executors start their threads at unpredictable times.
+const STEADY_POLLS: usize = 20;
+/// How often each way to end is repeated, so that leaks add up.
+const ROUNDS: usize = 5;
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().collect();
     if let [_, word, runtime] = &words[..]
-        && word == PLAY
+        && word == RUN_ON
     {
-        return match play(runtime) {
+        return match run_on(runtime) {
             Ok(()) => ExitCode::SUCCESS,
             Err(why) => {
                 eprintln!("{why}");
@@ -48,56 +46,55 @@ fn main() -> ExitCode {
         let name = runtime.name.replace(", ", "-").replace(' ', "-");
         Trial::test(format!("nothing_is_left::{name}"), move || {
             let program = std::env::current_exe()?;
-            let played = Command::new(program)
-                .args([PLAY, runtime.name])
+            let output = Command::new(program)
+                .args([RUN_ON, runtime.name])
                 .env("RUST_BACKTRACE", "0")
                 .output()?;
-            match played.status.success() {
+            match output.status.success() {
                 true => Ok(()),
-                false => Err(Failed::from(String::from_utf8_lossy(&played.stderr))),
+                false => Err(Failed::from(String::from_utf8_lossy(&output.stderr))),
             }
         })
-        // Files and threads are counted in a place that Linux has.
+        // Counting files and threads needs `/proc`.
         .with_ignored_flag(!cfg!(target_os = "linux"))
     });
     libtest_mimic::run(&Arguments::from_args(), trials.into()).exit_code()
 }
 
-fn play(runtime: &str) -> Outcome {
+fn run_on(runtime: &str) -> Outcome {
     let runtime = runtimes::REAL.iter().find(|kind| kind.name == runtime);
     let runtime = runtime.ok_or("there is no such runtime")?;
     let kinds = ServerKind::selected();
     let newest = kinds.iter().find(|kind| **kind == ServerKind::Redis86);
     let server = Server::start(*newest.or(kinds.first()).ok_or("no server")?, &[])?;
-    let (config, looker) = (Config::from_url(&server.url())?, server.client()?);
-    let nobody = format!("redis://127.0.0.1:{}/", free_port()?);
-    let nobody = Config::from_url(&nobody)?;
-    (runtime.play)(Box::new(|runtime| {
+    let (config, server_client) = (Config::from_url(&server.url())?, server.client()?);
+    let unreachable = format!("redis://127.0.0.1:{}/", free_port()?);
+    let unreachable = Config::from_url(&unreachable)?;
+    (runtime.run)(Box::new(|runtime| {
         Box::pin(async {
-            let mut place = Place {
+            let mut fixture = Fixture {
                 runtime,
                 config,
-                nobody,
-                looker,
+                unreachable,
+                server_client,
             };
-            place.every_life().await
+            fixture.check_all_ends().await
         })
     }))
 }
 
-/// Where clients live.
-struct Place {
+struct Fixture {
     runtime: Arc<dyn TestRuntime>,
     config: Config,
-    /// Where nobody listens.
-    nobody: Config,
-    /// Looks at the server.
-    looker: Client,
+    /// The settings for a port on which no server listens.
+    unreachable: Config,
+    /// Counts the keys and connections on the server.
+    server_client: Client,
 }
 
-/// What there is.
+/// The resources of the process and on the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Count {
+struct Resources {
     files: Vec<String>,
     threads: Vec<String>,
     tasks: Option<usize>,
@@ -105,9 +102,9 @@ struct Count {
     connections: usize,
 }
 
-impl Count {
-    /// Whether it has nothing of ours, as far as can be told without knowing what an executor has.
-    fn is_idle(&self, fresh: &Count) -> bool {
+impl Resources {
+    /// Returns whether no resources of a client are left. Files are ignored, because they may belong to the executor.
+    fn is_idle(&self, fresh: &Resources) -> bool {
         let ours = |name: &String| name.starts_with("tenure");
         !self.threads.iter().any(ours)
             && (self.tasks, self.keys, self.connections)
@@ -115,50 +112,50 @@ impl Count {
     }
 }
 
-impl Place {
-    async fn every_life(&mut self) -> Outcome {
-        // Executors and the reactor have their threads and files from the first use on.
+impl Fixture {
+    async fn check_all_ends(&mut self) -> Outcome {
+        // Warm up first, because executors and the reactor create their threads and files on first use.
         let fresh = self.count()?;
-        for end in End::EACH {
-            self.life(end, None).await?;
+        for end in End::ALL {
+            self.run_clients(end, None).await?;
         }
-        let before = self.steady(&fresh).await?;
-        for end in End::EACH {
-            for _ in 0..LIVES {
-                self.life(end, Some(&before)).await?;
+        let before = self.wait_until_steady(&fresh).await?;
+        for end in End::ALL {
+            for _ in 0..ROUNDS {
+                self.run_clients(end, Some(&before)).await?;
                 self.until(&before, end).await?;
             }
         }
         Ok(())
     }
 
-    /// Several clients that hold, release, wait and give up waiting, to this end.
-    async fn life(&mut self, end: End, before: Option<&Count>) -> Outcome {
+    /// Runs several clients that acquire, release, wait and cancel requests. Then ends them in the given way.
+    async fn run_clients(&mut self, end: End, before: Option<&Resources>) -> Outcome {
         let clients = [
             self.runtime.open(&self.config)?,
             self.runtime.open(&self.config)?,
             self.runtime.memory(&Config::in_memory())?,
-            // One that never gets there.
-            self.runtime.open(&self.nobody)?,
+            // This client never connects.
+            self.runtime.open(&self.unreachable)?,
         ];
         let mut guards = Vec::new();
-        for (client, verbs) in clients[..3].iter().enumerate() {
-            verbs.ready().await?;
+        for (client, api) in clients[..3].iter().enumerate() {
+            api.ready().await?;
             for name in NAMES {
                 let name = format!("{client} {name}");
-                let guard = self.take(&**verbs, &name).await?;
+                let guard = self.take(&**api, &name).await?;
                 assert!(guard.release().await?.confirmed);
-                guards.push(self.take(&**verbs, &name).await?);
-                // In the queue behind the guard, and given up.
-                give_up(verbs.locks().acquire(&name));
+                guards.push(self.take(&**api, &name).await?);
+                // Cancel a request that waits behind the guard.
+                poll_and_drop(api.locks().acquire(&name));
             }
-            // On its way to the server, and given up.
-            give_up(verbs.locks().acquire("given up"));
-            give_up(guards[0].held().lost());
+            // Cancel a request whose attempt is in flight.
+            poll_and_drop(api.locks().acquire("given up"));
+            poll_and_drop(guards[0].held().lost());
         }
-        give_up(clients[3].locks().acquire("never"));
-        // Between the clients: waits for the other's lock.
-        give_up(clients[1].locks().acquire("0 one"));
+        poll_and_drop(clients[3].locks().acquire("never"));
+        // These requests wait for locks of another client.
+        poll_and_drop(clients[1].locks().acquire("0 one"));
         let mut waiting = clients[1].acquire(b"0 two", options());
         assert!(poll_once(&mut waiting).is_pending());
         let alive = self.count()?;
@@ -185,10 +182,10 @@ impl Place {
             End::Closed => {
                 let view = guards[0].held();
                 drop((waiting, guards));
-                for verbs in &clients {
-                    verbs.close().await;
+                for api in &clients {
+                    api.close().await;
                 }
-                // Every handle is there, and nothing else.
+                // All resources must be freed although the handles still exist.
                 if let Some(before) = before {
                     self.until(before, end).await?;
                 }
@@ -196,7 +193,7 @@ impl Place {
             }
             End::ClosedWhileHeld => {
                 let mut closing: Vec<Boxed<()>> = clients.iter().map(|it| it.close()).collect();
-                // On a thread of its own one may be over by now.
+                // A call that runs on its own thread may have finished already.
                 closing.retain_mut(|closing| poll_once(closing).is_pending());
                 assert!(matches!(waiting.await, Err(Error::Closed)));
                 for guard in guards {
@@ -216,19 +213,19 @@ impl Place {
         Ok(())
     }
 
-    async fn take(&self, verbs: &dyn ClientApi, name: &str) -> Result<Guard, Error> {
-        verbs.acquire(name.as_bytes(), options()).await
+    async fn take(&self, api: &dyn ClientApi, name: &str) -> Result<Guard, Error> {
+        api.acquire(name.as_bytes(), options()).await
     }
 
-    /// Waits for the same count many times in a row, with nothing of ours in it.
-    async fn steady(&mut self, fresh: &Count) -> Result<Count, Failure> {
+    /// Waits until the counts are stable and no resources of a client are left.
+    async fn wait_until_steady(&mut self, fresh: &Resources) -> Result<Resources, Failure> {
         let end = self.runtime.now() + LONG;
         let (mut last, mut times) = (self.count()?, 0);
-        while times < STEADY {
+        while times < STEADY_POLLS {
             if self.runtime.now() > end {
-                return Err(format!("it does not settle: {last:#?}").into());
+                return Err(format!("the counts are not stable: {last:#?}").into());
             }
-            self.runtime.sleep(LOOK).await;
+            self.runtime.sleep(POLL_INTERVAL).await;
             let count = self.count()?;
             times = match count == last && count.is_idle(fresh) {
                 true => times + 1,
@@ -239,7 +236,7 @@ impl Place {
         Ok(last)
     }
 
-    async fn until(&mut self, before: &Count, what: End) -> Outcome {
+    async fn until(&mut self, before: &Resources, what: End) -> Outcome {
         let end = self.runtime.now() + LONG;
         loop {
             let count = self.count()?;
@@ -249,22 +246,27 @@ impl Place {
             if self.runtime.now() > end {
                 return Err(format!("{what:?}: {count:#?}, and before {before:#?}").into());
             }
-            self.runtime.sleep(LOOK).await;
+            self.runtime.sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn count(&mut self) -> Result<Count, Failure> {
-        Ok(Count {
+    fn count(&mut self) -> Result<Resources, Failure> {
+        Ok(Resources {
             files: files()?,
             threads: threads()?,
             tasks: self.runtime.tasks(),
-            keys: self.looker.keys()?.len(),
-            connections: self.looker.ok(&["CLIENT", "LIST"])?.text().lines().count(),
+            keys: self.server_client.keys()?.len(),
+            connections: self
+                .server_client
+                .ok(&["CLIENT", "LIST"])?
+                .text()
+                .lines()
+                .count(),
         })
     }
 }
 
-/// How everything ends.
+/// The way in which the clients and their guards end.
 #[derive(Clone, Copy, Debug)]
 enum End {
     HandlesFirst,
@@ -275,7 +277,7 @@ enum End {
 }
 
 impl End {
-    const EACH: [End; 5] = [
+    const ALL: [End; 5] = [
         End::HandlesFirst,
         End::GuardsFirst,
         End::Released,
@@ -288,8 +290,7 @@ fn options() -> LockOptions {
     LockOptions::new().lease(Duration::from_secs(2)).wait(LONG)
 }
 
-/// Polls it once and drops it, whatever it has come to.
-fn give_up(future: impl Future) {
+fn poll_and_drop(future: impl Future) {
     let _ = poll_once(&mut pin!(future));
 }
 
@@ -299,11 +300,11 @@ fn poll_once<F: Future + ?Sized>(future: &mut Pin<impl DerefMut<Target = F>>) ->
         .poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// What is open, by kind: numbers and inodes differ from one life to the next.
+/// Returns the open files. Inode numbers are removed, because they differ between rounds.
 fn files() -> std::io::Result<Vec<String>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir("/proc/self/fd")? {
-        // A file may be closed while its link is looked at.
+        // The file may have been closed in the meantime.
         if let Ok(what) = std::fs::read_link(entry?.path()) {
             let what = what.to_string_lossy();
             files.push(what.split(":[").next().unwrap_or_default().to_owned());
@@ -313,7 +314,7 @@ fn files() -> std::io::Result<Vec<String>> {
     Ok(files)
 }
 
-/// The threads there are, by name.
+/// Returns the names of all threads.
 fn threads() -> std::io::Result<Vec<String>> {
     let mut threads = Vec::new();
     for entry in std::fs::read_dir("/proc/self/task")? {

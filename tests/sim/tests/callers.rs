@@ -1,4 +1,4 @@
-//! Whatever callers do with their futures, nobody else waits longer: two at once, dropped halfway, or not polled for a while.
+//! Tests that no caller delays another one, even if its futures run concurrently, are dropped, or are not polled for a while.
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -14,7 +14,7 @@ const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(3_000);
 
-/// Polls a future for a while, and then leaves it alone.
+/// Polls a future for `span`, without dropping it afterwards.
 async fn poll_for(world: &World, mut future: Pin<&mut impl Future>, span: Duration) {
     let mut end = pin!(world.sleep(span));
     std::future::poll_fn(|cx| {
@@ -24,7 +24,6 @@ async fn poll_for(world: &World, mut future: Pin<&mut impl Future>, span: Durati
     .await;
 }
 
-/// Two tasks renew the same hold at the same time: both are answered.
 #[test]
 fn two_tasks_can_renew_a_lock_at_the_same_time() {
     let mut stuck = 0;
@@ -42,8 +41,8 @@ fn two_tasks_can_renew_a_lock_at_the_same_time() {
             for n in 0..2 {
                 let (held, done) = (lock.held(), Arc::clone(&done));
                 client.spawn(async move {
-                    let answer = held.renew_now().await;
-                    done.lock().unwrap().push((n, answer.is_ok()));
+                    let result = held.renew_now().await;
+                    done.lock().unwrap().push((n, result.is_ok()));
                 });
             }
             world.sleep(Duration::from_secs(300)).await;
@@ -51,10 +50,12 @@ fn two_tasks_can_renew_a_lock_at_the_same_time() {
         });
         stuck += usize::from(seen.lock().unwrap().len() != 2);
     }
-    assert_eq!(stuck, 0, "of 20 seeds: somebody was never answered");
+    assert_eq!(
+        stuck, 0,
+        "a call never completed with this many of 20 seeds"
+    );
 }
 
-/// One task renews, another releases meanwhile: the first is told that nothing is held any more.
 #[test]
 fn a_renewal_ends_when_another_task_releases_the_lock() {
     let mut stuck = 0;
@@ -69,14 +70,14 @@ fn a_renewal_ends_when_another_task_releases_the_lock() {
             let locks = client.connect(&server).await.unwrap();
             let lock = locks.lock("a").lease(LEASE).acquire().await.unwrap();
             world.sleep(500 * MS).await;
-            let (held, told) = (lock.held(), Arc::clone(&done));
+            let (held, recorded) = (lock.held(), Arc::clone(&done));
             client.spawn(async move {
-                let answer = held.renew_now().await;
-                told.lock().unwrap().push(format!("{answer:?}"));
+                let result = held.renew_now().await;
+                recorded.lock().unwrap().push(format!("{result:?}"));
             });
             client.spawn(async move {
-                let answer = lock.release().await;
-                done.lock().unwrap().push(format!("{answer:?}"));
+                let result = lock.release().await;
+                done.lock().unwrap().push(format!("{result:?}"));
             });
             world.sleep(Duration::from_secs(300)).await;
         });
@@ -85,7 +86,10 @@ fn a_renewal_ends_when_another_task_releases_the_lock() {
             stuck += 1;
         }
     }
-    assert_eq!(stuck, 0, "of 20 seeds: somebody was never answered");
+    assert_eq!(
+        stuck, 0,
+        "a call never completed with this many of 20 seeds"
+    );
 }
 
 /// The driver is dropped while a task reads its own reply, and the server is silent.
@@ -131,11 +135,13 @@ fn dropping_the_driver_ends_a_request_that_reads_its_own_reply() {
             drop(locks);
         });
         let seen = seen.lock().unwrap().clone();
-        assert!(seen.is_some(), "releasing {releasing}: it waits for ever");
+        assert!(
+            seen.is_some(),
+            "releasing {releasing}: the call never completed"
+        );
     }
 }
 
-/// A forced release whose future is dropped once it is on its way: who waits in the same process is woken.
 #[test]
 fn force_release_with_a_dropped_future_still_wakes_local_waiters() {
     for server_model in ServerModel::ALL {
@@ -147,9 +153,9 @@ fn force_release_with_a_dropped_future_still_wakes_local_waiters() {
         let lost = Arc::new(Mutex::new(None));
         let (seen, seen_lost) = (Arc::clone(&took), Arc::clone(&lost));
         sim.block_on(async move {
-            let theirs = other.connect(&server).await.unwrap();
+            let other_locks = other.connect(&server).await.unwrap();
             let locks = client.connect(&server).await.unwrap();
-            let _held = theirs.lock("a").lease(LEASE).acquire().await.unwrap();
+            let _held = other_locks.lock("a").lease(LEASE).acquire().await.unwrap();
             let own = locks.lock("b").lease(LEASE).acquire().await.unwrap();
             let (request, clock) = (locks.lock("a").lease(LEASE), world.clone());
             let start = world.now() + 500 * MS;
@@ -160,8 +166,8 @@ fn force_release_with_a_dropped_future_still_wakes_local_waiters() {
             });
             let clock = world.clone();
             client.spawn(async move {
-                let why = own.lost().await;
-                *lost.lock().unwrap() = Some((clock.now() - start, why.cause));
+                let loss = own.lost().await;
+                *lost.lock().unwrap() = Some((clock.now() - start, loss.cause));
             });
             world.sleep(500 * MS).await;
             for name in ["a", "b"] {
@@ -175,7 +181,6 @@ fn force_release_with_a_dropped_future_still_wakes_local_waiters() {
     }
 }
 
-/// `renew_now` with a timeout that ends first: a loss is told as soon as without it.
 #[test]
 fn cancelled_renewal_does_not_delay_the_report_of_a_loss() {
     let mut worst = Duration::ZERO;
@@ -184,8 +189,8 @@ fn cancelled_renewal_does_not_delay_the_report_of_a_loss() {
         let world = sim.world();
         let server = world.server("db", ServerModel::Redis8);
         let client = world.client();
-        let told = Arc::new(Mutex::new(None));
-        let seen = Arc::clone(&told);
+        let recorded = Arc::new(Mutex::new(None));
+        let seen = Arc::clone(&recorded);
         let took = sim.block_on(async move {
             let locks = client.connect(&server).await.unwrap();
             let lock = locks.lock("a").lease(LEASE).acquire().await.unwrap();
@@ -193,14 +198,14 @@ fn cancelled_renewal_does_not_delay_the_report_of_a_loss() {
             let (held, clock) = (lock.held(), world.clone());
             client.spawn(async move {
                 held.lost().await;
-                *told.lock().unwrap() = Some(clock.now());
+                *recorded.lock().unwrap() = Some(clock.now());
             });
             world.sleep(500 * MS + world.up_to(1_000 * MS)).await;
             {
                 let mut renewing = pin!(lock.renew_now());
                 poll_for(&world, renewing.as_mut(), MS / 100).await;
             }
-            // Longer than the first look of a hold takes.
+            // Wait until the holder has started to watch its key.
             world.sleep(120 * MS).await;
             let start = world.now();
             server.delete("lock:a");
@@ -214,14 +219,13 @@ fn cancelled_renewal_does_not_delay_the_report_of_a_loss() {
     assert!(worst < 10 * MS, "{worst:?}");
 }
 
-/// A try that is polled once, and then only after a while, has its lock, as it is renewed meanwhile.
 #[test]
 fn granted_lock_is_renewed_while_its_future_is_not_polled() {
     let mut sim = Sim::new(1);
     let world = sim.world();
     let server = world.server("db", ServerModel::Redis8);
     let client = world.client();
-    let answer = sim.block_on(async move {
+    let result = sim.block_on(async move {
         let locks = client.connect(&server).await.unwrap();
         world.sleep(500 * MS).await;
         let mut trying = pin!(locks.lock("a").lease(2_000 * MS).try_acquire());
@@ -229,10 +233,10 @@ fn granted_lock_is_renewed_while_its_future_is_not_polled() {
         world.sleep(2_500 * MS).await;
         format!("{:?}", trying.await)
     });
-    assert!(answer.contains("Acquired"), "{answer}");
+    assert!(result.contains("Acquired"), "{result}");
 }
 
-/// A waiter that is polled while a question of another task is on its way, and then not for a while.
+/// A waiter is polled once while the query of another task is in flight, and then no more.
 #[test]
 fn inspect_is_not_blocked_by_a_task_that_is_not_polled() {
     let mut sim = Sim::new(1);
@@ -242,15 +246,15 @@ fn inspect_is_not_blocked_by_a_task_that_is_not_polled() {
     let took = Arc::new(Mutex::new(None));
     let seen = Arc::clone(&took);
     sim.block_on(async move {
-        let theirs = other.connect(&server).await.unwrap();
+        let other_locks = other.connect(&server).await.unwrap();
         let locks = client.connect(&server).await.unwrap();
-        let _held = theirs.lock("a").lease(LEASE).acquire().await.unwrap();
+        let _held = other_locks.lock("a").lease(LEASE).acquire().await.unwrap();
         let mut waiting = pin!(locks.lock("a").lease(LEASE).acquire());
         poll_for(&world, waiting.as_mut(), 100 * MS).await;
-        let (asking, clock) = (locks.clone(), world.clone());
+        let (inspecting, clock) = (locks.clone(), world.clone());
         client.spawn(async move {
             let start = clock.now();
-            asking.inspect("b").await.unwrap();
+            inspecting.inspect("b").await.unwrap();
             *took.lock().unwrap() = Some(clock.now() - start);
         });
         world.sleep(MS / 10).await;
@@ -301,13 +305,13 @@ fn s6_a_release_that_was_polled_once_is_sent_when_it_is_dropped() {
 struct NoNotifications(Mutex<Vec<String>>);
 impl tenure_client::Observer for NoNotifications {
     fn event(&self, event: &tenure_client::Event<'_>) {
-        if let tenure_client::Event::NoNotifications(why) = event {
-            self.0.lock().unwrap().push(why.to_string());
+        if let tenure_client::Event::NoNotifications(loss) = event {
+            self.0.lock().unwrap().push(loss.to_string());
         }
     }
 }
 
-/// A lock is lost because its longest hold is over; its guard goes a little later, while another request of the process waits.
+/// A lock is lost because of `max_hold`. Its guard is dropped a little later, while another request of the process waits.
 #[test]
 fn s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
     let mut found = Vec::new();
@@ -317,10 +321,12 @@ fn s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
         let server = world.server("db", ServerModel::Redis8);
         let client = world.client();
         client.link(&server, |link| link.latency = (50 * MS, 50 * MS));
-        let unwatched = Arc::new(NoNotifications::default());
-        let seen = Arc::clone(&unwatched);
+        let no_notifications = Arc::new(NoNotifications::default());
+        let seen = Arc::clone(&no_notifications);
         sim.block_on(async move {
-            let config = Config::from_url("redis://db").unwrap().observe(unwatched);
+            let config = Config::from_url("redis://db")
+                .unwrap()
+                .observe(no_notifications);
             let locks = client.connect_config(&config).await.unwrap();
             let first = locks
                 .lock("a")
@@ -340,15 +346,14 @@ fn s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
             drop(first);
             world.sleep(20_000 * MS).await;
         });
-        let told = seen.0.lock().unwrap().clone();
-        if !told.is_empty() {
-            found.push((seed, told));
+        let recorded = seen.0.lock().unwrap().clone();
+        if !recorded.is_empty() {
+            found.push((seed, recorded));
         }
     }
     assert!(found.is_empty());
 }
 
-/// Others of the process try in vain for a name while one waits for it: that is no reason to mistrust the server.
 #[test]
 fn s9_failed_tries_of_the_same_process_do_not_disable_notifications() {
     for fair in [true, false] {
@@ -356,27 +361,29 @@ fn s9_failed_tries_of_the_same_process_do_not_disable_notifications() {
         let world = sim.world();
         let server = world.server("db", ServerModel::Redis8);
         let (other, client) = (world.client(), world.client());
-        let unwatched = Arc::new(NoNotifications::default());
-        let seen = Arc::clone(&unwatched);
+        let no_notifications = Arc::new(NoNotifications::default());
+        let seen = Arc::clone(&no_notifications);
         sim.block_on(async move {
-            let config = Config::from_url("redis://db").unwrap().observe(unwatched);
+            let config = Config::from_url("redis://db")
+                .unwrap()
+                .observe(no_notifications);
             let locks = client.connect_config(&config).await.unwrap();
-            let theirs = other.connect(&server).await.unwrap();
-            let ask = |locks: &tenure_client::Locks| {
+            let other_locks = other.connect(&server).await.unwrap();
+            let request_on = |locks: &tenure_client::Locks| {
                 let request = locks.lock("a").lease(LEASE);
                 if fair { request.fair() } else { request }
             };
-            let _held = ask(&theirs).acquire().await.unwrap();
-            let waiting = ask(&locks);
+            let _held = request_on(&other_locks).acquire().await.unwrap();
+            let waiting = request_on(&locks);
             client.spawn(async move {
                 let _ = waiting.acquire().await;
             });
             world.sleep(500 * MS).await;
             for _ in 0..150 {
                 if fair {
-                    let _ = ask(&locks).try_acquire().await.unwrap();
+                    let _ = request_on(&locks).try_acquire().await.unwrap();
                 } else {
-                    let mut trying = Box::pin(ask(&locks).try_acquire());
+                    let mut trying = Box::pin(request_on(&locks).try_acquire());
                     poll_for(&world, trying.as_mut(), MS / 10).await;
                 }
                 world.sleep(100 * MS).await;
@@ -386,36 +393,36 @@ fn s9_failed_tries_of_the_same_process_do_not_disable_notifications() {
     }
 }
 
-/// What is being asked, and what was answered too late.
+/// The calls that are in progress, and those that completed too late.
 #[derive(Default)]
-struct Diary {
+struct CallLog {
     last: u64,
     open: BTreeMap<u64, &'static str>,
     late: Vec<(&'static str, Duration)>,
 }
 
-/// Awaits `future` as an impatient caller: polls it now and then without a reason, and sometimes drops it halfway.
-async fn ask<F: Future>(
+/// Awaits `future`, but sometimes polls it without a wake-up, and sometimes drops it before it completes.
+async fn call_impatiently<F: Future>(
     world: &World,
-    diary: &Mutex<Diary>,
-    what: &'static str,
+    log: &Mutex<CallLog>,
+    operation: &'static str,
     future: F,
 ) -> Option<F::Output> {
     let start = world.now();
     let id = {
-        let mut diary = diary.lock().unwrap();
-        diary.last += 1;
-        let id = diary.last;
-        diary.open.insert(id, what);
+        let mut log = log.lock().unwrap();
+        log.last += 1;
+        let id = log.last;
+        log.open.insert(id, operation);
         id
     };
     let gives_up = world.chance(200).then(|| start + world.up_to(2 * MS));
     let mut future = pin!(future);
     let mut pause = Box::pin(world.sleep(world.up_to(MS)));
-    let answer = std::future::poll_fn(|cx| {
+    let result = std::future::poll_fn(|cx| {
         loop {
-            if let Poll::Ready(answer) = future.as_mut().poll(cx) {
-                return Poll::Ready(Some(answer));
+            if let Poll::Ready(result) = future.as_mut().poll(cx) {
+                return Poll::Ready(Some(result));
             }
             if gives_up.is_some_and(|at| world.now() >= at) {
                 return Poll::Ready(None);
@@ -423,7 +430,7 @@ async fn ask<F: Future>(
             if pause.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
-            // Mostly it waits to be woken from here on.
+            // In most cases, the future is not polled again until it is woken.
             let is_impatient = gives_up.is_some() || world.chance(300);
             let next = if is_impatient {
                 world.up_to(MS)
@@ -435,12 +442,12 @@ async fn ask<F: Future>(
     })
     .await;
     let took = world.now() - start;
-    let mut diary = diary.lock().unwrap();
-    diary.open.remove(&id);
-    if answer.is_some() && took > 3 * MS {
-        diary.late.push((what, took));
+    let mut log = log.lock().unwrap();
+    log.open.remove(&id);
+    if result.is_some() && took > 3 * MS {
+        log.late.push((operation, took));
     }
-    answer
+    result
 }
 
 #[test]
@@ -450,44 +457,51 @@ fn every_request_is_answered_despite_dropped_and_unpolled_futures() {
         let world = sim.world();
         let server = world.server("db", ServerModel::ALL[seed as usize % 4]);
         let client = world.client();
-        let diary = Arc::new(Mutex::new(Diary::default()));
-        let told = Arc::clone(&diary);
+        let log = Arc::new(Mutex::new(CallLog::default()));
+        let recorded = Arc::clone(&log);
         sim.block_on(async move {
             let locks = client.connect(&server).await.unwrap();
             for task in 0..1 + seed % 3 {
-                let (locks, world, diary) = (locks.clone(), world.clone(), Arc::clone(&diary));
+                let (locks, world, log) = (locks.clone(), world.clone(), Arc::clone(&log));
                 let spawner = client.clone();
                 client.spawn(async move {
                     for round in 0..20 {
                         let pause = if world.chance(300) { 200 * MS } else { 2 * MS };
                         world.sleep(world.up_to(pause)).await;
                         let request = locks.lock(format!("{task} {round}")).lease(LEASE);
-                        let acquired = ask(&world, &diary, "acquire", request.acquire()).await;
+                        let acquired =
+                            call_impatiently(&world, &log, "acquire", request.acquire()).await;
                         let Some(Ok(lock)) = acquired else { continue };
                         for _ in 0..world.below(3) {
                             world.sleep(world.up_to(2 * MS)).await;
                             if world.chance(500) {
                                 let (held, world) = (lock.held(), world.clone());
-                                let diary = Arc::clone(&diary);
+                                let log = Arc::clone(&log);
                                 spawner.spawn(async move {
-                                    ask(&world, &diary, "renew beside", held.renew_now()).await;
+                                    call_impatiently(
+                                        &world,
+                                        &log,
+                                        "concurrent renew",
+                                        held.renew_now(),
+                                    )
+                                    .await;
                                 });
                             }
-                            ask(&world, &diary, "renew", lock.renew_now()).await;
+                            call_impatiently(&world, &log, "renew", lock.renew_now()).await;
                         }
                         if world.chance(300) {
-                            ask(&world, &diary, "inspect", locks.inspect("x")).await;
+                            call_impatiently(&world, &log, "inspect", locks.inspect("x")).await;
                         }
                         if world.chance(800) {
-                            ask(&world, &diary, "release", lock.release()).await;
+                            call_impatiently(&world, &log, "release", lock.release()).await;
                         }
                     }
                 });
             }
             world.sleep(100 * SECOND).await;
         });
-        let told = told.lock().unwrap();
-        assert!(told.late.is_empty(), "seed {seed}: {:?}", told.late);
-        assert!(told.open.is_empty(), "seed {seed}: {:?}", told.open);
+        let recorded = recorded.lock().unwrap();
+        assert!(recorded.late.is_empty(), "seed {seed}: {:?}", recorded.late);
+        assert!(recorded.open.is_empty(), "seed {seed}: {:?}", recorded.open);
     }
 }

@@ -1,4 +1,4 @@
-//! First come, first served, on the whole client in the simulated world.
+//! Tests of fair locks, with the whole client in the simulation.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tenure_client::{Attempt, Config, Error, LockOptions, Locks};
 use tenure_sim::checker::{Ask, Assumptions, Checker, Guard, Want};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
-const DIALECTS: [ServerModel; 3] = [
+const SERVER_MODELS: [ServerModel; 3] = [
     ServerModel::Redis8,
     ServerModel::Valkey9,
     ServerModel::Redis7,
@@ -20,9 +20,9 @@ const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Nothing expires, and nobody is taken for dead, while a scene lasts.
+/// Long enough that no lease and no waiter lease expires during a test.
 const LONG: Duration = Duration::from_secs(600);
-/// What a command takes, there and back, and the driver's turn.
+/// The round trip of a command, plus time for the driver.
 const TRIP: Duration = ms(3);
 
 #[derive(Clone)]
@@ -30,8 +30,8 @@ struct TestContext {
     world: World,
     server: ServerHandle,
     checker: Checker,
-    /// So that no two requests of a scene ask for the same lease.
-    asked: Arc<AtomicU64>,
+    /// Used to give each request of a test a different lease.
+    request_count: Arc<AtomicU64>,
 }
 
 #[derive(Clone)]
@@ -41,22 +41,22 @@ struct Process {
     locks: Locks,
 }
 
-fn play<F: Future<Output = ()> + Send + 'static>(seeds: u64, test: impl Fn(TestContext) -> F) {
-    for server_model in DIALECTS {
+fn simulate<F: Future<Output = ()> + Send + 'static>(seeds: u64, test: impl Fn(TestContext) -> F) {
+    for server_model in SERVER_MODELS {
         for seed in 1..=seeds {
             let mut sim = Sim::new(seed);
             let world = sim.world();
             let server = world.server("db", server_model);
             let checker = Checker::new(&world, &server, Assumptions::ALL);
-            let (asked, watched) = (Arc::default(), checker.clone());
-            let playing = test(TestContext {
+            let (request_count, watched) = (Arc::default(), checker.clone());
+            let running = test(TestContext {
                 world,
                 server,
                 checker: checker.clone(),
-                asked,
+                request_count,
             });
             sim.block_on(async move {
-                playing.await;
+                running.await;
                 watched.finish();
             });
             let violations = checker.violations();
@@ -69,7 +69,7 @@ fn play<F: Future<Output = ()> + Send + 'static>(seeds: u64, test: impl Fn(TestC
 }
 
 impl TestContext {
-    /// A client that asks for nothing by itself but to keep its place.
+    /// Connects a client that does not poll. Its waiters only send heartbeats.
     async fn process(&self) -> Process {
         let machine = self.world.client();
         machine.link(&self.server, |link| link.latency = (ms(1), ms(1)));
@@ -87,26 +87,28 @@ impl TestContext {
     }
 
     async fn processes<const N: usize>(&self) -> [Process; N] {
-        let mut made = Vec::new();
+        let mut processes = Vec::new();
         for _ in 0..N {
-            made.push(self.process().await);
+            processes.push(self.process().await);
         }
-        made.try_into().ok().unwrap()
+        processes.try_into().ok().unwrap()
     }
 
-    /// How many keys whose name ends so there are.
-    fn keys(&self, end: &str) -> usize {
+    /// Returns the number of keys that end with `suffix`.
+    fn keys(&self, suffix: &str) -> usize {
         let keys = self.server.keys();
-        keys.iter().filter(|(key, ..)| key.ends_with(end)).count()
+        keys.iter()
+            .filter(|(key, ..)| key.ends_with(suffix))
+            .count()
     }
 }
 
 impl Process {
     fn want(&self, waiter_lease: Duration) -> Want {
-        let asked = self.test.asked.fetch_add(1, Ordering::Relaxed);
+        let request_count = self.test.request_count.fetch_add(1, Ordering::Relaxed);
         Want {
             fair: Some(waiter_lease),
-            ..Want::wait(LONG + ms(asked), LONG)
+            ..Want::wait(LONG + ms(request_count), LONG)
         }
     }
 
@@ -116,7 +118,7 @@ impl Process {
         (ask, options)
     }
 
-    /// Waits for the name in its own turn.
+    /// Acquires the lock with a fair request.
     fn acquire(&self, waiter_lease: Duration) -> impl Future<Output = Guard> + Send + 'static {
         let (ask, options) = self.ask(self.want(waiter_lease));
         let acquiring = self.locks.lock("n").options(options).acquire();
@@ -126,7 +128,7 @@ impl Process {
         }
     }
 
-    /// Waits if nobody else does, and gives the name back at once.
+    /// Acquires the lock with `max_waiters` of 1, and drops it at once.
     fn wait_alone(&self) -> impl Future<Output = Result<(), Error>> + Send + 'static {
         let want = Want {
             max_waiters: Some(1),
@@ -149,7 +151,7 @@ impl Process {
         }
     }
 
-    async fn tries(&self, fair: bool) -> bool {
+    async fn can_acquire(&self, fair: bool) -> bool {
         let want = self.want(LONG);
         let want = Want {
             wait: tenure_client::Wait::Now,
@@ -171,50 +173,50 @@ impl Process {
         }
     }
 
-    /// Begins to wait; gives when it had the name, and lets it go after a while.
-    fn wait(&self, waiter_lease: Duration, keep: Duration) -> Arc<AtomicU64> {
+    /// Spawns a waiter that keeps the lock for `hold_time`. Pass the result to [`grant_time`].
+    fn wait(&self, waiter_lease: Duration, hold_time: Duration) -> Arc<AtomicU64> {
         let (acquiring, world) = (self.acquire(waiter_lease), self.test.world.clone());
-        let had = Arc::new(AtomicU64::new(0));
-        let told = Arc::clone(&had);
+        let granted_at = Arc::new(AtomicU64::new(0));
+        let slot = Arc::clone(&granted_at);
         self.machine.spawn(async move {
             let guard = acquiring.await;
-            told.store(world.now().as_micros() as u64, Ordering::Relaxed);
-            world.sleep(keep).await;
+            slot.store(world.now().as_micros() as u64, Ordering::Relaxed);
+            world.sleep(hold_time).await;
             drop(guard);
         });
-        had
+        granted_at
     }
 }
 
-/// When it had the name; it must have had it.
-fn at(had: &AtomicU64) -> Duration {
-    let at = had.load(Ordering::Relaxed);
-    assert!(at > 0, "it never had it");
-    Duration::from_micros(at)
+/// Returns the time at which a waiter got the lock. Panics if it did not.
+fn grant_time(granted_at: &AtomicU64) -> Duration {
+    let micros = granted_at.load(Ordering::Relaxed);
+    assert!(micros > 0, "the waiter never got the lock");
+    Duration::from_micros(micros)
 }
 
 #[test]
 fn s19_lock_is_handed_over_in_order_of_arrival() {
-    play(5, |test| async move {
+    simulate(5, |test| async move {
         let processes: [Process; 3] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
-        let mut came = Vec::new();
-        // Of every process several, that of the holder too.
+        let mut waiters = Vec::new();
+        // Each process has several waiters, including the holder's process.
         for turn in [1, 0, 2, 1, 1, 0, 2, 0, 1] {
-            came.push(processes[turn].wait(LONG, ms(5)));
+            waiters.push(processes[turn].wait(LONG, ms(5)));
             test.world.sleep(ms(20)).await;
         }
         let began = test.world.now();
         held.release().await.unwrap();
         test.world.sleep(Duration::from_secs(1)).await;
         let mut last = began;
-        for had in came {
-            let had = at(&had);
+        for granted_at in waiters {
+            let granted_at = grant_time(&granted_at);
             assert!(
-                had > last && had < last + ms(5) + 2 * TRIP,
-                "{had:?} {last:?}"
+                granted_at > last && granted_at < last + ms(5) + 2 * TRIP,
+                "{granted_at:?} {last:?}"
             );
-            last = had;
+            last = granted_at;
         }
         assert_eq!(
             test.keys(":queue") + test.keys(":alive") + test.keys("lock:n"),
@@ -225,7 +227,7 @@ fn s19_lock_is_handed_over_in_order_of_arrival() {
 
 #[test]
 fn s19_waiter_keeps_its_place_by_sending_heartbeats() {
-    play(3, |test| async move {
+    simulate(3, |test| async move {
         let processes: [Process; 4] = test.processes().await;
         let held = processes[0].acquire(ms(300)).await;
         let first = processes[1].wait(ms(300), ms(5));
@@ -233,56 +235,55 @@ fn s19_waiter_keeps_its_place_by_sending_heartbeats() {
         assert_eq!(test.keys(":queue"), 1);
         let second = processes[2].wait(ms(300), ms(5));
         test.world.sleep(Duration::from_secs(5)).await;
-        // Even where the word of one gets lost, and the next.
         held.release().await.unwrap();
         test.world.sleep(ms(500)).await;
-        assert!(at(&first) < at(&second));
+        assert!(grant_time(&first) < grant_time(&second));
     });
 }
 
 #[test]
 fn s19_try_acquire_does_not_overtake_waiters() {
-    play(5, |test| async move {
+    simulate(5, |test| async move {
         let processes: [Process; 3] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
-        // It is up, and cannot say so: the name is passed on to it, and waits.
+        // The lock is handed over to a waiter whose process is paused.
         let waiting = processes[1].wait(LONG, ms(5));
         test.world.sleep(ms(20)).await;
         processes[1].machine.pause();
         held.release().await.unwrap();
-        // It is not free in between, not even for who does not care.
+        // The lock is never free in between, not even for an unfair request.
         for fair in [false, true, false] {
-            assert!(!processes[2].tries(fair).await);
+            assert!(!processes[2].can_acquire(fair).await);
         }
         processes[1].machine.resume();
         test.world.sleep(ms(50)).await;
-        assert!(at(&waiting) > Duration::ZERO);
-        assert!(processes[2].tries(true).await);
+        assert!(grant_time(&waiting) > Duration::ZERO);
+        assert!(processes[2].can_acquire(true).await);
     });
 }
 
-/// The command and the read behind it come apart, and in between the name is given back: the word of it is never missed.
+/// The attempt and the read that starts notifications arrive separately. The lock is released between them.
 #[test]
 fn s19_lock_handed_over_while_notifications_start_is_not_missed() {
-    for room in (1_900..2_500).step_by(8) {
-        play(1, move |test| async move {
+    for window in (1_900..2_500).step_by(8) {
+        simulate(1, move |test| async move {
             let processes: [Process; 2] = test.processes().await;
             let held = processes[0].acquire(LONG).await;
-            // What does not fit goes out when the rest has arrived.
-            let link = |link: &mut tenure_sim::Link| link.window = room;
+            // Bytes that do not fit into the window are sent after the earlier bytes have arrived.
+            let link = |link: &mut tenure_sim::Link| link.window = window;
             processes[1].machine.link(&test.server, link);
             let waiting = processes[1].wait(LONG, ms(5));
             test.world.sleep(Duration::from_micros(500)).await;
             held.release().await.unwrap();
             test.world.sleep(ms(50)).await;
-            assert!(at(&waiting) > Duration::ZERO);
+            assert!(grant_time(&waiting) > Duration::ZERO);
         });
     }
 }
 
 #[test]
 fn s19_cancelled_waiter_does_not_delay_the_next_one() {
-    play(5, |test| async move {
+    simulate(5, |test| async move {
         let processes: [Process; 3] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
         let mut leaving = Box::pin(processes[1].acquire(LONG));
@@ -299,14 +300,14 @@ fn s19_cancelled_waiter_does_not_delay_the_next_one() {
         let released = test.world.now();
         held.release().await.unwrap();
         test.world.sleep(ms(50)).await;
-        assert!(at(&second) < released + 2 * TRIP);
+        assert!(grant_time(&second) < released + 2 * TRIP);
         assert_eq!(test.keys(":queue") + test.keys(":alive"), 0);
     });
 }
 
 #[test]
 fn s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() {
-    play(5, |test| async move {
+    simulate(5, |test| async move {
         let processes: [Process; 6] = test.processes().await;
         let held = processes[0].acquire(ms(500)).await;
         for process in &processes[1..5] {
@@ -315,41 +316,42 @@ fn s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() {
         }
         let last = processes[5].wait(ms(500), ms(5));
         test.world.sleep(ms(700)).await;
-        // All of them die at once, just before the name comes free: one is passed it, the others are passed over.
+        // Four waiters die just before the release. The lock is handed over to the first one, and the others are skipped.
         processes[1..5].iter().for_each(|one| one.machine.kill());
         let released = test.world.now();
         held.release().await.unwrap();
         test.world.sleep(Duration::from_secs(3)).await;
-        let waited = at(&last) - released;
+        let waited = grant_time(&last) - released;
         assert!(waited <= ms(1_000) + 2 * TRIP, "{waited:?}");
         assert!(waited >= ms(400), "{waited:?}");
     });
 }
 
-/// 400 turns while processes die, pause, lose their connections, and leave: the checker finds everybody who is overtaken. And
-/// nobody waits longer than those before it take.
+/// Runs 400 turns while processes die, pause, lose their connections and cancel requests. The checker reports any waiter that is overtaken.
 #[test]
 fn s19_nobody_is_overtaken_in_hundreds_of_turns() {
-    play(2, |test| async move {
+    simulate(2, |test| async move {
         const TURNS: u64 = 400;
-        const KEEP: Duration = ms(4);
-        const PLACE: Duration = ms(400);
+        const HOLD_TIME: Duration = ms(4);
+        const WAITER_LEASE: Duration = ms(400);
         let turns = Arc::new(AtomicU64::new(0));
         for _ in 0..8 {
             let (test, turns) = (test.clone(), Arc::clone(&turns));
             test.clone().world.spawn(async move {
                 while turns.load(Ordering::Relaxed) < TURNS {
                     let process = test.process().await;
-                    let lives = ms(200) + test.world.up_to(Duration::from_secs(2));
+                    let lifetime = ms(200) + test.world.up_to(Duration::from_secs(2));
                     for _ in 0..3 {
-                        process.clone().contends(KEEP, PLACE, &turns);
+                        process
+                            .clone()
+                            .spawn_contender(HOLD_TIME, WAITER_LEASE, &turns);
                     }
-                    test.world.sleep(lives).await;
+                    test.world.sleep(lifetime).await;
                     match test.world.below(4) {
                         0 => process.machine.kill(),
                         1 => {
                             process.machine.pause();
-                            test.world.sleep(test.world.up_to(PLACE * 2)).await;
+                            test.world.sleep(test.world.up_to(WAITER_LEASE * 2)).await;
                             process.machine.resume();
                         }
                         2 => process.machine.cut(&test.server),
@@ -362,11 +364,11 @@ fn s19_nobody_is_overtaken_in_hundreds_of_turns() {
         }
         while turns.load(Ordering::Relaxed) < TURNS {
             let before = turns.load(Ordering::Relaxed);
-            // A dead holder frees the name by its lease, dead waiters by theirs.
+            // The lease of a dead holder and the leases of dead waiters expire in this time.
             test.world.sleep(Duration::from_secs(10)).await;
             assert!(
                 turns.load(Ordering::Relaxed) > before,
-                "nobody gets it any more"
+                "the queue makes no progress"
             );
         }
         let (in_turn, overtakings) = test.checker.turns_and_overtakings();
@@ -379,40 +381,40 @@ fn s19_nobody_is_overtaken_in_hundreds_of_turns() {
 }
 
 impl Process {
-    /// Asks again and again, until its process dies; now and then it does not wait to the end.
-    fn contends(self, keep: Duration, place: Duration, turns: &Arc<AtomicU64>) {
+    /// Acquires and releases the lock in a loop, until the process is killed. Some requests are cancelled.
+    fn spawn_contender(self, hold_time: Duration, waiter_lease: Duration, turns: &Arc<AtomicU64>) {
         let turns = Arc::clone(turns);
         self.machine.clone().spawn(async move {
             loop {
                 let world = &self.test.world;
-                let asked = self.test.asked.fetch_add(1, Ordering::Relaxed);
+                let request_count = self.test.request_count.fetch_add(1, Ordering::Relaxed);
                 let want = Want {
-                    fair: Some(place),
-                    ..Want::wait(ms(2_000 + asked), Duration::from_secs(60))
+                    fair: Some(waiter_lease),
+                    ..Want::wait(ms(2_000 + request_count), Duration::from_secs(60))
                 };
                 let (ask, options) = self.ask(want);
                 let mut acquiring = Box::pin(self.locks.lock("n").options(options).acquire());
                 ask.begun(false);
-                let patience = match world.chance(100) {
+                let timeout = match world.chance(100) {
                     true => world.up_to(ms(100)),
                     false => LONG,
                 };
-                let mut sleep = Box::pin(world.sleep(patience));
-                let answer = std::future::poll_fn(|cx| {
-                    if let std::task::Poll::Ready(answer) = acquiring.as_mut().poll(cx) {
-                        return std::task::Poll::Ready(Some(answer));
+                let mut sleep = Box::pin(world.sleep(timeout));
+                let result = std::future::poll_fn(|cx| {
+                    if let std::task::Poll::Ready(result) = acquiring.as_mut().poll(cx) {
+                        return std::task::Poll::Ready(Some(result));
                     }
                     sleep.as_mut().poll(cx).map(|()| None)
                 })
                 .await;
                 drop(acquiring);
-                match answer {
+                match result {
                     None => drop(ask),
                     Some(Err(error)) => ask.failed(&error),
                     Some(Ok(lock)) => {
                         let guard = ask.acquired(lock);
                         turns.fetch_add(1, Ordering::Relaxed);
-                        world.sleep(world.up_to(keep)).await;
+                        world.sleep(world.up_to(hold_time)).await;
                         let _ = guard.release().await;
                     }
                 }
@@ -424,18 +426,18 @@ impl Process {
 
 #[test]
 fn s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
-    play(3, |test| async move {
+    simulate(3, |test| async move {
         let processes: [Process; 4] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
         let first = processes[1].wait(LONG, ms(5));
         test.world.sleep(ms(20)).await;
         for _ in 0..3 {
-            let asked = test.world.now();
+            let began = test.world.now();
             let refused = processes[2].wait_alone().await;
             assert!(matches!(refused, Err(Error::QueueFull)), "{refused:?}");
-            assert!(test.world.now() - asked < 2 * TRIP);
+            assert!(test.world.now() - began < 2 * TRIP);
         }
-        // Behind the hold of its own process: nobody else is asked, and one may wait.
+        // In the holder's process, one request may wait. The second one is refused without a command.
         let mut own = Box::pin(processes[0].wait_alone());
         let pending = std::future::poll_fn(|cx| Poll::Ready(own.as_mut().poll(cx).is_pending()));
         assert!(pending.await);
@@ -446,17 +448,17 @@ fn s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
         drop(own);
         held.release().await.unwrap();
         test.world.sleep(ms(500)).await;
-        at(&first);
+        grant_time(&first);
         assert!(processes[3].wait_alone().await.is_ok());
         test.world.sleep(ms(500)).await;
         assert_eq!(test.keys(""), 0);
     });
 }
 
-/// A request that is refused at once gives its place in the table back, and the next request gets it.
+/// A request that is refused at once frees its slot in the table, and the next request reuses the slot.
 #[test]
 fn s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
-    play(1, |test| async move {
+    simulate(1, |test| async move {
         let process = test.process().await;
         let held = process.acquire(LONG).await;
         let first = process.wait(LONG, ms(5));
@@ -474,8 +476,8 @@ fn s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
             std::future::poll_fn(|cx| {
                 other_waits = other_waits || other.as_mut().poll(cx).is_pending();
                 refused.retain_mut(|one| match one.as_mut().poll(cx) {
-                    Poll::Ready(answer) => {
-                        assert!(matches!(answer, Err(Error::QueueFull)), "{answer:?}");
+                    Poll::Ready(result) => {
+                        assert!(matches!(result, Err(Error::QueueFull)), "{result:?}");
                         false
                     }
                     Poll::Pending => true,
@@ -486,10 +488,10 @@ fn s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
             test.world.sleep(ms(20)).await;
         }
         assert!(other_waits);
-        assert_eq!(refused.len(), 0, "requests that never hear of their end");
+        assert_eq!(refused.len(), 0, "some requests never completed");
         ask.acquired(other.await.unwrap()).release().await.unwrap();
         held.release().await.unwrap();
         test.world.sleep(ms(50)).await;
-        at(&first);
+        grant_time(&first);
     });
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_client::{Error, Locks};
 use tenure_sim::{ServerHandle, ServerModel, Sim, World};
 
-const DIALECTS: [ServerModel; 4] = ServerModel::ALL;
+const SERVER_MODELS: [ServerModel; 4] = ServerModel::ALL;
 const HOUR: i64 = 3_600_000;
 const DAY: Duration = Duration::from_secs(86_400);
 const COUNTER: &str = "lock:{lock:n}:fence";
@@ -18,20 +18,20 @@ struct TestContext {
     locks: Locks,
 }
 
-fn play<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
-    for (seed, server_model) in (1..).zip(DIALECTS) {
+fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
+    for (seed, server_model) in (1..).zip(SERVER_MODELS) {
         let mut sim = Sim::new(seed);
         let world = sim.world();
         let server = world.server("db", server_model);
         let client = world.client();
         let to = server.clone();
         let locks = sim.block_on(async move { client.connect(&to).await.unwrap() });
-        let here = TestContext {
+        let context = TestContext {
             world,
             server,
             locks,
         };
-        sim.block_on(test(here));
+        sim.block_on(test(context));
     }
 }
 
@@ -39,7 +39,7 @@ impl TestContext {
     /// Takes the lock with a fence above the floor, and releases it.
     async fn fence_above(&self, floor: u64) -> Result<u64, Error> {
         let lock = self.locks.lock("n").fence_above(floor).acquire().await?;
-        let fence = lock.fence().expect("it was asked for");
+        let fence = lock.fence().expect("the request is fenced");
         lock.release().await?;
         Ok(fence)
     }
@@ -55,12 +55,12 @@ impl TestContext {
 
 #[test]
 fn h4_fences_never_decrease_when_the_clock_is_set_back_an_hour() {
-    play(|test| async move {
+    simulate(|test| async move {
         let first = test.fence().await;
         test.server.step_clock(-HOUR);
         let second = test.fence().await;
         assert_eq!(second, first + 1);
-        // It is kept an hour longer by this clock: until that shows more than the fence.
+        // The counter's TTL is an hour longer, so it does not expire before the clock has passed the fence.
         let left = test.counter().unwrap();
         assert!(left > DAY + Duration::from_secs(3_590), "{left:?}");
         test.world.sleep(DAY + Duration::from_secs(1)).await;
@@ -73,7 +73,7 @@ fn h4_fences_never_decrease_when_the_clock_is_set_back_an_hour() {
 
 #[test]
 fn s14_lost_counter_restarts_from_the_clock_and_may_need_fence_above() {
-    play(|test| async move {
+    simulate(|test| async move {
         let mut last = test.fence().await;
         for with_data in [true, false] {
             test.server.stop();
@@ -82,7 +82,7 @@ fn s14_lost_counter_restarts_from_the_clock_and_may_need_fence_above() {
             assert!(next > last);
             last = next;
         }
-        // The bound that remains: no counter, and a clock that is behind.
+        // The known limitation: fences decrease if the counter is lost while the clock is behind.
         test.server.step_clock(-HOUR);
         test.server.flush();
         assert!(test.fence().await < last);
@@ -93,7 +93,7 @@ fn s14_lost_counter_restarts_from_the_clock_and_may_need_fence_above() {
 
 #[test]
 fn s14_server_clock_two_days_behind_is_an_error_until_corrected() {
-    play(|test| async move {
+    simulate(|test| async move {
         let first = test.fence().await;
         test.server.step_clock(-48 * HOUR);
         let refused = test.fence_above(0).await;
@@ -103,7 +103,7 @@ fn s14_server_clock_two_days_behind_is_an_error_until_corrected() {
         );
         let text = refused.unwrap_err().to_string();
         assert!(text.contains("more than a day ahead"), "{text}");
-        // A lock without one can still be had.
+        // A lock without a fence can still be acquired.
         let lock = test.locks.acquire("n").await.unwrap();
         lock.release().await.unwrap();
         test.server.step_clock(48 * HOUR);
@@ -113,12 +113,12 @@ fn s14_server_clock_two_days_behind_is_an_error_until_corrected() {
 
 #[test]
 fn h5_a_script_that_fails_after_it_has_written_leaves_no_key() {
-    play(|test| async move {
+    simulate(|test| async move {
         let first = test.fence().await;
         test.server.fail_next_script();
         let failed = test.fence_above(0).await;
         assert!(matches!(failed, Err(Error::Misconfigured(_))), "{failed:?}");
-        // Long before its lease is over nothing is left, and nobody has the fence that was minted.
+        // The key is deleted long before its lease ends. The fence that the script created is never used.
         test.world.sleep(Duration::from_secs(1)).await;
         assert!(test.server.text("lock:n").is_none());
         assert!(test.fence().await > first + 1);

@@ -1,6 +1,6 @@
-//! Your own code under a fake clock: a lease's whole life without waiting, and loss, outage and contention on cue.
+//! Examples of how to test your own code in simulated time, with losses, outages and contention.
 //!
-//! Copy from here. The code under test takes a `Locks`, as it does in production; a simulated client hands it one.
+//! Use them as templates. The code under test takes a `Locks`, as in production, and gets it from a simulated client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,7 +11,7 @@ use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The code under test: every ten seconds of work is a page, and a page is only printed while the lock is held.
+/// The code under test. It prints a page every 10 s, but only while the lock is held.
 async fn print_report(locks: Locks, world: World, pages: Arc<AtomicU32>) -> Result<u32, Error> {
     let request = locks.lock("report").lease(30 * SECOND).wait(5 * SECOND);
     let printed = Arc::clone(&pages);
@@ -29,7 +29,7 @@ async fn print_report(locks: Locks, world: World, pages: Arc<AtomicU32>) -> Resu
     Ok(printed)
 }
 
-/// A world with one server and one client, the code under test started on it, and `meanwhile` beside it.
+/// Runs the code under test with one server and one client, concurrently with `meanwhile`. Returns the result and the number of pages.
 fn with_report<F: Future<Output = ()> + Send + 'static>(
     meanwhile: impl FnOnce(World, ServerHandle, Client) -> F + Send + 'static,
 ) -> (Result<u32, Error>, u32) {
@@ -74,7 +74,7 @@ fn long_outage_stops_the_work_before_the_lease_ends() {
         panic!("{result:?}")
     };
     assert!(matches!(lost.cause, Cause::Expired { .. }));
-    // The last renewal was handed out after six or twelve seconds; two thirds of the lease later it was given up.
+    // The last confirmed renewal was sent after 6 s or 12 s. The client gave up two thirds of a lease later.
     assert!((2..=3).contains(&pages), "{pages} pages");
 }
 
@@ -96,7 +96,7 @@ fn request_times_out_while_another_client_holds_the_lock() {
     let mut sim = Sim::new(1);
     let world = sim.world();
     let server = world.server("db", ServerModel::Valkey9);
-    // Any client at all: a plain value, with a TTL.
+    // Any string with a TTL counts as the lock of another client.
     server.set("lock:report", "somebody", Some(60 * SECOND));
     let client = world.client();
     let result = sim.block_on(async move {
@@ -122,5 +122,5 @@ fn same_seed_gives_an_identical_run() {
         sim.trace()
     };
     assert_eq!(run(7), run(7));
-    assert_ne!(run(7), run(8), "another seed is another run");
+    assert_ne!(run(7), run(8), "different seeds should give different runs");
 }

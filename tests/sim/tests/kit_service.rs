@@ -1,4 +1,4 @@
-//! A small service of three replicas, of which one leads at a time, in a world where everything goes wrong in turn.
+//! An example of how to test leader election: a service with three replicas goes through a series of faults.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tenure_sim::{Client, ServerModel, Sim, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What the service writes: who led, when. A real one would write to a database.
+/// The time and the leader of each write. A real service would write to a database.
 type Journal = Arc<Mutex<Vec<(Duration, usize)>>>;
 
 /// The code under test: leads while it has the lock, and writes once a second while it leads.
@@ -21,7 +21,7 @@ async fn replica(number: usize, locks: Locks, world: World, journal: Journal) {
             journal.lock().unwrap().push((world.now(), number));
             let mut lost = lead.lost();
             let mut pause = world.sleep(SECOND);
-            // Whichever comes first: the next second, or the loss.
+            // Wait for one second, or until the lock is lost.
             std::future::poll_fn(|cx| {
                 use std::pin::Pin;
                 if Pin::new(&mut lost).poll(cx).is_ready()
@@ -49,14 +49,14 @@ fn one_process_leads_at_a_time_and_a_new_leader_always_follows() {
             let locks = client.connect(&server).await.unwrap();
             client.spawn(replica(number, locks, world.clone(), Arc::clone(&written)));
         }
-        let leader = || written.lock().unwrap().last().expect("somebody leads").1;
+        let leader = || written.lock().unwrap().last().expect("there is a leader").1;
 
         world.sleep(10 * SECOND).await;
-        // The leader's process stands still past its lease, and comes back.
+        // The leader's process is paused for longer than its lease.
         let first = leader();
         replicas[first].pause();
         world.sleep(10 * SECOND).await;
-        assert_ne!(leader(), first, "another one has taken over");
+        assert_ne!(leader(), first, "the paused leader was not replaced");
         replicas[first].resume();
         world.sleep(5 * SECOND).await;
 
@@ -64,14 +64,14 @@ fn one_process_leads_at_a_time_and_a_new_leader_always_follows() {
         let second = leader();
         replicas[second].link(&server, |link| link.silent = true);
         world.sleep(10 * SECOND).await;
-        assert_ne!(leader(), second, "and again");
+        assert_ne!(leader(), second, "the disconnected leader was not replaced");
         replicas[second].link(&server, |link| link.silent = false);
 
         // The leader is killed.
         let third = leader();
         replicas[third].kill();
         world.sleep(10 * SECOND).await;
-        assert_ne!(leader(), third, "and again");
+        assert_ne!(leader(), third, "the killed leader was not replaced");
 
         // The server stops, and comes back with its data.
         server.stop();
@@ -79,16 +79,15 @@ fn one_process_leads_at_a_time_and_a_new_leader_always_follows() {
         server.start(true);
         world.sleep(10 * SECOND).await;
     });
-    // A lease after each of the faults somebody writes again; and no two ever wrote within one lease of each other without
-    // a pause between them that is longer than a second of work.
+    // Writes resume within 5 s after each fault. Writes of different leaders are more than 100 ms apart.
     let journal = journal.lock().unwrap();
     for pair in journal.windows(2) {
-        let ((before, who), (after, other)) = (pair[0], pair[1]);
+        let ((before, leader), (after, next_leader)) = (pair[0], pair[1]);
         let gap = after - before;
         assert!(gap <= 5 * SECOND, "nobody led from {before:?} to {after:?}");
         assert!(
-            who == other || gap > Duration::from_millis(100),
-            "two at {after:?}"
+            leader == next_leader || gap > Duration::from_millis(100),
+            "two leaders at {after:?}"
         );
     }
     assert!(journal.len() > 35, "{} entries", journal.len());

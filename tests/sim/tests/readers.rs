@@ -1,5 +1,4 @@
-//! The reader's rule: a caller waits on the connection only while its command is the only one in flight, so that one that
-//! is slow, or is not run at all, delays nobody but itself.
+//! A caller reads the connection only while its command is the only one in flight. So a slow or suspended caller delays only itself.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,14 +10,14 @@ use tenure_client::{Config, Locks};
 use tenure_sim::{ServerModel, Sim, Threads, World};
 
 const MS: Duration = Duration::from_millis(1);
-/// There and back on the usual link, and a third leg for chance.
+/// The longest round trip on the default link, plus 50 %.
 const TRIP: Duration = Duration::from_micros(2_400);
 const LEASE: Duration = Duration::from_millis(400);
 
-/// Does this to a client of threads in a world of its own, for many seeds.
-fn torture<F: Future<Output = ()> + Send + 'static>(
+/// Runs a test with a blocking client, once for each seed.
+fn simulate<F: Future<Output = ()> + Send + 'static>(
     seeds: u64,
-    act: impl Fn(World, Locks, Threads) -> F,
+    test: impl Fn(World, Locks, Threads) -> F,
 ) {
     for seed in 0..seeds {
         let mut sim = Sim::new(seed);
@@ -27,17 +26,17 @@ fn torture<F: Future<Output = ()> + Send + 'static>(
         let client = world.client();
         let config = Config::from_url("redis://db").expect("a URL");
         let (locks, threads) = Threads::connect(&client, &config).expect("a client");
-        let acting = act(world, locks.clone(), threads);
+        let running = test(world, locks.clone(), threads);
         sim.block_on(async move {
             let _server = server;
             locks.ready().await.expect("a server");
-            acting.await;
+            running.await;
         });
     }
 }
 
-/// Takes and gives back a lock of its own, over and over: each answer must come within a round trip.
-async fn prompt(world: World, locks: Locks, threads: Threads, name: u64) {
+/// Acquires and releases an uncontended lock in a loop. Each call must complete within a round trip.
+async fn prompt_caller(world: World, locks: Locks, threads: Threads, name: u64) {
     let threads = threads.prompt();
     for _ in 0..60 {
         world.sleep(world.up_to(4 * MS)).await;
@@ -53,36 +52,36 @@ async fn prompt(world: World, locks: Locks, threads: Threads, name: u64) {
     }
 }
 
-/// Asks, and is not run for a while: a future that is kept and not polled, a thread that is suspended.
-async fn idle(world: World, locks: Locks, threads: Threads, name: u64) {
+/// Starts requests and then does not poll them for a while, like a suspended thread.
+async fn suspended_caller(world: World, locks: Locks, threads: Threads, name: u64) {
     for round in 0..8 {
         let request = locks.lock(format!("idle {name} {round}")).lease(LEASE);
-        let mut asking = pin!(threads.ask(request.acquire()));
+        let mut acquiring = pin!(threads.ask(request.acquire()));
         std::future::poll_fn(|cx| {
-            let _ = asking.as_mut().poll(cx);
+            let _ = acquiring.as_mut().poll(cx);
             Poll::Ready(())
         })
         .await;
         world.sleep(world.up_to(80 * MS)).await;
         if world.chance(500) {
-            drop(asking.await);
+            drop(acquiring.await);
         }
     }
 }
 
 #[test]
 fn suspended_caller_does_not_delay_other_callers() {
-    torture(200, |world, locks, threads| async move {
+    simulate(200, |world, locks, threads| async move {
         let running = Arc::new(AtomicU32::new(0));
         for name in 0..2 {
-            for idles in [false, true] {
+            for is_suspended in [false, true] {
                 let (world, locks, threads) = (world.clone(), locks.clone(), threads.clone());
                 let (done, spawner) = (Arc::clone(&running), world.clone());
                 running.fetch_add(1, Ordering::Relaxed);
                 spawner.spawn(async move {
-                    match idles {
-                        true => idle(world, locks, threads, name).await,
-                        false => prompt(world, locks, threads, name).await,
+                    match is_suspended {
+                        true => suspended_caller(world, locks, threads, name).await,
+                        false => prompt_caller(world, locks, threads, name).await,
                     }
                     done.fetch_sub(1, Ordering::Relaxed);
                 });
@@ -96,7 +95,7 @@ fn suspended_caller_does_not_delay_other_callers() {
 
 #[test]
 fn lock_is_renewed_on_time_while_a_suspended_caller_reads_the_connection() {
-    torture(100, |world, locks, threads| async move {
+    simulate(100, |world, locks, threads| async move {
         let held = locks
             .lock("held")
             .lease(LEASE)
@@ -105,17 +104,20 @@ fn lock_is_renewed_on_time_while_a_suspended_caller_reads_the_connection() {
             .expect("a free name");
         for round in 0..40 {
             let request = locks.lock(format!("idle {round}")).lease(LEASE);
-            let mut asking = pin!(threads.ask(request.acquire()));
+            let mut acquiring = pin!(threads.ask(request.acquire()));
             std::future::poll_fn(|cx| {
-                let _ = asking.as_mut().poll(cx);
+                let _ = acquiring.as_mut().poll(cx);
                 Poll::Ready(())
             })
             .await;
             world.sleep(world.up_to(60 * MS)).await;
-            // Due after a fifth of the lease, jittered by no more than a tenth of that, and answered within a trip.
-            let least = LEASE * 9 / 10 - LEASE / 5 - LEASE / 50 - TRIP;
+            // A renewal is due after a fifth of the lease, with up to 10 % jitter. Its reply takes one round trip.
+            let min_remaining = LEASE * 9 / 10 - LEASE / 5 - LEASE / 50 - TRIP;
             let remaining = held.remaining();
-            assert!(remaining >= least, "{remaining:?} of {LEASE:?} are left");
+            assert!(
+                remaining >= min_remaining,
+                "{remaining:?} of {LEASE:?} are left"
+            );
         }
         assert!(held.is_held());
     });
@@ -123,8 +125,8 @@ fn lock_is_renewed_on_time_while_a_suspended_caller_reads_the_connection() {
 
 #[test]
 fn driver_reads_the_connection_again_when_no_request_is_in_flight() {
-    torture(100, |world, locks, threads| async move {
-        // The server hangs up right after an answer that a caller has read.
+    simulate(100, |world, locks, threads| async move {
+        // The server closes the connection soon after a caller has read its reply.
         let request = locks.lock("a").lease(100 * LEASE);
         let lock = threads
             .prompt()
@@ -134,7 +136,7 @@ fn driver_reads_the_connection_again_when_no_request_is_in_flight() {
         let renewed = lock.remaining();
         world.sleep(10 * MS + world.up_to(3 * MS)).await;
         threads.hang_up();
-        // Found within 50 ms, or at once by who is at the socket; connected anew and renewed at once.
+        // The client notices this within 50 ms. It then reconnects and renews the lock at once.
         world.sleep(70 * MS).await;
         let remaining = lock.remaining();
         assert!(

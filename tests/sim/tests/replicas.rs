@@ -1,4 +1,4 @@
-//! S16 on the whole client: what a failover does to locks that replicas have confirmed, and to those they have not.
+//! Tests of rule S16 with the whole client: how a failover affects locks with and without confirmation by replicas.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ const fn ms(n: u64) -> Duration {
 const LEASE: Duration = ms(10_000);
 const NONE_OF_ONE: Failure = Failure::Unconfirmed(Confirmed::new(0, 1));
 
-/// A primary with one replica, and the address at which it is promoted.
+/// A primary with one replica, and the server that takes the replica's data when it is promoted.
 #[derive(Clone)]
 struct TestContext {
     world: World,
@@ -25,17 +25,17 @@ struct TestContext {
     promoted: ServerHandle,
 }
 
-fn play<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
+fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
     for (seed, server_model) in (1..).zip(ServerModel::ALL) {
         let mut sim = Sim::new(seed);
         let world = sim.world();
-        let here = TestContext {
+        let context = TestContext {
             server: world.server("db", server_model),
             promoted: world.server("other", server_model),
             world,
         };
-        here.server.add_replica(ms(3));
-        sim.block_on(test(here));
+        context.server.add_replica(ms(3));
+        sim.block_on(test(context));
     }
 }
 
@@ -48,14 +48,14 @@ impl TestContext {
         (client, locks)
     }
 
-    /// The replica becomes a primary of its own, with what it has received.
+    /// Promotes the replica to a second primary, with the data that it has received.
     fn promote(&self) {
         self.promoted.fail_over(self.server.take_replica(0), 0);
     }
 
-    fn values(&self) -> Vec<String> {
+    fn tokens(&self) -> Vec<String> {
         let keys = self.server.keys().into_iter();
-        keys.map(|(_, value, _)| value).collect()
+        keys.map(|(_, token, _)| token).collect()
     }
 }
 
@@ -68,8 +68,8 @@ async fn hold(locks: &Locks) -> Lock {
     request.acquire().await.unwrap()
 }
 
-/// Whether it is not answered; what it has to do is done.
-fn pending(future: &mut (impl Future + Unpin)) -> bool {
+/// Polls a future once.
+fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
     let mut cx = Context::from_waker(Waker::noop());
     Pin::new(future).poll(&mut cx).is_pending()
 }
@@ -88,7 +88,7 @@ async fn refusal(locks: &Locks) -> Failure {
 
 #[test]
 fn s16_confirmed_lock_survives_a_failover() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         for _ in 0..20 {
             let lock = hold(&locks).await;
@@ -97,7 +97,7 @@ fn s16_confirmed_lock_survives_a_failover() {
             test.server.add_replica(ms(3));
             let (_, others) = test.client(&test.server).await;
             assert!(try_plain(&others).await.holder().is_some());
-            // Found again by a renewal, on the new connection.
+            // Renewals on the new connection find the key.
             test.world.sleep(2 * LEASE).await;
             assert!(lock.is_held());
             lock.release().await.unwrap();
@@ -108,7 +108,7 @@ fn s16_confirmed_lock_survives_a_failover() {
 #[test]
 fn s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
     for after in [ms(1), ms(2), ms(50)] {
-        play(move |test| async move {
+        simulate(move |test| async move {
             let (client, locks) = test.client(&test.server).await;
             test.server.take_replica(0);
             test.server.add_replica(ms(100));
@@ -118,7 +118,7 @@ fn s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
             client.spawn(async move { drop(renewed.renew_now().await) });
             test.world.sleep(after).await;
             assert!(test.server.delete("lock:n"));
-            // The next renewal is two seconds away. The key is looked at a tenth of a second after the replica has confirmed this one.
+            // The next renewal is due in 2 s. The client reads the key 100 ms after the replica has confirmed this renewal.
             test.world.sleep(ms(250)).await;
             assert!(!lock.is_held());
         });
@@ -127,16 +127,16 @@ fn s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
 
 #[test]
 fn s16_h2_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         let lock = hold(&locks).await;
         test.world.sleep(ms(5_300)).await;
         test.promote();
         let (_, others) = test.client(&test.promoted).await;
         let next = others.lock("n").lease(LEASE).acquire().await.unwrap();
-        // The old primary has answered every renewal, and its key lives.
+        // The old primary has executed every renewal, and still has the key.
         assert!(!lock.is_held() && next.is_held());
-        assert_eq!(test.values().len(), 1);
+        assert_eq!(test.tokens().len(), 1);
         let lost = lock.lost().await;
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
         drop(lock);
@@ -147,57 +147,57 @@ fn s16_h2_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
 
 #[test]
 fn s16_h3_write_of_a_dead_connection_is_confirmed_only_after_another_write() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (client, locks) = test.client(&test.server).await;
         hold(&locks).await.release().await.unwrap();
         test.server.freeze_replica(0);
-        let asking = locks.lock("n").options(options()).acquire();
-        let mut asking = Box::pin(asking);
-        assert!(pending(&mut asking));
+        let acquiring = locks.lock("n").options(options()).acquire();
+        let mut acquiring = Box::pin(acquiring);
+        assert!(is_pending(&mut acquiring));
         test.world.sleep(ms(100)).await;
-        let first = test.values();
+        let first = test.tokens();
         assert_eq!(first.len(), 1);
         client.cut(&test.server);
         for _ in 0..20 {
             test.world.sleep(ms(250)).await;
-            assert!(pending(&mut asking), "confirmed by nobody");
+            assert!(is_pending(&mut acquiring), "completed without confirmation");
         }
-        assert_ne!(test.values(), first);
+        assert_ne!(test.tokens(), first);
         test.server.thaw_replica(0);
-        let lock = asking.await.unwrap();
+        let lock = acquiring.await.unwrap();
         assert!(lock.is_held());
     });
 }
 
 #[test]
 fn s16_lock_missing_on_the_promoted_replica_was_never_granted() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         hold(&locks).await.release().await.unwrap();
-        // A release is not waited for.
+        // A release does not wait for replicas, so give it time to arrive.
         test.world.sleep(ms(50)).await;
         test.server.freeze_replica(0);
-        let (told, asked) = (locks.clone(), test.world.now());
-        let trying = told.lock("n").options(options()).try_acquire();
+        let (same_locks, began) = (locks.clone(), test.world.now());
+        let trying = same_locks.lock("n").options(options()).try_acquire();
         let mut trying = Box::pin(trying);
-        assert!(pending(&mut trying));
+        assert!(is_pending(&mut trying));
         test.world.sleep(ms(50)).await;
-        assert_eq!(test.values().len(), 1);
+        assert_eq!(test.tokens().len(), 1);
         test.promote();
         let (_, others) = test.client(&test.promoted).await;
         let next = try_plain(&others).await.acquired().unwrap();
         let refused = trying.await;
         assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
-        assert!(test.world.now() - asked >= ms(400));
+        assert!(test.world.now() - began >= ms(400));
         test.world.sleep(ms(50)).await;
-        assert_eq!(test.values(), [""; 0]);
+        assert_eq!(test.tokens(), [""; 0]);
         assert!(next.is_held());
     });
 }
 
 #[test]
 fn s16_lock_survives_a_replica_that_is_frozen_for_a_short_time() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         let lock = hold(&locks).await;
         for _ in 0..20 {
@@ -213,7 +213,7 @@ fn s16_lock_survives_a_replica_that_is_frozen_for_a_short_time() {
 
 #[test]
 fn s16_other_locks_do_not_wait_for_replicas() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         test.server.freeze_replica(0);
         let slow = options().replicas(1, ms(2_400));
@@ -224,65 +224,68 @@ fn s16_other_locks_do_not_wait_for_replicas() {
         });
         test.world.sleep(ms(100)).await;
         for _ in 0..20 {
-            let asked = test.world.now();
+            let began = test.world.now();
             let lock = locks.lock("other").lease(LEASE).acquire().await.unwrap();
             lock.release().await.unwrap();
-            assert!(test.world.now() - asked < ms(100));
+            assert!(test.world.now() - began < ms(100));
         }
     });
 }
 
-/// Who waits in turn, and with replicas.
-fn in_turn(locks: &Locks) -> tenure_client::Acquire {
+/// Starts a fair request that needs confirmation by a replica.
+fn acquire_fair(locks: &Locks) -> tenure_client::Acquire {
     let options = options().waiter_lease(ms(60_000));
     locks.lock("n").options(options).acquire()
 }
 
 #[test]
 fn s16_unconfirmed_waiter_keeps_its_turn_until_it_gives_up() {
-    play(|test| async move {
+    simulate(|test| async move {
         let mut waiting = Vec::new();
         let (_, first) = test.client(&test.server).await;
-        let lock = in_turn(&first).await.unwrap();
+        let lock = acquire_fair(&first).await.unwrap();
         for _ in 0..3 {
             let (_, locks) = test.client(&test.server).await;
-            let mut asking = Box::pin(in_turn(&locks));
-            assert!(pending(&mut asking));
+            let mut acquiring = Box::pin(acquire_fair(&locks));
+            assert!(is_pending(&mut acquiring));
             test.world.sleep(ms(50)).await;
-            waiting.push((locks, asking));
+            waiting.push((locks, acquiring));
         }
         test.server.freeze_replica(0);
         lock.release().await.unwrap();
-        // The first one has the key and no confirmation, however often it writes it anew.
-        let mut values = std::collections::BTreeSet::new();
+        // The first waiter has the key. It keeps writing new tokens, but gets no confirmation.
+        let mut tokens = std::collections::BTreeSet::new();
         for _ in 0..30 {
             test.world.sleep(ms(250)).await;
-            for (_, asking) in &mut waiting {
-                assert!(pending(asking), "granted, and confirmed by nobody");
+            for (_, acquiring) in &mut waiting {
+                assert!(is_pending(acquiring), "granted without confirmation");
             }
             let held = test.server.text("lock:n").unwrap();
-            values.insert(String::from_utf8(held.0).unwrap());
+            tokens.insert(String::from_utf8(held.0).unwrap());
         }
-        let label = |value: &String| value.contains(":c1.");
-        assert!(values.len() > 1 && values.iter().all(label), "{values:?}");
-        // Nobody comes in between, also where nothing is asked of replicas.
+        let is_of_first_waiter = |token: &String| token.contains(":c1.");
+        assert!(
+            tokens.len() > 1 && tokens.iter().all(is_of_first_waiter),
+            "{tokens:?}"
+        );
+        // No other request gets the lock, even if it needs no replicas.
         let (_, others) = test.client(&test.server).await;
         let fair = others.lock("n").lease(LEASE).fair().try_acquire();
         assert!(fair.await.unwrap().holder().is_some());
-        // It gives up: the next one has its turn, and is confirmed once that can be.
-        let (gone, asking) = waiting.remove(0);
-        drop((gone, asking));
+        // The first waiter is cancelled. The next one gets the key, and is confirmed when the replica resumes.
+        let (gone, acquiring) = waiting.remove(0);
+        drop((gone, acquiring));
         test.world.sleep(ms(500)).await;
         let held = test.server.text("lock:n").unwrap();
         let held = String::from_utf8(held.0).unwrap();
         assert!(held.contains(":c2."), "{held}");
         test.server.thaw_replica(0);
-        for (_, asking) in waiting {
-            let lock = asking.await.unwrap();
+        for (_, acquiring) in waiting {
+            let lock = acquiring.await.unwrap();
             assert!(lock.is_held());
             lock.release().await.unwrap();
         }
         test.world.sleep(ms(100)).await;
-        assert_eq!(test.values(), [""; 0]);
+        assert_eq!(test.tokens(), [""; 0]);
     });
 }

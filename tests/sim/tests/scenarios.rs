@@ -1,4 +1,5 @@
-//! The sequences that broke the first draft, each on the whole client. The numbers are those of the review that found them.
+//! Regression tests for difficult sequences of events, with the whole client. Prefixes such as `c1` and `m3` number the findings of a
+//! design review.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use tenure_core::error::Failure;
 use tenure_sim::checker::{Ask, Assumption, Assumptions, Checker, Guard, Scope, Want};
 use tenure_sim::{Client, Link, ServerHandle, ServerMode, ServerModel, Sim, World};
 
-const DIALECTS: [ServerModel; 3] = [
+const SERVER_MODELS: [ServerModel; 3] = [
     ServerModel::Redis8,
     ServerModel::Valkey9,
     ServerModel::Redis7,
@@ -19,7 +20,7 @@ const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// One server, and a checker that assumes all but that dead connections are silent and that nobody else writes.
+/// One server and a checker. The checker allows late commands from dead connections, and writes by other programs.
 #[derive(Clone)]
 struct TestContext {
     world: World,
@@ -35,9 +36,9 @@ struct Process {
     test: TestContext,
 }
 
-/// Plays a scene on every dialect, watched closely; then nothing may be left.
-fn play<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
-    for (seed, server_model) in (1..).zip(DIALECTS) {
+/// Runs a test on each server model. Checks the guarantees at least every 5 ms, and checks that no key is left at the end.
+fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
+    for (seed, server_model) in (1..).zip(SERVER_MODELS) {
         let mut sim = Sim::new(seed);
         sim.record();
         let world = sim.world();
@@ -47,26 +48,30 @@ fn play<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F
             .without(Assumption::A7);
         let checker = Checker::new(&world, &server, assumed);
         let (watching, clock) = (checker.clone(), world.clone());
-        let here = TestContext {
+        let context = TestContext {
             world,
             server,
             checker: checker.clone(),
         };
-        let playing = test(here.clone());
+        let running = test(context.clone());
         sim.block_on(async move {
             let alive = Arc::new(());
             let ends = Arc::downgrade(&alive);
-            here.world.spawn(async move {
+            context.world.spawn(async move {
                 while ends.upgrade().is_some() {
                     clock.sleep(clock.up_to(ms(5))).await;
                     watching.probe();
                 }
             });
-            playing.await;
-            here.world.sleep(Duration::from_secs(31)).await;
+            running.await;
+            context.world.sleep(Duration::from_secs(31)).await;
             drop(alive);
-            here.checker.finish();
-            assert!(here.server.keys().is_empty(), "{:?}", here.server.keys());
+            context.checker.finish();
+            assert!(
+                context.server.keys().is_empty(),
+                "{:?}",
+                context.server.keys()
+            );
         });
         let violations = checker.violations();
         assert!(
@@ -78,7 +83,7 @@ fn play<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F
 }
 
 impl TestContext {
-    /// A client that gives a reply 100 ms.
+    /// Connects a client with a reply timeout of 100 ms.
     async fn process(&self) -> Process {
         let machine = self.world.client();
         machine.link(&self.server, |link| link.latency = (ms(1), ms(1)));
@@ -95,7 +100,7 @@ impl TestContext {
         }
     }
 
-    /// The commands that were executed and have this word, with the answers.
+    /// Returns the time, arguments and reply of each executed command that has an argument ending in `word`.
     fn executed(&self, word: &str) -> Vec<(Duration, Vec<String>, String)> {
         let start = tenure_client::runtime::Tick::ZERO;
         let text = |words: &[Vec<u8>]| -> Vec<String> {
@@ -129,7 +134,6 @@ impl Process {
         ask.acquired(lock)
     }
 
-    /// One try: the guard, or nothing.
     async fn try_acquire(&self, lease: Duration) -> Option<Guard> {
         let (ask, request) = self.ask(Want::a_try(lease));
         match request.try_acquire().await.unwrap() {
@@ -145,11 +149,11 @@ impl Process {
         self.machine.link(&self.test.server, change);
     }
 
-    /// Does something while the answer to what it has just sent gets lost, and the connection with it.
+    /// Loses the reply to the next command. The outage is long enough for the client to give up the connection.
     fn lose_the_reply(&self) {
         let (process, world) = (self.clone(), self.test.world.clone());
         self.test.world.spawn(async move {
-            // The command is under way for 1 ms.
+            // The command is in flight for 1 ms.
             world.sleep(Duration::from_micros(500)).await;
             process.link(|link| link.silent = true);
             world.sleep(ms(150)).await;
@@ -160,19 +164,19 @@ impl Process {
 
 #[test]
 fn c1_lease_starts_when_the_client_takes_over_its_unanswered_attempt() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (a, b) = (test.process().await, test.process().await);
         a.lose_the_reply();
-        // The checker compares the validity with the hand-outs, and with the key.
+        // The checker compares the validity with `sent_at`, and with the TTL of the key.
         let guard = a.acquire(ms(1_000)).await;
-        // Both values in one command: compared with the one, written the other.
-        let is_take_over = |words: &[String]| {
-            let value = |attempt: &str| words.iter().any(|word| word.ends_with(attempt));
-            value(".1") && value(".3")
+        // An adoption has two tokens: the old one to compare, and the new one to write.
+        let is_adoption = |words: &[String]| {
+            let token = |attempt: &str| words.iter().any(|word| word.ends_with(attempt));
+            token(".1") && token(".3")
         };
         let commands = test.executed(".1");
         assert!(
-            commands.iter().any(|(_, words, _)| is_take_over(words)),
+            commands.iter().any(|(_, words, _)| is_adoption(words)),
             "{commands:?}"
         );
         assert!(guard.remaining() > ms(880), "{:?}", guard.remaining());
@@ -185,7 +189,7 @@ fn c1_lease_starts_when_the_client_takes_over_its_unanswered_attempt() {
 
 #[test]
 fn c2_late_clean_up_does_not_delete_a_newer_lock() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
         a.link(|link| {
@@ -193,7 +197,7 @@ fn c2_late_clean_up_does_not_delete_a_newer_lock() {
             link.zombies = Some(ms(400));
         });
         drop(guard);
-        // Reply overdue at 100 ms: the clean-up arrives at 500 ms; a second one goes out before.
+        // The first clean-up times out at 100 ms and arrives at 500 ms. A second one is sent in between.
         test.world.sleep(ms(150)).await;
         a.link(|link| link.silent = false);
         let guard = a.acquire(ms(1_000)).await;
@@ -207,7 +211,7 @@ fn c2_late_clean_up_does_not_delete_a_newer_lock() {
 
 #[test]
 fn c3_lost_lock_stays_taken_while_its_work_stops() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (a, b) = (test.process().await, test.process().await);
         let guard = a.acquire(ms(3_000)).await;
         a.link(|link| link.silent = true);
@@ -215,7 +219,7 @@ fn c3_lost_lock_stays_taken_while_its_work_stops() {
         assert!(matches!(lost.cause, Cause::Expired { .. }));
         assert!(guard.stop_window(&lost) > ms(600));
         a.link(|link| link.silent = false);
-        // The network is well, the server within reach, and the work not done yet.
+        // The server is reachable again, but the guard still exists.
         test.world.sleep(ms(300)).await;
         assert!(b.try_acquire(ms(3_000)).await.is_none());
         drop(guard);
@@ -223,14 +227,14 @@ fn c3_lost_lock_stays_taken_while_its_work_stops() {
         let guard = b
             .try_acquire(ms(3_000))
             .await
-            .expect("cleared once the guard is gone");
+            .expect("the key is deleted after the guard is dropped");
         guard.release().await.unwrap();
     });
 }
 
 #[test]
 fn c4_late_acquire_does_not_hide_a_loss() {
-    play(|test| async move {
+    simulate(|test| async move {
         let (a, b) = (test.process().await, test.process().await);
         a.link(|link| {
             link.silent = true;
@@ -241,7 +245,7 @@ fn c4_late_acquire_does_not_hide_a_loss() {
             world.sleep(ms(120)).await;
             link.link(|link| link.silent = false);
         });
-        // The first attempt is under way until 400 ms; the second wins.
+        // The first attempt is in flight until 400 ms. The second one gets the lock.
         let guard = a.acquire(ms(3_000)).await;
         assert!(test.executed(".1").is_empty());
         test.checker.broke(Assumption::A6, Scope::Name("n"));
@@ -264,23 +268,26 @@ fn c4_late_acquire_does_not_hide_a_loss() {
         );
         drop(guard);
         test.world.sleep(ms(50)).await;
-        assert!(test.server.keys().is_empty(), "every attempt is cleared");
+        assert!(
+            test.server.keys().is_empty(),
+            "the tokens of all attempts should be deleted"
+        );
     });
 }
 
 #[test]
 fn s2_received_reply_is_processed_before_the_lock_is_given_up() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(3_000)).await;
-        // The first look at the key is over by then.
+        // Wait until the holder has started to watch its key.
         test.world.sleep(ms(300)).await;
         let before = test.server.executed_count();
         while test.server.executed_count() == before {
             test.world.sleep(Duration::from_micros(100)).await;
         }
-        // The renewal near 600 ms is executed; its answer comes while the process stands still. It wakes up
-        // after the give-up at 2 s, and before the end of validity at 2.7 s.
+        // The renewal at about 600 ms was executed, and its reply arrives while the process is paused. The process resumes after the time
+        // to give up (2 s), but before the validity ends (2.7 s).
         a.machine.pause();
         test.world.sleep(ms(1_700)).await;
         a.machine.resume();
@@ -294,14 +301,14 @@ fn s2_received_reply_is_processed_before_the_lock_is_given_up() {
 
 #[test]
 fn s5d_command_stuck_in_a_dead_connection_is_never_delivered() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         a.link(|link| link.silent = true);
         let (ask, request) = a.ask(Want::wait(ms(1_000), ms(300)));
         let error = request.acquire().await.unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
         ask.failed(&error);
-        // The attempt was written; its connection is dead since 100 ms. Now the network delivers what it still has.
+        // The client wrote the attempt, and gave up the connection at 100 ms. Now the network delivers any bytes that it still has.
         a.link(|link| link.silent = false);
         test.world.sleep(ms(500)).await;
         let attempts = test.executed("NX");
@@ -311,23 +318,23 @@ fn s5d_command_stuck_in_a_dead_connection_is_never_delivered() {
 
 #[test]
 fn s5c_late_renewal_does_not_shorten_the_lease() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(2_000)).await;
-        let value = test.server.keys()[0].1.clone();
+        let token = test.server.keys()[0].1.clone();
         test.world.sleep(ms(200)).await;
         a.link(|link| {
             link.silent = true;
             link.zombies = Some(ms(700));
         });
-        // A renewal is stuck, overdue, and executed after those of the next connection.
+        // A renewal is delayed and times out. It is executed after the renewals of the next connection.
         test.world.sleep(ms(400)).await;
         a.link(|link| link.silent = false);
         test.world.sleep(ms(3_000)).await;
         assert!(test.world.counts().zombies > 0);
         assert!(guard.is_held());
         guard.release().await.unwrap();
-        let writes = test.executed(&value);
+        let writes = test.executed(&token);
         let lengths = writes
             .iter()
             .filter(|(_, words, _)| words.iter().any(|word| word == "2000"));
@@ -337,7 +344,7 @@ fn s5c_late_renewal_does_not_shorten_the_lease() {
 
 #[test]
 fn m3_partly_sent_command_is_completed_or_its_connection_is_aborted() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         for taken in [1, 7, 40, 90] {
             a.link(|link| {
@@ -359,7 +366,6 @@ fn m3_partly_sent_command_is_completed_or_its_connection_is_aborted() {
     });
 }
 
-/// True when one poll does not finish it.
 async fn is_pending_after_one_poll<F: Future + Unpin>(future: &mut F) -> bool {
     std::future::poll_fn(|cx| {
         let poll = std::pin::Pin::new(&mut *future).poll(cx);
@@ -370,7 +376,7 @@ async fn is_pending_after_one_poll<F: Future + Unpin>(future: &mut F) -> bool {
 
 #[test]
 fn m4_release_is_retried_until_the_key_must_have_expired() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
         let start = test.world.now();
@@ -379,7 +385,7 @@ fn m4_release_is_retried_until_the_key_must_have_expired() {
             async move { world.sleep(at.saturating_sub(world.now())).await }
         };
         until(150).await;
-        // The renewals near 200 ms are executed, and their answers lost: the key outlives what the client believes.
+        // The renewal at about 200 ms is executed, but its reply is lost. So the key lives longer than the client knows.
         a.link(|link| link.deaf = true);
         guard.lost().await;
         drop(guard);
@@ -397,7 +403,7 @@ fn m4_release_is_retried_until_the_key_must_have_expired() {
 
 #[test]
 fn m6_grant_with_little_time_left_is_renewed_before_it_is_returned() {
-    play(|test| async move {
+    simulate(|test| async move {
         let machine = test.world.client();
         let config = Config::from_url("redis://db")
             .unwrap()
@@ -422,7 +428,7 @@ fn m6_grant_with_little_time_left_is_renewed_before_it_is_returned() {
 
 #[test]
 fn m6_no_lock_is_granted_when_replies_take_longer_than_the_lease() {
-    play(|test| async move {
+    simulate(|test| async move {
         let machine = test.world.client();
         let config = Config::from_url("redis://db")
             .unwrap()
@@ -457,7 +463,7 @@ fn m6_no_lock_is_granted_when_replies_take_longer_than_the_lease() {
 
 #[test]
 fn m7_lock_is_kept_while_the_server_is_out_of_memory() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
         test.server.server_mode(ServerMode::OutOfMemory);
@@ -470,7 +476,7 @@ fn m7_lock_is_kept_while_the_server_is_out_of_memory() {
 
 #[test]
 fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         let mut guards = Vec::new();
         for name in ["x", "y", "z"] {
@@ -480,7 +486,7 @@ fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
             let lock = a.locks.lock(name).options(ask.options()).acquire().await;
             guards.push(ask.acquired(lock.unwrap()));
         }
-        // A reset, and a server that is a replica for a moment.
+        // First the connection is reset. Then the server is read-only for a moment.
         for replica in [false, true] {
             let before = test.world.now();
             if replica {
@@ -495,7 +501,7 @@ fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
                 let commands = test.executed(name);
                 let renewed = commands
                     .iter()
-                    .any(|(at, _, answer)| *at > before && !answer.starts_with("Error"));
+                    .any(|(at, _, result)| *at > before && !result.starts_with("Error"));
                 assert!(renewed, "{name} {replica}: {commands:?}");
             }
         }
@@ -507,10 +513,10 @@ fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
 
 #[test]
 fn s2_buffered_reply_does_not_revive_an_expired_lock() {
-    play(|test| async move {
+    simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
-        // From 180 ms on a renewal is due; its answer takes a while, and finds the process asleep.
+        // A renewal is due from 180 ms on. Its reply is slow, and arrives while the process is paused.
         a.link(|link| link.latency = (ms(30), ms(30)));
         let renewed = |test: &TestContext| test.executed("1000").len() > 1;
         while !renewed(&test) {
@@ -534,23 +540,23 @@ fn s2_buffered_reply_does_not_revive_an_expired_lock() {
 
 #[test]
 fn s6_client_with_a_fast_clock_still_deletes_its_key() {
-    for server_model in DIALECTS {
+    for server_model in SERVER_MODELS {
         let mut sim = Sim::new(1);
         let world = sim.world();
         let server = world.server("db", server_model);
-        // Within the margin of a tenth.
+        // A drift of 8 % is within the margin of 10 %.
         let client = world.client_with_drift(80_000);
         sim.block_on(async move {
             let config = Config::from_url("redis://db").unwrap();
             let config = config.max_reconnect_delay(ms(10));
             let locks = client.connect_config(&config).await.unwrap();
             let lock = locks.lock("n").lease(ms(2_000)).acquire().await.unwrap();
-            // The last renewal is executed; its connection is cut at once, and nothing can be reached.
+            // Right after the last renewal, the server becomes unreachable.
             lock.renew_now().await.unwrap();
             client.link(&server, |link| link.refuses = true);
             client.cut(&server);
             drop(lock);
-            // One lease by the client's clock is over, by the server's it is not.
+            // The lease has ended by the client's clock, but not by the server's clock.
             world.sleep(ms(1_900)).await;
             assert_eq!(server.keys().len(), 1);
             client.link(&server, |link| link.refuses = false);

@@ -1,4 +1,4 @@
-//! Locks that several can hold, on the whole client in the simulated world.
+//! Tests of shared locks and semaphores, with the whole client in the simulation.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,7 +10,7 @@ const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// No lease ends while a test lasts.
+/// Long enough that no lease expires during a test.
 const LONG: Duration = Duration::from_secs(600);
 
 struct TestContext {
@@ -23,7 +23,7 @@ struct Process {
     locks: Locks,
 }
 
-fn play<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
+fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
     for server_model in ServerModel::ALL {
         for seed in 0..5 {
             let mut sim = Sim::new(seed);
@@ -35,7 +35,7 @@ fn play<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F
 }
 
 impl TestContext {
-    /// A client that asks for nothing by itself but to keep its place.
+    /// Connects a client that does not poll. Its waiters only send heartbeats.
     async fn process(&self) -> Process {
         let machine = self.world.client();
         machine.link(&self.server, |link| link.latency = (ms(1), ms(1)));
@@ -47,12 +47,12 @@ impl TestContext {
         Process { machine, locks }
     }
 
-    /// The answer to what a process sends next gets lost, and the connection with it.
-    fn lose_answer(&self, process: &Process) {
+    /// Loses the reply to the next command of a process. The outage is long enough for the client to give up the connection.
+    fn lose_the_reply(&self, process: &Process) {
         let (machine, server) = (process.machine.clone(), self.server.clone());
         let world = self.world.clone();
         self.world.clone().spawn(async move {
-            // The command is under way for 1 ms.
+            // The command is in flight for 1 ms.
             world.sleep(Duration::from_micros(500)).await;
             machine.link(&server, |link| link.silent = true);
             world.sleep(ms(150)).await;
@@ -70,10 +70,10 @@ impl Process {
 
 #[test]
 fn s20_unanswered_attempt_does_not_keep_a_second_permit() {
-    play(|test| async move {
+    simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let _held = a.permit(2).acquire().await.unwrap();
-        test.lose_answer(&b);
+        test.lose_the_reply(&b);
         let lock = b.permit(2).acquire().await.unwrap();
         assert!(lock.is_held());
     });
@@ -81,12 +81,12 @@ fn s20_unanswered_attempt_does_not_keep_a_second_permit() {
 
 #[test]
 fn s20_attempt_executed_twice_takes_only_one_permit() {
-    play(|test| async move {
+    simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let _held = a.permit(2).acquire().await.unwrap();
         test.server.repeat_commands(1);
         let lock = b.permit(2).try_acquire().await.unwrap().acquired();
-        lock.expect("there is room").release().await.unwrap();
+        lock.expect("a permit is free").release().await.unwrap();
         let lock = a.permit(2).try_acquire().await.unwrap().acquired();
         assert!(lock.is_some());
     });
@@ -94,7 +94,7 @@ fn s20_attempt_executed_twice_takes_only_one_permit() {
 
 #[test]
 fn s20_limit_of_a_holder_applies_while_it_renews() {
-    play(|test| async move {
+    simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let lease = ms(500);
         let _first = a.permit(2).lease(lease).acquire().await.unwrap();
@@ -107,7 +107,7 @@ fn s20_limit_of_a_holder_applies_while_it_renews() {
 
 #[test]
 fn s7_shared_lock_survives_a_repeated_or_unanswered_token_rotation() {
-    play(|test| async move {
+    simulate(|test| async move {
         let process = test.process().await;
         let lock = process
             .permit(2)
@@ -118,7 +118,7 @@ fn s7_shared_lock_survives_a_repeated_or_unanswered_token_rotation() {
             .unwrap();
         test.server.repeat_commands(1);
         lock.renew_now().await.unwrap();
-        test.lose_answer(&process);
+        test.lose_the_reply(&process);
         let _ = lock.renew_now().await;
         test.world.sleep(ms(500)).await;
         lock.renew_now().await.unwrap();
@@ -126,10 +126,10 @@ fn s7_shared_lock_survives_a_repeated_or_unanswered_token_rotation() {
     });
 }
 
-/// The server tells a process nothing of a key after that process has written it, until it reads it again.
+/// After a process has written a key, it gets no notifications for the key until it reads the key again.
 #[test]
 fn s9_waiter_is_woken_after_its_own_process_renewed_a_permit() {
-    play(|test| async move {
+    simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let own = a.permit(2).acquire().await.unwrap();
         let other = b.permit(2).acquire().await.unwrap();
@@ -149,10 +149,10 @@ fn s9_waiter_is_woken_after_its_own_process_renewed_a_permit() {
     });
 }
 
-/// Its lease would have ended, but not its place in the queue.
+/// The outage is longer than the lease of the lock, but shorter than the waiter lease.
 #[test]
 fn s6_waiter_that_gives_up_during_an_outage_leaves_the_queue_afterwards() {
-    play(|test| async move {
+    simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let held = a.permit(1).acquire().await.unwrap();
         let waiting = b.permit(2).lease(ms(500)).wait(ms(100)).acquire();

@@ -1,4 +1,4 @@
-//! Random histories, and that the checker would cry if a promise were broken.
+//! Runs random histories, and tests that the checker detects violated guarantees.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tenure_sim::{Client, ServerHandle, ServerModel, Sim, core_level, history};
 
 #[test]
 fn random_histories_violate_no_guarantee() {
-    let mut met = BTreeSet::new();
+    let mut injected = BTreeSet::new();
     for seed in 0..400 {
         let report = history::run(seed, false);
         assert!(
@@ -18,17 +18,17 @@ fn random_histories_violate_no_guarantee() {
             report.violations
         );
         assert_eq!(report.lacks(), None, "seed {seed}");
-        met.extend(report.faults.into_keys());
+        injected.extend(report.faults.into_keys());
     }
     assert!(
-        history::faults().all(|fault| met.contains(&fault)),
-        "{met:?}"
+        history::faults().all(|fault| injected.contains(&fault)),
+        "{injected:?}"
     );
 }
 
 #[test]
 fn random_histories_of_the_state_machine_violate_no_guarantee() {
-    let mut met = BTreeSet::new();
+    let mut injected = BTreeSet::new();
     for seed in 0..1_500 {
         let report = core_level::run(seed, false);
         assert!(
@@ -37,10 +37,13 @@ fn random_histories_of_the_state_machine_violate_no_guarantee() {
             report.violations
         );
         assert_eq!(report.lacks(), None, "seed {seed}");
-        met.extend(report.faults.into_keys());
+        injected.extend(report.faults.into_keys());
     }
     let faults = core_level::FAULTS;
-    assert!(faults.iter().all(|fault| met.contains(fault)), "{met:?}");
+    assert!(
+        faults.iter().all(|fault| injected.contains(fault)),
+        "{injected:?}"
+    );
 }
 
 #[test]
@@ -48,12 +51,15 @@ fn same_seed_gives_an_identical_history() {
     for seed in 0..12 {
         let (once, again) = (history::run(seed, true), history::run(seed, true));
         assert!(!once.trace.is_empty());
-        assert!(once.trace == again.trace, "seed {seed} went another way");
+        assert!(
+            once.trace == again.trace,
+            "seed {seed} gave a different trace"
+        );
         let (once, again) = (core_level::run(seed, true), core_level::run(seed, true));
         assert!(!once.trace.is_empty());
         assert!(
             once.trace == again.trace,
-            "seed {seed} of the machine went another way"
+            "seed {seed} gave a different trace of the state machine"
         );
     }
 }
@@ -65,7 +71,7 @@ async fn connect(checker: &Checker, client: &Client, server: &ServerHandle) -> L
     client.connect_config(&config).await.unwrap()
 }
 
-/// Two clients get the same name because the server forgot the first one. Gives what the checker says to that.
+/// Two clients get the same lock, because the server loses its data. Returns the violations.
 fn both_hold(assumed: Assumptions) -> Vec<String> {
     let mut sim = Sim::new(3);
     let world = sim.world();
@@ -98,31 +104,33 @@ fn both_hold(assumed: Assumptions) -> Vec<String> {
             .unwrap();
         let new = ask.acquired(lock);
         assert!(old.is_held() && new.is_held());
-        let said = checker.violations();
+        let violations = checker.violations();
         drop((old, new));
         checker.finish();
-        said
+        violations
     })
 }
 
 #[test]
 fn checker_reports_two_holders_after_unexpected_data_loss() {
-    let said = both_hold(Assumptions::ALL);
+    let violations = both_hold(Assumptions::ALL);
     assert!(
-        said.iter().any(|text| text.contains("is held by requests")),
-        "{said:?}"
+        violations
+            .iter()
+            .any(|text| text.contains("is held by requests")),
+        "{violations:?}"
     );
 }
 
 #[test]
 fn checker_accepts_two_holders_after_expected_data_loss() {
-    let said = both_hold(Assumptions::ALL.without(Assumption::A3));
-    assert!(said.is_empty(), "{said:?}");
+    let violations = both_hold(Assumptions::ALL.without(Assumption::A3));
+    assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// A client that wants so many replicas to confirm its lock, while the checker believes that it wants `said`. Then a replica
-/// is promoted that has it, or one that does not. Gives what the checker says to that.
-fn promoted(said: Option<u8>, really: u8, lags: bool) -> Vec<String> {
+/// Acquires a lock with `actual` replicas, while the checker expects `declared`. Then promotes a replica, which does not have the lock if
+/// it `lags`. Returns the violations.
+fn promoted(declared: Option<u8>, actual: u8, lags: bool) -> Vec<String> {
     let mut sim = Sim::new(7);
     let world = sim.world();
     let server = world.server("db", ServerModel::Redis8);
@@ -133,13 +141,13 @@ fn promoted(said: Option<u8>, really: u8, lags: bool) -> Vec<String> {
     sim.block_on(async move {
         let locks = connect(&checker, &client, &server).await;
         let want = Want {
-            replicas: said.map(|count| (count, Duration::from_millis(500))),
+            replicas: declared.map(|count| (count, Duration::from_millis(500))),
             ..Want::a_try(Duration::from_secs(5))
         };
         let empty = server.snapshot();
         let ask = checker.ask(&client, "n", want);
         ask.begun(false);
-        let options = ask.options().replicas(really, Duration::from_millis(500));
+        let options = ask.options().replicas(actual, Duration::from_millis(500));
         let request = locks.lock("n").options(options);
         let guard = ask.acquired(request.acquire().await.unwrap());
         checker.promoted();
@@ -148,10 +156,10 @@ fn promoted(said: Option<u8>, really: u8, lags: bool) -> Vec<String> {
         checker.probe();
         world.sleep(Duration::from_millis(100)).await;
         checker.probe();
-        let said = checker.violations();
+        let violations = checker.violations();
         drop(guard);
         checker.finish();
-        said
+        violations
     })
 }
 
@@ -159,20 +167,25 @@ fn promoted(said: Option<u8>, really: u8, lags: bool) -> Vec<String> {
 fn s16_checker_reports_a_confirmed_lock_that_a_promotion_loses() {
     assert_eq!(promoted(Some(1), 1, false), Vec::<String>::new());
     assert_eq!(promoted(None, 1, true), Vec::<String>::new());
-    let said = promoted(Some(1), 1, true);
+    let violations = promoted(Some(1), 1, true);
     assert!(
-        said.iter().any(|text| text.contains("the server has []")),
-        "{said:?}"
+        violations
+            .iter()
+            .any(|text| text.contains("the server has []")),
+        "{violations:?}"
     );
 }
 
 #[test]
 fn s16_checker_reports_a_grant_with_too_few_confirmations() {
-    let said = promoted(Some(2), 1, false);
-    assert!(said[0].contains("that replicas confirmed"), "{said:?}");
+    let violations = promoted(Some(2), 1, false);
+    assert!(
+        violations[0].contains("that replicas confirmed"),
+        "{violations:?}"
+    );
 }
 
-/// A client whose clock is far too slow believes in a lease that the server has let expire, and somebody else has the name.
+/// A client with a very slow clock still relies on an expired lock, which another client has acquired. Returns the violations.
 fn slow_clock(assumed: Assumptions) -> Vec<String> {
     let mut sim = Sim::new(4);
     let world = sim.world();
@@ -193,26 +206,28 @@ fn slow_clock(assumed: Assumptions) -> Vec<String> {
         let request = other.lock("n").options(ask.options());
         let new = ask.acquired(request.acquire().await.unwrap());
         assert!(old.is_held() && new.is_held());
-        let said = checker.violations();
+        let violations = checker.violations();
         drop((old, new));
         checker.finish();
-        said
+        violations
     })
 }
 
 #[test]
 fn checker_accepts_a_slow_clock_only_without_the_clock_assumption() {
-    let said = slow_clock(Assumptions::ALL);
+    let violations = slow_clock(Assumptions::ALL);
     assert!(
-        said.iter().any(|text| text.contains("is held by requests")),
-        "{said:?}"
+        violations
+            .iter()
+            .any(|text| text.contains("is held by requests")),
+        "{violations:?}"
     );
-    let said = slow_clock(Assumptions::ALL.without(Assumption::A2));
-    assert!(said.is_empty(), "{said:?}");
+    let violations = slow_clock(Assumptions::ALL.without(Assumption::A2));
+    assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// A hold in a world where nothing goes wrong but `really`, while the checker is told of an outage of `said`.
-fn outage(really: Duration, said: Duration) -> Vec<String> {
+/// Holds a lock during an outage of length `actual`, while the checker expects one of length `declared`. Returns the violations.
+fn outage(actual: Duration, declared: Duration) -> Vec<String> {
     let mut sim = Sim::new(5);
     let world = sim.world();
     let server = world.server("db", ServerModel::Redis8);
@@ -225,21 +240,21 @@ fn outage(really: Duration, said: Duration) -> Vec<String> {
         ask.begun(false);
         let request = locks.lock("n").options(ask.options());
         let guard = ask.acquired(request.acquire().await.unwrap());
-        let ends = world.now() + really.max(said);
-        client.link(&server, |link| link.silent = !really.is_zero());
+        let ends = world.now() + actual.max(declared);
+        client.link(&server, |link| link.silent = !actual.is_zero());
         checker.outage_begins(Some(&client));
-        let (told, mut over) = (world.now() + said, false);
+        let (declared_end, mut over) = (world.now() + declared, false);
         while world.now() < ends {
             world.sleep(Duration::from_millis(5)).await;
             checker.probe();
-            if world.now() >= told && !std::mem::replace(&mut over, true) {
+            if world.now() >= declared_end && !std::mem::replace(&mut over, true) {
                 checker.outage_ends();
             }
         }
-        let said = checker.violations();
+        let violations = checker.violations();
         drop(guard);
         checker.finish();
-        said
+        violations
     })
 }
 
@@ -248,14 +263,17 @@ fn s7_checker_reports_a_loss_that_does_not_match_the_outage() {
     let ms = Duration::from_millis;
     assert_eq!(outage(ms(900), ms(900)), Vec::<String>::new());
     assert_eq!(outage(ms(2_500), ms(2_500)), Vec::<String>::new());
-    let said = outage(ms(2_500), ms(900));
-    assert!(said[0].contains("ended a hold"), "{said:?}");
-    let said = outage(ms(0), ms(2_500));
-    assert!(said[0].contains("did not end the hold"), "{said:?}");
+    let violations = outage(ms(2_500), ms(900));
+    assert!(violations[0].contains("ended a hold"), "{violations:?}");
+    let violations = outage(ms(0), ms(2_500));
+    assert!(
+        violations[0].contains("did not end the hold"),
+        "{violations:?}"
+    );
 }
 
-/// A client that is not told waits for a name that gets free, or holds one that is deleted. Gives what the checker says.
-fn untold(holds: bool, told: bool) -> Vec<String> {
+/// Deletes the key of a client that `holds` the lock, or releases the lock for which it waits. Returns the violations.
+fn change_key(holds: bool, has_notifications: bool) -> Vec<String> {
     let mut sim = Sim::new(6);
     let world = sim.world();
     let server = world.server("db", ServerModel::Redis8);
@@ -267,7 +285,11 @@ fn untold(holds: bool, told: bool) -> Vec<String> {
         let first = connect(&checker, &a, &server).await;
         let config = Config::from_url("redis://db").unwrap();
         let config = config.observe(checker.observer(&b));
-        let config = if told { config } else { config.polling_only() };
+        let config = if has_notifications {
+            config
+        } else {
+            config.polling_only()
+        };
         let second = b.connect_config(&config).await.unwrap();
         let (machine, holder) = if holds { (&b, &second) } else { (&a, &first) };
         let ask = checker.ask(machine, "n", Want::a_try(Duration::from_secs(5)));
@@ -306,22 +328,24 @@ fn untold(holds: bool, told: bool) -> Vec<String> {
 
 #[test]
 fn s9_checker_reports_a_waiter_that_is_not_woken() {
-    let said = untold(false, false);
+    let violations = change_key(false, false);
     assert!(
-        said.iter().any(|text| text.contains("makes no attempt")),
-        "{said:?}"
+        violations
+            .iter()
+            .any(|text| text.contains("makes no attempt")),
+        "{violations:?}"
     );
-    let said = untold(false, true);
-    assert!(said.is_empty(), "{said:?}");
+    let violations = change_key(false, true);
+    assert!(violations.is_empty(), "{violations:?}");
 }
 
 #[test]
 fn s9_checker_reports_a_loss_that_the_holder_learns_late() {
-    let said = untold(true, false);
+    let violations = change_key(true, false);
     assert!(
-        said.iter().any(|text| text.contains("is not told")),
-        "{said:?}"
+        violations.iter().any(|text| text.contains("is not told")),
+        "{violations:?}"
     );
-    let said = untold(true, true);
-    assert!(said.is_empty(), "{said:?}");
+    let violations = change_key(true, true);
+    assert!(violations.is_empty(), "{violations:?}");
 }

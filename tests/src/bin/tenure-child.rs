@@ -1,7 +1,6 @@
-//! A program that uses a lock and ends, one way or another: the rows of the table of outcomes that are about a whole
-//! process run it. `tenure-child HOW URL NAME`.
+//! A program that acquires a lock and then ends in a given way. The tests in `rows` run it when they need a whole process.
 //!
-//! It says `held` once it holds the lock, and goes on when it is told anything, or nothing more, on its input.
+//! Usage: `tenure-child MODE URL NAME`. It prints `held` when it has the lock. It continues when it reads a line, or when its input ends.
 
 use std::io::{self, BufRead as _, Write as _};
 use std::process::ExitCode;
@@ -15,44 +14,43 @@ const LONG: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [how, url, name] = &arguments[..] else {
+    let [mode, url, name] = &arguments[..] else {
         return ExitCode::from(64);
     };
-    match how.as_str() {
-        "end" => end(&one_thread(), url, name),
-        "end-of-threads" => end(&threads(), url, name),
-        "after-runtime" => after_runtime(one_thread(), url, name),
-        "after-runtime-of-threads" => after_runtime(threads(), url, name),
-        "panic" => panics(&one_thread(), url, name),
-        "panic-of-threads" => panics(&threads(), url, name),
-        "panic-in-a-task" => panics_in_a_task(&threads(), url, name),
-        "sleep" => sleeps(&one_thread(), url, name),
-        "queue" => queues(&one_thread(), url, name),
+    match mode.as_str() {
+        "end" => end(&current_thread_runtime(), url, name),
+        "end-of-threads" => end(&multi_thread_runtime(), url, name),
+        "after-runtime" => after_runtime(current_thread_runtime(), url, name),
+        "after-runtime-of-threads" => after_runtime(multi_thread_runtime(), url, name),
+        "panic" => panics(&current_thread_runtime(), url, name),
+        "panic-of-threads" => panics(&multi_thread_runtime(), url, name),
+        "panic-in-a-task" => panics_in_a_task(&multi_thread_runtime(), url, name),
+        "sleep" => sleeps(&current_thread_runtime(), url, name),
+        "queue" => queues(&current_thread_runtime(), url, name),
         _ => return ExitCode::from(64),
     }
     ExitCode::SUCCESS
 }
 
-fn one_thread() -> Runtime {
+fn current_thread_runtime() -> Runtime {
     let mut builder = Builder::new_current_thread();
     builder.enable_all().build().expect("a runtime")
 }
 
-fn threads() -> Runtime {
+fn multi_thread_runtime() -> Runtime {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(2).enable_all();
     builder.build().expect("a runtime")
 }
 
-fn say(what: &str) {
+fn print_line(line: &str) {
     let mut output = io::stdout().lock();
-    writeln!(output, "{what}")
+    writeln!(output, "{line}")
         .and_then(|()| output.flush())
         .ok();
 }
 
-/// Waits for a line.
-fn listen() -> String {
+fn read_line() -> String {
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line).ok();
     line.trim().to_owned()
@@ -66,16 +64,16 @@ async fn hold(url: &str, name: &str) -> (Locks, Lock) {
         .acquire()
         .await
         .expect("a lock");
-    say("held");
+    print_line("held");
     (locks, lock)
 }
 
-/// A hundred tasks that wait for the lock, each for its turn, once it is told to go.
+/// After a line of input, starts 100 tasks. Each of them acquires and releases the lock.
 fn queues(runtime: &Runtime, url: &str, name: &str) {
     runtime.block_on(async {
         let locks = tenure_tokio::connect(url).await.expect("a connection");
-        say("connected");
-        tokio::task::spawn_blocking(listen).await.ok();
+        print_line("connected");
+        tokio::task::spawn_blocking(read_line).await.ok();
         let mut waiting = tokio::task::JoinSet::new();
         for _ in 0..100 {
             let acquiring = locks.lock(name).acquire();
@@ -87,29 +85,29 @@ fn queues(runtime: &Runtime, url: &str, name: &str) {
         while let Some(ended) = waiting.join_next().await {
             ended.expect("no panic");
         }
-        say("done");
+        print_line("done");
         locks.close().await;
     });
 }
 
-/// As `#[tokio::main]` does it: the guard is dropped when the future of `main` ends.
+/// Drops the guard when the main future ends, as in a program with `#[tokio::main]`.
 fn end(runtime: &Runtime, url: &str, name: &str) {
     runtime.block_on(async {
         let (_locks, _lock) = hold(url, name).await;
-        listen();
+        read_line();
     });
 }
 
 fn after_runtime(runtime: Runtime, url: &str, name: &str) {
     let (_locks, _lock) = runtime.block_on(hold(url, name));
-    listen();
+    read_line();
     drop(runtime);
 }
 
 fn panics(runtime: &Runtime, url: &str, name: &str) {
     runtime.block_on(async {
         let (_locks, _lock) = hold(url, name).await;
-        panic!("as {} said", listen());
+        panic!("panic requested by {}", read_line());
     });
 }
 
@@ -117,46 +115,46 @@ fn panics_in_a_task(runtime: &Runtime, url: &str, name: &str) {
     let (url, name) = (url.to_owned(), name.to_owned());
     let ended = runtime.block_on(runtime.spawn(async move {
         let (_locks, _lock) = hold(&url, &name).await;
-        panic!("as {} said", listen());
+        panic!("panic requested by {}", read_line());
     }));
-    // The panic is the task's own, and reaches whoever waits for it.
+    // Pass the panic of the task on to the main thread.
     std::panic::resume_unwind(ended.expect_err("it panics").into_panic());
 }
 
-/// Says what it is told and, when it is asked, whether it holds the lock.
-struct Saying;
+/// Prints renewals and losses.
+struct EventPrinter;
 
-impl Observer for Saying {
+impl Observer for EventPrinter {
     fn event(&self, event: &Event<'_>) {
         match event {
-            Event::Renewed { .. } => say("renewed"),
+            Event::Renewed { .. } => print_line("renewed"),
             Event::Lost { lost, .. } => match lost.cause {
-                Cause::Expired { late_by } => say(&format!("lost {}", late_by.as_millis())),
-                cause => say(&format!("lost to {cause:?}")),
+                Cause::Expired { late_by } => print_line(&format!("lost {}", late_by.as_millis())),
+                cause => print_line(&format!("lost to {cause:?}")),
             },
             _ => {}
         }
     }
 }
 
-/// A lock with a lease of 2 s, renewed by a driver on the one thread. Another listens.
+/// Holds a lock with a lease of 2 s. For each input line `check`, a second thread prints whether the lock is held.
 fn sleeps(runtime: &Runtime, url: &str, name: &str) {
     let options = LockOptions::new().lease(Duration::from_secs(2));
     let config = Config::from_url(url).expect("a URL");
-    let config = config.defaults_for_locks(options).observe(Saying);
+    let config = config.defaults_for_locks(options).observe(EventPrinter);
     runtime.block_on(async {
         let locks = tenure_tokio::connect_config(&config)
             .await
             .expect("a connection");
         let lock = locks.acquire(name).await.expect("a lock");
-        say("held");
+        print_line("held");
         let held = lock.held();
-        let listening = tokio::task::spawn_blocking(move || {
-            while listen() == "look" {
-                say(if held.is_held() { "yes" } else { "no" });
+        let reader = tokio::task::spawn_blocking(move || {
+            while read_line() == "check" {
+                print_line(if held.is_held() { "yes" } else { "no" });
             }
         });
-        listening.await.ok();
+        reader.await.ok();
         drop(lock);
         locks.close().await;
     });

@@ -1,4 +1,4 @@
-//! What the caller does: drop a future or a guard, end a runtime, sleep.
+//! Outcomes that the caller causes: it drops a guard, shuts a runtime down, or is suspended.
 
 use std::future::Future as _;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -13,7 +13,7 @@ use tenure_client::{Acquire, Cause, Error, Lock, Locks};
 use tokio::runtime::{Builder, Runtime};
 
 use super::Test;
-use crate::tenure::{LONG, Observed, Tenure, Watch, key_of};
+use crate::tenure::{CommandLog, LONG, Observed, TestClient, key_of};
 use crate::{Client, Failure, Proxy, Server, ServerKind, Side, eventually};
 
 pub(super) const ALL: &[(&str, Test)] = &[
@@ -22,27 +22,33 @@ pub(super) const ALL: &[(&str, Test)] = &[
         "guard-dropped-after-the-runtime-ended",
         after_the_runtime_ended,
     ),
-    ("runtime-ended-under-living-locks", under_living_locks),
+    (
+        "runtime-ended-under-living-locks",
+        runtime_ended_with_locks_in_use,
+    ),
     ("process-slept-past-the-lease", slept_past_the_lease),
 ];
 
 const NAME: &str = "orders";
 const MINUTE: Duration = Duration::from_secs(60);
-/// A round trip, on a machine that has much else to do.
+/// Enough for a round trip on a busy machine.
 const SOON: Duration = Duration::from_secs(5);
-/// How often what depends on a race is done.
-const TIMES: usize = 20;
+/// How often a test that depends on a race is repeated.
+const ROUNDS: usize = 20;
 
-/// Polls a future once, as an executor would that then forgets it.
-fn poll(future: &mut Pin<Box<Acquire>>) -> Poll<Result<Lock, Error>> {
+fn poll_once(future: &mut Pin<Box<Acquire>>) -> Poll<Result<Lock, Error>> {
     future.as_mut().poll(&mut Task::from_waker(Waker::noop()))
 }
 
-/// The key goes, long before its TTL.
-fn goes(client: &mut Client, key: &str) -> Result<(), Failure> {
+/// Checks that the key is deleted long before it would expire.
+fn wait_until_deleted(client: &mut Client, key: &str) -> Result<(), Failure> {
     match eventually(SOON, || matches!(client.exists(key), Ok(false))) {
         true => Ok(()),
-        false => Err(format!("the key is left, with {:?} to live", client.pttl(key)?).into()),
+        false => Err(format!(
+            "the key still exists, with a TTL of {:?}",
+            client.pttl(key)?
+        )
+        .into()),
     }
 }
 
@@ -53,35 +59,35 @@ fn at_the_end_of_main(kind: ServerKind) -> Result<(), Failure> {
     let key = key_of(NAME);
     let panics = ["panic", "panic-of-threads", "panic-in-a-task"];
     let ends = ["end", "end-of-threads"].into_iter().chain(panics);
-    for how in ends.cycle().take(TIMES) {
-        let mut program = Program::start(how, &server.url())?;
-        program.says("held")?;
+    for mode in ends.cycle().take(ROUNDS) {
+        let mut program = ChildProgram::start(mode, &server.url())?;
+        program.wait_for_line("held")?;
         assert!(client.exists(&key)?);
-        program.tell("go")?;
-        let status = program.ended()?;
-        let errors = program.complaints()?;
-        if panics.contains(&how) {
-            assert_eq!(status.code(), Some(101), "{how}: {status}");
-            assert!(errors.contains("as go said"), "{how}: {errors}");
-            assert_eq!(errors.matches("panicked").count(), 1, "{how}: {errors}");
+        program.write_line("go")?;
+        let status = program.wait_for_exit()?;
+        let errors = program.stderr()?;
+        if panics.contains(&mode) {
+            assert_eq!(status.code(), Some(101), "{mode}: {status}");
+            assert!(errors.contains("panic requested by go"), "{mode}: {errors}");
+            assert_eq!(errors.matches("panicked").count(), 1, "{mode}: {errors}");
         } else {
-            assert!(status.success(), "{how}: {errors}");
+            assert!(status.success(), "{mode}: {errors}");
         }
-        goes(&mut client, &key)?;
+        wait_until_deleted(&mut client, &key)?;
     }
-    // It does not wait for an answer either.
+    // The program ends even if the release gets no reply.
     let proxy = Proxy::start(server.addr())?;
-    let mut program = Program::start("end", &proxy.url())?;
-    program.says("held")?;
+    let mut program = ChildProgram::start("end", &proxy.url())?;
+    program.wait_for_line("held")?;
     proxy.hold(Side::ToClient);
-    program.tell("go")?;
-    assert!(program.ended()?.success());
-    goes(&mut client, &key)
+    program.write_line("go")?;
+    assert!(program.wait_for_exit()?.success());
+    wait_until_deleted(&mut client, &key)
 }
 
-/// A runtime of either kind, and a lock that is held on it.
-fn on_a_runtime(times: usize, url: &str) -> Result<(Runtime, Locks, Lock), Failure> {
-    let mut builder = match times % 2 {
+/// Acquires a lock on a new runtime, which is single-threaded in even rounds and multi-threaded in odd rounds.
+fn acquire_on_new_runtime(round: usize, url: &str) -> Result<(Runtime, Locks, Lock), Failure> {
+    let mut builder = match round % 2 {
         0 => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
@@ -98,16 +104,16 @@ fn after_the_runtime_ended(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
     let key = key_of(NAME);
-    for times in 0..TIMES {
-        let (runtime, locks, lock) = on_a_runtime(times, &server.url())?;
+    for round in 0..ROUNDS {
+        let (runtime, locks, lock) = acquire_on_new_runtime(round, &server.url())?;
         assert!(lock.is_held() && client.exists(&key)?);
         drop(runtime);
-        // Its work may go on for all anybody knows: it is told, and the key stays.
+        // The work may still be running. So the lock is reported as lost, but the key stays.
         assert!(!lock.is_held());
         assert!(matches!(lock.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Closed));
         assert!(client.exists(&key)?);
         let began = Instant::now();
-        if times % 4 < 2 {
+        if round % 4 < 2 {
             drop(lock);
             drop(locks);
         } else {
@@ -115,18 +121,18 @@ fn after_the_runtime_ended(kind: ServerKind) -> Result<(), Failure> {
             drop(lock);
         }
         assert!(began.elapsed() < SOON);
-        goes(&mut client, &key)?;
+        wait_until_deleted(&mut client, &key)?;
     }
-    for times in 0..TIMES {
-        let how = ["after-runtime", "after-runtime-of-threads"][times % 2];
-        let mut program = Program::start(how, &server.url())?;
-        program.says("held")?;
-        program.tell("go")?;
-        assert!(program.ended()?.success());
-        goes(&mut client, &key)?;
+    for round in 0..ROUNDS {
+        let mode = ["after-runtime", "after-runtime-of-threads"][round % 2];
+        let mut program = ChildProgram::start(mode, &server.url())?;
+        program.wait_for_line("held")?;
+        program.write_line("go")?;
+        assert!(program.wait_for_exit()?.success());
+        wait_until_deleted(&mut client, &key)?;
     }
-    // A socket that takes nothing: the TTL ends it, and nobody waits for that.
-    let (runtime, locks, lock) = on_a_runtime(0, &server.url())?;
+    // If the connection is closed, the key is left to expire. The drop does not wait for that.
+    let (runtime, locks, lock) = acquire_on_new_runtime(0, &server.url())?;
     client.ok(&["CLIENT", "KILL", "TYPE", "NORMAL"])?;
     let mut client = server.client()?;
     drop(runtime);
@@ -136,57 +142,60 @@ fn after_the_runtime_ended(kind: ServerKind) -> Result<(), Failure> {
     Ok(())
 }
 
-fn under_living_locks(kind: ServerKind) -> Result<(), Failure> {
+fn runtime_ended_with_locks_in_use(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
-    let mut watch = Watch::start(server)?;
+    let mut command_log = CommandLog::start(server)?;
     let mut client = server.client()?;
-    for times in 0..TIMES {
-        let (runtime, locks, lock) = on_a_runtime(times, &server.url())?;
+    for round in 0..ROUNDS {
+        let (runtime, locks, lock) = acquire_on_new_runtime(round, &server.url())?;
         let mut waiting = Box::pin(locks.acquire(NAME));
-        assert!(poll(&mut waiting).is_pending());
+        assert!(poll_once(&mut waiting).is_pending());
         let lost = pin!(lock.lost());
         drop(runtime);
         let mut task = Task::from_waker(Waker::noop());
         assert!(matches!(
-            poll(&mut waiting),
+            poll_once(&mut waiting),
             Poll::Ready(Err(Error::Closed))
         ));
         assert!(matches!(lost.poll(&mut task), Poll::Ready(lost) if lost.cause == Cause::Closed));
-        watch.forget()?;
+        command_log.clear()?;
         let tried = pin!(locks.try_acquire("another")).poll(&mut task);
         assert!(
             matches!(tried, Poll::Ready(Err(Error::Closed))),
             "{tried:?}"
         );
         let mut waited = Box::pin(locks.acquire("another"));
-        assert!(matches!(poll(&mut waited), Poll::Ready(Err(Error::Closed))));
+        assert!(matches!(
+            poll_once(&mut waited),
+            Poll::Ready(Err(Error::Closed))
+        ));
         let closed = pin!(locks.close()).poll(&mut task);
         assert!(closed.is_ready());
-        assert_eq!(watch.names("lock:another")?, [""; 0]);
+        assert_eq!(command_log.names("lock:another")?, [""; 0]);
         let released = pin!(lock.release()).poll(&mut task);
         assert!(
             matches!(released, Poll::Ready(Err(Error::Lost(lost))) if lost.cause == Cause::Closed)
         );
-        goes(&mut client, &key_of(NAME))?;
+        wait_until_deleted(&mut client, &key_of(NAME))?;
     }
     Ok(())
 }
 
 fn slept_past_the_lease(kind: ServerKind) -> Result<(), Failure> {
-    stopped(kind)?;
-    blocked(kind)
+    process_is_stopped(kind)?;
+    runtime_is_blocked(kind)
 }
 
-/// A process that is stopped; its key expires, and somebody else takes it.
-fn stopped(kind: ServerKind) -> Result<(), Failure> {
+/// The process is stopped until its key has expired. In the second round, another client then takes the lock.
+fn process_is_stopped(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
     let key = key_of(NAME);
-    let mut watch = Watch::start(server)?;
+    let mut command_log = CommandLog::start(server)?;
     for taken in [false, true] {
-        let mut program = Program::start("sleep", &server.url())?;
-        program.says("held")?;
-        program.says("renewed")?;
+        let mut program = ChildProgram::start("sleep", &server.url())?;
+        program.wait_for_line("held")?;
+        program.wait_for_line("renewed")?;
         program.signal(Signal::STOP)?;
         assert!(eventually(LONG, || matches!(
             client.exists(&key),
@@ -195,27 +204,27 @@ fn stopped(kind: ServerKind) -> Result<(), Failure> {
         if taken {
             client.set(&key, "another's", Some(MINUTE))?;
         }
-        // Long enough after give-up, at two thirds of the lease, for the lateness to show.
+        // The client should have given up at two thirds of the lease. Wait, so that `late_by` is at least 100 ms.
         thread::sleep(Duration::from_millis(100));
-        watch.forget()?;
-        program.tell("look")?;
+        command_log.clear()?;
+        program.write_line("check")?;
         program.signal(Signal::CONT)?;
-        let mut said = [program.hears()?, program.hears()?];
-        said.sort();
-        let [lost, no] = &said[..] else {
+        let mut lines = [program.read_line()?, program.read_line()?];
+        lines.sort();
+        let [lost, no] = &lines[..] else {
             unreachable!()
         };
         assert_eq!(no, "no");
         let late_by: u64 = lost.strip_prefix("lost ").ok_or(lost.as_str())?.parse()?;
         assert!(late_by >= 100, "late by {late_by} ms");
-        // The guard lives: its work may, too.
-        program.tell("look")?;
-        program.says("no")?;
-        watch.silent(&key, Duration::from_millis(600))?;
-        program.tell("end")?;
-        assert!(program.ended()?.success());
-        // Told once, and neither renewed nor told anything else.
-        assert_eq!(program.rest()?, "");
+        // The guard still exists, so the work may still be running.
+        program.write_line("check")?;
+        program.wait_for_line("no")?;
+        command_log.assert_no_commands(&key, Duration::from_millis(600))?;
+        program.write_line("end")?;
+        assert!(program.wait_for_exit()?.success());
+        // The loss was reported once, and no renewal followed.
+        assert_eq!(program.remaining_output()?, "");
         let left = client.get(&key)?;
         assert_eq!(left.as_deref(), taken.then_some(&b"another's"[..]));
         client.del(&key)?;
@@ -223,61 +232,64 @@ fn stopped(kind: ServerKind) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A runtime whose only thread sleeps; the rest of the process sees it at once.
-fn blocked(kind: ServerKind) -> Result<(), Failure> {
+/// The only thread of the runtime is blocked. Other threads still see when the validity ends.
+fn runtime_is_blocked(kind: ServerKind) -> Result<(), Failure> {
     let lease = Duration::from_secs(2);
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
     let key = key_of(NAME);
-    let mut watch = Watch::start(server)?;
-    let tenure = Tenure::connect(&server.url(), "me")?;
+    let mut command_log = CommandLog::start(server)?;
+    let tenure = TestClient::connect(&server.url(), "me")?;
     let lock = tenure.hold(NAME, lease)?;
     let held = lock.held();
     let (wake, asleep) = std::sync::mpsc::channel::<()>();
     let sleeping = tenure.spawn(async move { asleep.recv() });
-    assert!(eventually(LONG, || !held.is_held()), "for ever held");
+    assert!(
+        eventually(LONG, || !held.is_held()),
+        "the lock still counts as held"
+    );
     assert_eq!(held.remaining(), Duration::ZERO);
-    let told = |told: &Observed| told.ends_hold();
-    assert_eq!(tenure.told().count(told), 0);
+    let ends_hold = |event: &Observed| event.ends_hold();
+    assert_eq!(tenure.events().count(ends_hold), 0);
     assert!(eventually(LONG, || matches!(
         client.exists(&key),
         Ok(false)
     )));
     client.set(&key, "another's", Some(MINUTE))?;
-    watch.forget()?;
-    let renewals = tenure.told().renewals();
+    command_log.clear()?;
+    let renewals = tenure.events().renewals();
     wake.send(())?;
     let lost = tenure.lost(&held, LONG)?;
     assert!(
         matches!(lost.cause, Cause::Expired { late_by } if late_by > Duration::ZERO),
         "{lost:?}"
     );
-    watch.silent(&key, lease / 4)?;
+    command_log.assert_no_commands(&key, lease / 4)?;
     tenure.wait(sleeping)??.ok();
     assert!(matches!(tenure.wait(lock.release())?, Err(Error::Lost(again)) if again == lost));
-    assert_eq!(tenure.told().count(told), 1);
-    assert_eq!(tenure.told().renewals(), renewals);
+    assert_eq!(tenure.events().count(ends_hold), 1);
+    assert_eq!(tenure.events().renewals(), renewals);
     assert_eq!(client.get(&key)?.as_deref(), Some(&b"another's"[..]));
     client.del(&key)?;
     Ok(())
 }
 
-/// A run of the program beside this file. It is killed on drop.
+/// A running `tenure-child`. It is killed on drop.
 #[derive(Debug)]
-struct Program {
+struct ChildProgram {
     child: Child,
     input: Option<ChildStdin>,
     output: BufReader<ChildStdout>,
 }
 
-impl Program {
-    fn start(how: &str, url: &str) -> Result<Self, Failure> {
-        // Beside the folder of the test that runs.
+impl ChildProgram {
+    fn start(mode: &str, url: &str) -> Result<Self, Failure> {
+        // Cargo puts the program one folder above the test binary.
         let test = std::env::current_exe()?;
         let folder = test.ancestors().nth(2).ok_or("a test without a folder")?;
         let path = folder.join(format!("tenure-child{}", std::env::consts::EXE_SUFFIX));
         let mut child = Command::new(&path)
-            .args([how, url, NAME])
+            .args([mode, url, NAME])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -293,29 +305,28 @@ impl Program {
         })
     }
 
-    /// Its next line.
-    fn hears(&mut self) -> Result<String, Failure> {
+    fn read_line(&mut self) -> Result<String, Failure> {
         let mut line = String::new();
         self.output.read_line(&mut line)?;
         Ok(line.trim().to_owned())
     }
 
-    /// Waits for it to say this, whatever it says before.
-    fn says(&mut self, what: &str) -> Result<(), Failure> {
+    /// Reads the output until a line equals `text`.
+    fn wait_for_line(&mut self, text: &str) -> Result<(), Failure> {
         loop {
-            match self.hears()? {
-                line if line == what => return Ok(()),
+            match self.read_line()? {
+                line if line == text => return Ok(()),
                 line if line.is_empty() => {
-                    return Err(format!("it ended: {}", self.complaints()?).into());
+                    return Err(format!("the program has ended: {}", self.stderr()?).into());
                 }
                 _ => {}
             }
         }
     }
 
-    fn tell(&mut self, what: &str) -> Result<(), Failure> {
-        let input = self.input.as_mut().ok_or("it was told all")?;
-        Ok(writeln!(input, "{what}")?)
+    fn write_line(&mut self, text: &str) -> Result<(), Failure> {
+        let input = self.input.as_mut().ok_or("the input is closed")?;
+        Ok(writeln!(input, "{text}")?)
     }
 
     fn signal(&self, signal: Signal) -> Result<(), Failure> {
@@ -323,25 +334,24 @@ impl Program {
         Ok(kill_process(pid.ok_or("no such process")?, signal)?)
     }
 
-    /// How it ended; it has no reason to take long.
-    fn ended(&mut self) -> Result<ExitStatus, Failure> {
+    fn wait_for_exit(&mut self) -> Result<ExitStatus, Failure> {
         let mut status = None;
         eventually(SOON, || {
             status = self.child.try_wait().ok().flatten();
             status.is_some()
         });
-        status.ok_or_else(|| "it does not end".into())
+        status.ok_or_else(|| "the program did not exit".into())
     }
 
-    /// What it has said and was not heard yet, once it has ended.
-    fn rest(&mut self) -> Result<String, Failure> {
+    /// Returns the unread output. Call this after the program has ended.
+    fn remaining_output(&mut self) -> Result<String, Failure> {
         let mut text = String::new();
         self.output.read_to_string(&mut text)?;
         Ok(text)
     }
 
-    /// What it said on its standard error, once it has ended.
-    fn complaints(&mut self) -> Result<String, Failure> {
+    /// Returns the standard error output. Call this after the program has ended.
+    fn stderr(&mut self) -> Result<String, Failure> {
         let mut text = String::new();
         if let Some(mut errors) = self.child.stderr.take() {
             errors.read_to_string(&mut text)?;
@@ -350,7 +360,7 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for ChildProgram {
     fn drop(&mut self) {
         self.child.kill().ok();
         self.child.wait().ok();

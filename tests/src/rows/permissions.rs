@@ -1,13 +1,13 @@
-//! The server wants to know who asks, and lets not everybody do everything.
+//! Outcomes on a server that requires a password or restricts permissions.
 
 use std::time::Duration;
 
 use tenure_client::{
-    Cause, ConnectionFault, Error, Failure as Why, Lock, Reason, ServerError, Wait,
+    Cause, ConnectionFault, Error, Failure as ClientFailure, Lock, Reason, ServerError, Wait,
 };
 
 use super::Test;
-use crate::tenure::{LONG, Observed, Tenure, key_of};
+use crate::tenure::{LONG, Observed, TestClient, key_of};
 use crate::{Failure, Proxy, Server, ServerKind, Side, eventually};
 
 pub(super) const ALL: &[(&str, Test)] = &[
@@ -23,8 +23,8 @@ const NAME: &str = "orders";
 const MINUTE: Duration = Duration::from_secs(60);
 const PASSWORD: &str = "hunter2-hunter2";
 
-/// The URL of a user who may do this.
-fn user(server: &Server, rights: &[&str]) -> Result<String, Failure> {
+/// Creates a user with these ACL rules. Returns a URL with its credentials.
+fn create_user(server: &Server, rights: &[&str]) -> Result<String, Failure> {
     let password = format!(">{PASSWORD}");
     let mut words = vec!["ACL", "SETUSER", "app", "reset", "on", &password];
     words.extend(rights);
@@ -32,75 +32,85 @@ fn user(server: &Server, rights: &[&str]) -> Result<String, Failure> {
     Ok(format!("redis://app:{PASSWORD}@{}/", server.addr()))
 }
 
-/// A try and a request without a limit to its wait end with this; the error that the request got.
-fn is_denied(tenure: &Tenure, why: Why, word: &str) -> Result<Error, Failure> {
+/// Checks that `try_acquire` and an unlimited `acquire` both fail with `expected`. Returns the error of `acquire`.
+fn assert_denied(
+    tenure: &TestClient,
+    expected: ClientFailure,
+    code: &str,
+) -> Result<Error, Failure> {
     let tried = tenure.wait(tenure.locks().try_acquire(NAME))?.err();
     let waited = tenure.wait(tenure.locks().acquire(NAME))?;
-    let waited = waited.err().ok_or("granted all the same")?;
-    for error in [tried.as_ref().ok_or("granted all the same")?, &waited] {
+    let waited = waited.err().ok_or("unexpectedly granted")?;
+    for error in [tried.as_ref().ok_or("unexpectedly granted")?, &waited] {
         let Error::Denied(Reason::Failure { failure, text }) = error else {
-            return Err(format!("it got {error:?}").into());
+            return Err(format!("unexpected error: {error:?}").into());
         };
-        assert_eq!(*failure, why);
+        assert_eq!(*failure, expected);
         let text = text.as_deref().unwrap_or_default();
-        assert_eq!(text.split(' ').next(), Some(word), "{error}");
+        assert_eq!(text.split(' ').next(), Some(code), "{error}");
         assert!(!error.is_retryable());
-        hides_the_password(error);
+        assert_hides_password(error);
     }
-    let told = tenure.told().all();
-    assert!(!format!("{told:?} {tenure:?}").contains(PASSWORD));
+    let events = tenure.events().all();
+    assert!(!format!("{events:?} {tenure:?}").contains(PASSWORD));
     Ok(waited)
 }
 
 #[track_caller]
-fn hides_the_password(error: &Error) {
+fn assert_hides_password(error: &Error) {
     assert!(!format!("{error} {error:?}").contains(PASSWORD), "{error}");
 }
 
-fn denied_at_connect(server: &Server, url: &str, why: ServerError) -> Result<Tenure, Failure> {
-    // A program that connects is told.
-    let tenure = Tenure::start(url, |config| config)?;
+fn denied_at_connect(
+    server: &Server,
+    url: &str,
+    expected: ServerError,
+) -> Result<TestClient, Failure> {
+    let tenure = TestClient::start(url, |config| config)?;
     let error = tenure.wait(tenure.locks().ready())?.err();
-    let error = error.ok_or("connected all the same")?;
+    let error = error.ok_or("unexpectedly connected")?;
     assert!(matches!(&error, Error::Denied(_)), "{error:?}");
-    hides_the_password(&error);
-    let word = match why {
+    assert_hides_password(&error);
+    let code = match expected {
         ServerError::NoAuth => "NOAUTH",
         _ => "WRONGPASS",
     };
-    let told = is_denied(
+    let denied = assert_denied(
         &tenure,
-        Why::Connection(ConnectionFault::Handshake(why)),
-        word,
+        ClientFailure::Connection(ConnectionFault::Handshake(expected)),
+        code,
     )?;
-    if why == ServerError::NoAuth {
-        assert!(told.to_string().contains("requires a password"), "{told}");
+    if expected == ServerError::NoAuth {
+        assert!(
+            denied.to_string().contains("requires a password"),
+            "{denied}"
+        );
     }
     let mut client = server.client()?;
-    if why == ServerError::NoAuth {
+    if expected == ServerError::NoAuth {
         client.ok(&["AUTH", PASSWORD])?;
     }
     assert_eq!(client.keys()?, [""; 0]);
     Ok(tenure)
 }
 
-/// The client goes on trying: once somebody has set it right, it works.
-fn works(tenure: &Tenure) -> Result<(), Failure> {
-    let up = |told: &Observed| matches!(told, Observed::Connected);
-    tenure.told().wait_for(1, LONG, up)?;
+/// Checks that the client connects by itself after the server's settings were corrected.
+fn assert_recovers(tenure: &TestClient) -> Result<(), Failure> {
+    let is_connected = |event: &Observed| matches!(event, Observed::Connected);
+    tenure.events().wait_for(1, LONG, is_connected)?;
     let lock = tenure.hold(NAME, MINUTE)?;
     tenure.release(lock)
 }
 
 fn wrong_password(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
-    let url = user(server, &["~*", "+@all"])?;
+    let url = create_user(server, &["~*", "+@all"])?;
     server
         .client()?
         .ok(&["ACL", "SETUSER", "app", "resetpass", ">another"])?;
     let tenure = denied_at_connect(server, &url, ServerError::WrongPass)?;
-    user(server, &["~*", "+@all"])?;
-    works(&tenure)
+    create_user(server, &["~*", "+@all"])?;
+    assert_recovers(&tenure)
 }
 
 fn no_password(kind: ServerKind) -> Result<(), Failure> {
@@ -109,23 +119,31 @@ fn no_password(kind: ServerKind) -> Result<(), Failure> {
     admin.config_set("requirepass", PASSWORD)?;
     let tenure = denied_at_connect(server, &server.url(), ServerError::NoAuth)?;
     admin.config_set("requirepass", "")?;
-    works(&tenure)
+    assert_recovers(&tenure)
 }
 
 fn on_the_key(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
-    let url = user(server, &["~other:*", "+@all"])?;
-    let tenure = Tenure::connect(&url, "me")?;
-    is_denied(&tenure, Why::Server(ServerError::NoPerm), "NOPERM")?;
+    let url = create_user(server, &["~other:*", "+@all"])?;
+    let tenure = TestClient::connect(&url, "me")?;
+    assert_denied(
+        &tenure,
+        ClientFailure::Server(ServerError::NoPerm),
+        "NOPERM",
+    )?;
     assert_eq!(server.client()?.keys()?, [""; 0]);
     Ok(())
 }
 
 fn on_a_command(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
-    let url = user(server, &["~lock:*", "+@all", "-set"])?;
-    let tenure = Tenure::connect(&url, "me")?;
-    let error = is_denied(&tenure, Why::Server(ServerError::NoPerm), "NOPERM")?;
+    let url = create_user(server, &["~lock:*", "+@all", "-set"])?;
+    let tenure = TestClient::connect(&url, "me")?;
+    let error = assert_denied(
+        &tenure,
+        ClientFailure::Server(ServerError::NoPerm),
+        "NOPERM",
+    )?;
     assert!(error.to_string().contains("'set'"), "{error}");
     assert_eq!(server.client()?.keys()?, [""; 0]);
     Ok(())
@@ -134,23 +152,23 @@ fn on_a_command(kind: ServerKind) -> Result<(), Failure> {
 fn to_read(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let key = key_of(NAME);
-    let url = user(server, &["%W~lock:*", "+@all"])?;
+    let url = create_user(server, &["%W~lock:*", "+@all"])?;
     let mut client = server.client()?;
-    let tenure = Tenure::connect(&url, "me")?;
-    let other = Tenure::connect(&url, "the other")?;
+    let tenure = TestClient::connect(&url, "me")?;
+    let other = TestClient::connect(&url, "the other")?;
 
     let lock = tenure.hold(NAME, MINUTE)?;
-    let value = client.get(&key)?;
-    assert!(value.is_some());
+    let token = client.get(&key)?;
+    assert!(token.is_some());
     let attempt = other.wait(other.locks().try_acquire(NAME))??;
     let holder = attempt.holder().ok_or("granted a second time")?;
     assert_eq!(holder.label, None);
     let wait = Wait::For(Duration::from_millis(100));
     let waited = other.wait(other.locks().lock(NAME).wait(wait).acquire())?;
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
-    assert_eq!(client.get(&key)?, value);
+    assert_eq!(client.get(&key)?, token);
 
-    // Without a script a lock can be renewed and released unread; a script needs the right to read.
+    // Scripts need read permission. Without it, renewal and release work only where the server has a native command for them.
     let may_renew = matches!(kind, ServerKind::Valkey81 | ServerKind::Valkey91);
     let may_release = matches!(kind, ServerKind::Redis86 | ServerKind::Valkey91);
     client.ok(&["PEXPIRE", &key, "30000"])?;
@@ -171,7 +189,7 @@ fn to_read(kind: ServerKind) -> Result<(), Failure> {
         assert_eq!(client.keys()?, [""; 0]);
         return Ok(());
     }
-    // Then the TTL ends what was not renewed or not released.
+    // A lock that cannot be renewed or released expires.
     drop(lock);
     let short = Duration::from_secs(1);
     assert!(client.del(&key)?);
@@ -183,20 +201,20 @@ fn to_read(kind: ServerKind) -> Result<(), Failure> {
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
     }
     let ended = eventually(LONG, || matches!(client.exists(&key), Ok(false)));
-    assert!(ended, "the key is left");
+    assert!(ended, "the key still exists");
     Ok(())
 }
 
-/// A server that only denies the user `HELLO` would still accept it.
+/// The command is renamed away, because an ACL rule cannot forbid `HELLO`.
 fn hello_not_known(kind: ServerKind) -> Result<(), Failure> {
     let server = &Server::start(kind, &["--rename-command", "HELLO", ""])?;
-    let url = user(server, &["~lock:*", "+@all"])?;
+    let url = create_user(server, &["~lock:*", "+@all"])?;
     let mut client = server.client()?;
-    // Through a proxy, to see what the greeting comes to.
+    // The proxy is needed below, to lose a reply.
     let proxy = Proxy::start(server.addr())?;
     let url = url.replace(&server.addr().to_string(), &proxy.addr().to_string());
-    let tenure = Tenure::connect(&url, "me")?;
-    let other = Tenure::connect(&url, "the other")?;
+    let tenure = TestClient::connect(&url, "me")?;
+    let other = TestClient::connect(&url, "the other")?;
     let resp = client.ok(&["CLIENT", "LIST", "TYPE", "NORMAL"])?.text();
     let ours: Vec<&str> = resp
         .lines()
@@ -221,7 +239,7 @@ fn hello_not_known(kind: ServerKind) -> Result<(), Failure> {
     tenure.release(lock)?;
     let lock: Lock = other.wait(waiting)???;
     assert!(lock.is_held() && client.exists(&key)?);
-    // An adoption works here, too: the reply to an acquire is lost.
+    // Adoption also works over RESP2: lose the reply to an attempt.
     other.release(lock)?;
     proxy.hold(Side::ToClient);
     let sent = proxy.counts().to_server.frames;

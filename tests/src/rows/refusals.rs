@@ -4,12 +4,12 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_client::{
-    ConnectionFault, Error, Failure as Why, Reason, ServerError, UnsuitableServer, Wait,
+    ConnectionFault, Error, Failure as ClientFailure, Reason, ServerError, UnsuitableServer, Wait,
 };
 
 use super::Test;
-use crate::tenure::{LONG, Tenure, key_of};
-use crate::trouble::{load_slowly, moved_away};
+use crate::faults::{load_slowly, moved_away};
+use crate::tenure::{LONG, TestClient, key_of};
 use crate::{Failure, Server, ServerKind};
 
 pub(super) const ALL: &[(&str, Test)] = &[
@@ -23,11 +23,11 @@ const NAME: &str = "orders";
 /// Long enough for several attempts, and shorter than any of the refusals.
 const WAIT: Duration = Duration::from_millis(250);
 
-/// Checks that requests fail with this error, and that one that waits longer gets the lock once the server has recovered.
-fn is_waited_out(
-    tenure: &Tenure,
+/// Checks that requests fail with this error. Also checks that a request with a longer wait gets the lock after the server recovers.
+fn assert_fails_until_recovery(
+    tenure: &TestClient,
     server: &Server,
-    (why, code): (ServerError, &str),
+    (expected, code): (ServerError, &str),
     recover: impl FnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let tried = tenure.wait(tenure.locks().try_acquire(NAME))?.map(drop);
@@ -38,7 +38,7 @@ fn is_waited_out(
         let Error::Unavailable(Reason::Failure { failure, .. }) = &error else {
             return Err(format!("{error:?}").into());
         };
-        assert_eq!(*failure, Why::Server(why));
+        assert_eq!(*failure, ClientFailure::Server(expected));
         assert!(error.to_string().contains(code), "{error}");
         assert!(error.is_retryable());
     }
@@ -53,19 +53,19 @@ fn is_waited_out(
 
 fn loading_at_acquire(kind: ServerKind) -> Result<(), Failure> {
     let mut server = Server::start(kind, &[])?;
-    let tenure = Tenure::connect(&server.url(), "me")?;
+    let tenure = TestClient::connect(&server.url(), "me")?;
     load_slowly(&mut server, Duration::from_secs(4))?;
     let loading = (ServerError::Loading, "LOADING");
-    is_waited_out(&tenure, &server, loading, || Ok(()))
+    assert_fails_until_recovery(&tenure, &server, loading, || Ok(()))
 }
 
 /// Without `HELLO`, the client does not see that the server belongs to a cluster.
 fn cluster_down_at_acquire(kind: ServerKind) -> Result<(), Failure> {
     let without_hello = ["--cluster-enabled", "yes", "--rename-command", "HELLO", ""];
     let server = Server::start(kind, &without_hello)?;
-    let tenure = Tenure::connect(&server.url(), "me")?;
+    let tenure = TestClient::connect(&server.url(), "me")?;
     let down = (ServerError::ClusterDown, "CLUSTERDOWN");
-    is_waited_out(&tenure, &server, down, || add_slots(&server))
+    assert_fails_until_recovery(&tenure, &server, down, || add_slots(&server))
 }
 
 fn add_slots(server: &Server) -> Result<(), Failure> {
@@ -80,11 +80,20 @@ fn cluster_node(kind: ServerKind) -> Result<(), Failure> {
         if has_slots {
             add_slots(&server)?;
         }
-        let tenure = Tenure::start(&server.url(), |config| config)?;
+        let tenure = TestClient::start(&server.url(), |config| config)?;
         let locks = tenure.locks();
-        is_misconfigured(tenure.wait(locks.ready())?, Why::Connection(cluster))?;
-        is_misconfigured(tenure.wait(locks.acquire(NAME))?, Why::Connection(cluster))?;
-        is_misconfigured(tenure.wait(locks.inspect(NAME))?, Why::Connection(cluster))?;
+        assert_misconfigured(
+            tenure.wait(locks.ready())?,
+            ClientFailure::Connection(cluster),
+        )?;
+        assert_misconfigured(
+            tenure.wait(locks.acquire(NAME))?,
+            ClientFailure::Connection(cluster),
+        )?;
+        assert_misconfigured(
+            tenure.wait(locks.inspect(NAME))?,
+            ClientFailure::Connection(cluster),
+        )?;
     }
     assert_eq!(server.client()?.keys()?, [""; 0]);
     Ok(())
@@ -92,23 +101,26 @@ fn cluster_node(kind: ServerKind) -> Result<(), Failure> {
 
 fn slot_moved_away(kind: ServerKind) -> Result<(), Failure> {
     let server = moved_away(kind)?;
-    let tenure = Tenure::connect(&server.url(), "me")?;
-    // Neither of them waits.
+    let tenure = TestClient::connect(&server.url(), "me")?;
+    // The request fails at once, even if it may wait.
     for wait in [Wait::Now, Wait::Forever] {
         let request = tenure.locks().lock(NAME).wait(wait);
         let waited = tenure.wait(request.acquire())?;
-        is_misconfigured(waited, Why::Server(ServerError::Moved))?;
+        assert_misconfigured(waited, ClientFailure::Server(ServerError::Moved))?;
     }
     assert_eq!(server.client()?.keys()?, [""; 0]);
     Ok(())
 }
 
-fn is_misconfigured<T>(outcome: Result<T, Error>, why: Why) -> Result<(), Failure> {
+fn assert_misconfigured<T>(
+    outcome: Result<T, Error>,
+    expected: ClientFailure,
+) -> Result<(), Failure> {
     let error = outcome.err().ok_or("it succeeded")?;
     let Error::Misconfigured(Reason::Failure { failure, .. }) = &error else {
         return Err(format!("{error:?}").into());
     };
-    assert_eq!(*failure, why);
+    assert_eq!(*failure, expected);
     assert!(error.to_string().contains("use a standalone server"));
     assert!(!error.is_retryable());
     Ok(())

@@ -1,15 +1,13 @@
-//! The simulated server answers as the real ones do: the same commands in the same order, compared reply by reply.
+//! Sends the same commands to the simulated server and to real servers, and compares each reply.
 //!
-//! Compared are the type of a reply, its value, the first word of an error, and a time to live within a second.
-//! What is left out, and why:
+//! The comparison covers the type and the value of a reply, the first word of an error, and TTLs to within a second. It leaves out:
 //!
-//! - texts of errors: the client looks at the first word only, and so does this;
-//! - what the client never sends and the simulated server does not know (`SET .. XX`, `DELEX .. IFNE`, other scripts than
-//!   those of the library, and so on): it answers with an error, so a client that sent them would be found out;
-//! - the fields of `HELLO` that nobody reads: only server, version and protocol are there; and of `INFO` most lines;
-//! - ways of tracking that the client does not use (`BCAST`, `OPTIN`, `OPTOUT`, `REDIRECT`): an error, too.
+//! - The rest of an error message, because the client uses only the first word.
+//! - Commands that the client never sends, such as `SET .. XX`, `DELEX .. IFNE` and other scripts. The simulated server refuses them.
+//! - The fields of `HELLO` and `INFO` that the client does not read.
+//! - Tracking modes that the client does not use: `BCAST`, `OPTOUT` and `REDIRECT`. The simulated server refuses them too.
 
-mod about;
+mod inspection;
 mod tracking;
 
 use std::io::{BufReader, Write as _};
@@ -27,8 +25,8 @@ use tenure_tests::{Failure, Server, ServerKind};
 const SEQUENCES: u64 = 250;
 const COMMANDS: usize = 60;
 
-/// The simulated server that stands for a real one.
-fn dialect(kind: ServerKind) -> ServerModel {
+/// Returns the model that simulates this kind of server.
+fn model_of(kind: ServerKind) -> ServerModel {
     match kind {
         ServerKind::Redis70 => ServerModel::Redis7,
         ServerKind::Redis86 => ServerModel::Redis8,
@@ -37,24 +35,24 @@ fn dialect(kind: ServerKind) -> ServerModel {
     }
 }
 
-/// A reply as it went over the wire, of either version of the protocol.
+/// A reply in RESP2 or RESP3.
 #[derive(Clone, Debug, PartialEq)]
 enum Reply {
     /// `+`, `_`, `$-1`, `*-1` and everything else that is one line.
     Line(String),
-    /// The first word.
+    /// The first word of an error.
     Error(String),
     Int(i64),
     Bulk(Vec<u8>),
-    /// The type and what is inside.
-    Many(char, Vec<Reply>),
+    /// The type and the elements of an aggregate.
+    Aggregate(char, Vec<Reply>),
 }
 
 impl Reply {
     fn read(from: &mut impl std::io::BufRead) -> Result<Reply, Failure> {
         let mut line = String::new();
         from.read_line(&mut line)?;
-        let line = line.strip_suffix("\r\n").ok_or("half a line")?;
+        let line = line.strip_suffix("\r\n").ok_or("incomplete line")?;
         let kind = line.chars().next().ok_or("an empty line")?;
         let rest = &line[1..];
         Ok(match kind {
@@ -72,36 +70,36 @@ impl Reply {
                 let inside = (0..count)
                     .map(|_| Reply::read(from))
                     .collect::<Result<_, _>>()?;
-                Reply::Many(kind, inside)
+                Reply::Aggregate(kind, inside)
             }
             _ => Reply::Line(line.to_owned()),
         })
     }
 
-    /// Of a greeting what the simulated server says, too.
-    fn greeting(self) -> Reply {
-        let Reply::Many(kind, fields) = self else {
+    /// Keeps only those fields of a reply to `HELLO` that are compared.
+    fn reduce_hello(self) -> Reply {
+        let Reply::Aggregate(kind, fields) = self else {
             return self;
         };
-        let told = [&b"server"[..], b"version", b"proto", b"mode"];
+        let simulated_fields = [&b"server"[..], b"version", b"proto", b"mode"];
         let pairs = fields.chunks_exact(2).filter(
-            |pair| matches!(&pair[0], Reply::Bulk(name) if told.contains(&name.as_slice())),
+            |pair| matches!(&pair[0], Reply::Bulk(name) if simulated_fields.contains(&name.as_slice())),
         );
-        Reply::Many(kind, pairs.flatten().cloned().collect())
+        Reply::Aggregate(kind, pairs.flatten().cloned().collect())
     }
 
-    /// Whether it is the other one, with up to a second between times to live.
+    /// Returns whether two replies are equal. TTLs and fences may differ by up to a second.
     fn agrees(&self, other: &Reply, ttl: bool) -> bool {
         match (self, other) {
             (Reply::Int(a), Reply::Int(b)) if ttl && *a >= 0 && *b >= 0 => a.abs_diff(*b) < 1_000,
-            // Fences are times: the two clocks are read one after the other.
-            (Reply::Int(a), Reply::Int(b)) if *a > FENCES && *b > FENCES => near(*a, *b),
+            // Fences come from the clock, which the two servers read at slightly different times.
+            (Reply::Int(a), Reply::Int(b)) if *a > MIN_FENCE && *b > MIN_FENCE => near(*a, *b),
             (Reply::Bulk(a), Reply::Bulk(b)) => match (fence(a), fence(b)) {
                 (Some(a), Some(b)) => near(a, b),
                 _ => a == b,
             },
-            // A value that is in the way, and its time to live.
-            (Reply::Many('*', a), Reply::Many('*', b)) => match (&a[..], &b[..]) {
+            // A refusal: the token of the holder, and its TTL.
+            (Reply::Aggregate('*', a), Reply::Aggregate('*', b)) => match (&a[..], &b[..]) {
                 ([value, left, full @ ..], [other, right @ Reply::Int(_), also @ ..]) => {
                     value == other && full == also && left.agrees(right, true)
                 }
@@ -112,13 +110,13 @@ impl Reply {
     }
 }
 
-/// Less than the time in microseconds.
-const FENCES: i64 = 1_700_000_000_000_000;
+/// A Unix time in the past, in microseconds. Larger numbers are treated as fences.
+const MIN_FENCE: i64 = 1_700_000_000_000_000;
 
-/// What a counter of fences has, if it is of this time.
+/// Parses a fence counter. Returns `None` unless it is above [`MIN_FENCE`].
 fn fence(text: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(text).ok()?;
-    text.parse().ok().filter(|fence| *fence > FENCES)
+    text.parse().ok().filter(|fence| *fence > MIN_FENCE)
 }
 
 fn near(a: i64, b: i64) -> bool {
@@ -126,13 +124,13 @@ fn near(a: i64, b: i64) -> bool {
 }
 
 /// A connection to a real server.
-struct Real(BufReader<UnixStream>);
+struct RealConnection(BufReader<UnixStream>);
 
-impl Real {
-    fn connect(server: &Server) -> Result<Real, Failure> {
+impl RealConnection {
+    fn connect(server: &Server) -> Result<RealConnection, Failure> {
         let stream = UnixStream::connect(server.socket_path())?;
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
-        Ok(Real(BufReader::new(stream)))
+        Ok(RealConnection(BufReader::new(stream)))
     }
 
     fn execute(&mut self, words: &[Vec<u8>]) -> Result<Reply, Failure> {
@@ -150,7 +148,7 @@ impl Real {
         Ok(self.0.get_mut().write_all(&bytes)?)
     }
 
-    /// Everything that came before the answer to a PING: whatever was caused before has arrived by then.
+    /// Sends `PING` and returns all frames before its reply. These include the pushes caused by earlier commands.
     fn until_pong(&mut self) -> Result<Vec<Reply>, Failure> {
         self.send(&words(&["PING"]))?;
         let mut before = Vec::new();
@@ -163,23 +161,23 @@ impl Real {
     }
 }
 
-/// Both servers, and what they were told so far.
-struct Pair {
-    real: Real,
+/// A real and a simulated server, and a log of their commands.
+struct ServerPair {
+    real: RealConnection,
     fake: FakeServer,
     began: Instant,
     log: Vec<String>,
 }
 
-impl Pair {
-    fn new(server: &Server, dialect: ServerModel) -> Result<Pair, Failure> {
-        let mut real = Real::connect(server)?;
+impl ServerPair {
+    fn new(server: &Server, server_model: ServerModel) -> Result<ServerPair, Failure> {
+        let mut real = RealConnection::connect(server)?;
         real.execute(&words(&["FLUSHALL"]))?;
         real.execute(&words(&["SCRIPT", "FLUSH"]))?;
-        let mut fake = FakeServer::new(dialect);
-        // The server is on this machine.
+        let mut fake = FakeServer::new(server_model);
+        // The real server uses the clock of this machine.
         fake.set_clock(SystemTime::now().duration_since(UNIX_EPOCH)?);
-        Ok(Pair {
+        Ok(ServerPair {
             real,
             fake,
             began: Instant::now(),
@@ -187,25 +185,26 @@ impl Pair {
         })
     }
 
-    /// Sends a command to both; what they said if they disagree.
+    /// Sends a command to both servers. Fails if their replies differ.
     fn compare(&mut self, command: &[Vec<u8>]) -> Result<(), Failure> {
         let name = command[0].to_ascii_uppercase();
         let mut real = self.real.execute(command)?;
-        // The clock of the simulated server is that of the real one.
+        // Keep the simulated clock in sync with the real one.
         let now = Instant::now();
         self.fake.advance(now - self.began);
         self.began = now;
         let mut fake = Reply::read(&mut self.fake.execute(command).as_slice())?;
         if name == b"HELLO" {
-            (real, fake) = (real.greeting(), fake.greeting());
+            (real, fake) = (real.reduce_hello(), fake.reduce_hello());
         }
-        self.log.push(format!("{} -> {real:?}", show(command)));
+        self.log
+            .push(format!("{} -> {real:?}", command_text(command)));
         if real.agrees(&fake, name == b"PTTL") {
             return Ok(());
         }
         let from = self.log.len().saturating_sub(25);
         Err(format!(
-            "answered {fake:?} by the simulated one\n{}",
+            "the simulated server replied {fake:?}\n{}",
             self.log[from..].join("\n")
         )
         .into())
@@ -216,7 +215,7 @@ fn words(words: &[&str]) -> Vec<Vec<u8>> {
     words.iter().map(|word| word.as_bytes().to_vec()).collect()
 }
 
-fn show(command: &[Vec<u8>]) -> String {
+fn command_text(command: &[Vec<u8>]) -> String {
     let words = command.iter().map(|word| match word.len() {
         0..60 => String::from_utf8_lossy(word).into_owned(),
         _ => format!("{}..", String::from_utf8_lossy(&word[..20])),
@@ -224,10 +223,10 @@ fn show(command: &[Vec<u8>]) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Makes commands up.
-struct Author(Rng);
+/// Generates random commands.
+struct Generator(Rng);
 
-impl Author {
+impl Generator {
     fn below(&mut self, bound: usize) -> usize {
         (self.0.next_u64() % bound as u64) as usize
     }
@@ -252,7 +251,7 @@ impl Author {
         ])
     }
 
-    /// Far away or wrong, so that nothing expires between the two servers.
+    /// Returns a long or an invalid TTL, so that no key expires on only one of the servers.
     fn ttl(&mut self) -> Vec<u8> {
         let far = ["60000", "300000", "100", "7000000"];
         let wrong = [
@@ -273,14 +272,13 @@ impl Author {
             "4611686018427387904",
             "18446744073709551615",
         ];
-        // A hundred is for seconds only: as milliseconds it would be soon.
         match self.below(4) {
             0 => self.pick(&wrong),
             _ => self.pick(&far[..2]),
         }
     }
 
-    fn case(&mut self, word: &str) -> Vec<u8> {
+    fn random_case(&mut self, word: &str) -> Vec<u8> {
         match self.below(8) {
             0 => word.to_ascii_lowercase().into_bytes(),
             _ => word.as_bytes().to_vec(),
@@ -288,31 +286,31 @@ impl Author {
     }
 
     fn set(&mut self) -> Vec<Vec<u8>> {
-        let mut command = vec![self.case("SET"), self.key(), self.value()];
+        let mut command = vec![self.random_case("SET"), self.key(), self.value()];
         let mut options: Vec<Vec<Vec<u8>>> = Vec::new();
         if self.below(3) == 0 {
-            options.push(vec![self.case("NX")]);
+            options.push(vec![self.random_case("NX")]);
         }
         if self.below(2) == 0 {
-            options.push(vec![self.case("GET")]);
+            options.push(vec![self.random_case("GET")]);
         }
         if self.below(3) == 0 {
-            options.push(vec![self.case("IFEQ"), self.value()]);
+            options.push(vec![self.random_case("IFEQ"), self.value()]);
         }
         match self.below(12) {
-            0..=5 => options.push(vec![self.case("PX"), self.ttl()]),
-            6 | 7 => options.push(vec![self.case("EX"), self.ttl()]),
+            0..=5 => options.push(vec![self.random_case("PX"), self.ttl()]),
+            6 | 7 => options.push(vec![self.random_case("EX"), self.ttl()]),
             8 => {
-                options.push(vec![self.case("EX"), b"100".to_vec()]);
-                options.push(vec![self.case("PX"), self.ttl()]);
+                options.push(vec![self.random_case("EX"), b"100".to_vec()]);
+                options.push(vec![self.random_case("PX"), self.ttl()]);
             }
             _ => {}
         }
         match self.below(24) {
             0 => options.push(vec![self.pick(&["PX", "EX", "IFEQ", "BOGUS", ""])]),
             1 => options.push(vec![self.pick(&["NX", "GET"])]),
-            2 => options.push(vec![self.case("PX"), self.ttl()]),
-            3 => options.push(vec![self.case("IFEQ"), self.value()]),
+            2 => options.push(vec![self.random_case("PX"), self.ttl()]),
+            3 => options.push(vec![self.random_case("IFEQ"), self.value()]),
             _ => {}
         }
         while !options.is_empty() {
@@ -325,10 +323,10 @@ impl Author {
     fn script(&mut self) -> Vec<Vec<u8>> {
         let script = [&RENEW, &ADOPT, &CLEAR][self.below(3)];
         let mut command = match self.below(2) {
-            0 => vec![self.case("EVAL"), script.text.as_bytes().to_vec()],
+            0 => vec![self.random_case("EVAL"), script.text.as_bytes().to_vec()],
             _ => vec![
-                self.case("EVALSHA"),
-                self.case(&script.sha.to_ascii_uppercase()),
+                self.random_case("EVALSHA"),
+                self.random_case(&script.sha.to_ascii_uppercase()),
             ],
         };
         if command[1].len() == 40 && self.below(3) > 0 {
@@ -348,11 +346,11 @@ impl Author {
         command
     }
 
-    /// What removes by force, as it is sent: it counts on its keys and its argument.
-    fn removal(&mut self) -> Vec<Vec<u8>> {
+    /// Returns a call of the script for a forced release. The script relies on a valid number of keys and arguments.
+    fn force_release(&mut self) -> Vec<Vec<u8>> {
         let script = match self.below(2) {
-            0 => [self.case("EVAL"), REMOVE.text.as_bytes().to_vec()],
-            _ => [self.case("EVALSHA"), REMOVE.sha.as_bytes().to_vec()],
+            0 => [self.random_case("EVAL"), REMOVE.text.as_bytes().to_vec()],
+            _ => [self.random_case("EVALSHA"), REMOVE.sha.as_bytes().to_vec()],
         };
         let rest = [b"2".to_vec(), self.key(), self.key(), self.value()];
         let mut command: Vec<Vec<u8>> = script.into_iter().chain(rest).collect();
@@ -362,11 +360,17 @@ impl Author {
         command
     }
 
-    /// What lets go before a minimum is over, as it is sent: the values of the hold first, then others.
-    fn cooling(&mut self) -> Vec<Vec<u8>> {
+    /// Returns a call of the script that releases during the minimum hold time. The tokens of the held lock come first.
+    fn minimum_hold(&mut self) -> Vec<Vec<u8>> {
         let script = match self.below(2) {
-            0 => [self.case("EVAL"), MINIMUM_HOLD.text.as_bytes().to_vec()],
-            _ => [self.case("EVALSHA"), MINIMUM_HOLD.sha.as_bytes().to_vec()],
+            0 => [
+                self.random_case("EVAL"),
+                MINIMUM_HOLD.text.as_bytes().to_vec(),
+            ],
+            _ => [
+                self.random_case("EVALSHA"),
+                MINIMUM_HOLD.sha.as_bytes().to_vec(),
+            ],
         };
         let mut command: Vec<Vec<u8>> = script.into_iter().collect();
         command.extend([b"1".to_vec(), self.key(), self.value()]);
@@ -380,12 +384,12 @@ impl Author {
         command
     }
 
-    /// A counter of fences, which nothing else touches: of two times not all digits are the same.
+    /// Returns the key of a fence counter. Other commands avoid these keys, because their digits differ between the servers.
     fn counter(&mut self) -> Vec<u8> {
         self.pick(&["f", "f", "g"])
     }
 
-    /// What mints, as it is sent, or a change to a counter.
+    /// Returns a fenced attempt, or a command on a fence counter.
     fn fenced(&mut self) -> Vec<Vec<u8>> {
         let counters = [
             "0",
@@ -402,8 +406,14 @@ impl Author {
             " 1",
         ];
         match self.below(8) {
-            0 => return vec![self.case("SET"), self.counter(), self.pick(&counters)],
-            1 => return vec![self.case("DEL"), self.counter()],
+            0 => {
+                return vec![
+                    self.random_case("SET"),
+                    self.counter(),
+                    self.pick(&counters),
+                ];
+            }
+            1 => return vec![self.random_case("DEL"), self.counter()],
             2 => return vec![self.pick(&["GET", "PTTL"]), self.counter()],
             3 if self.below(4) == 0 => {
                 return vec![b"RPUSH".to_vec(), self.counter(), b"x".to_vec()];
@@ -411,8 +421,14 @@ impl Author {
             _ => {}
         }
         let mut command = match self.below(2) {
-            0 => vec![self.case("EVAL"), ACQUIRE_FENCED.text.as_bytes().to_vec()],
-            _ => vec![self.case("EVALSHA"), ACQUIRE_FENCED.sha.as_bytes().to_vec()],
+            0 => vec![
+                self.random_case("EVAL"),
+                ACQUIRE_FENCED.text.as_bytes().to_vec(),
+            ],
+            _ => vec![
+                self.random_case("EVALSHA"),
+                ACQUIRE_FENCED.sha.as_bytes().to_vec(),
+            ],
         };
         let floor = self.pick(&["0", "0", "5", "9007199254740990"]);
         let (key, counter) = (self.key(), self.counter());
@@ -424,12 +440,12 @@ impl Author {
         command
     }
 
-    /// An entry of a queue that does not end between the two servers, or what stands for none.
+    /// Returns a queue entry with a long lease, or an empty string for no entry.
     fn entry(&mut self) -> Vec<u8> {
         self.pick(&["60000 one", "60000 two", "300000 three", "300000 four", ""])
     }
 
-    /// What takes in turn and passes on, as it is sent, or a change to a queue.
+    /// Returns a fair attempt, a hand-over, or a command on a queue.
     fn queued(&mut self) -> Vec<Vec<u8>> {
         let queue = self.pick(&["q", "q", "r"]);
         let alive = [&queue[..], b"+"].concat();
@@ -439,7 +455,7 @@ impl Author {
             2 if self.below(8) == 0 => return vec![b"RPUSH".to_vec(), queue, b"x".to_vec()],
             _ => {}
         }
-        // Far apart, so that both servers have the same order.
+        // The ages are far apart, so that both servers sort the waiters in the same order.
         let age = self.pick(&["0", "0", "10000000", "20000000"]);
         let key = self.key();
         let (script, rest) = match self.below(2) {
@@ -448,11 +464,14 @@ impl Author {
                 let ttl = self.pick(&["60000", "300000"]);
                 let floor = self.pick(&["", "", "0", "9007199254740990"]);
                 let arguments = [self.value(), ttl, self.entry(), age, floor];
-                let most = match self.below(2) {
+                let max_waiters = match self.below(2) {
                     0 => vec![],
                     _ => vec![self.pick(&["1", "1", "2"])],
                 };
-                (&ACQUIRE_FAIR, [&keys[..], &arguments, &most].concat())
+                (
+                    &ACQUIRE_FAIR,
+                    [&keys[..], &arguments, &max_waiters].concat(),
+                )
             }
             _ => {
                 let keys = [b"3".to_vec(), key, queue, alive];
@@ -465,13 +484,13 @@ impl Author {
             }
         };
         let command = match self.below(2) {
-            0 => [self.case("EVAL"), script.text.as_bytes().to_vec()],
-            _ => [self.case("EVALSHA"), script.sha.as_bytes().to_vec()],
+            0 => [self.random_case("EVAL"), script.text.as_bytes().to_vec()],
+            _ => [self.random_case("EVALSHA"), script.sha.as_bytes().to_vec()],
         };
         command.into_iter().chain(rest).collect()
     }
 
-    /// What several hold at once. Each holder has a lease of its own length, so that both servers have the same order.
+    /// Returns a command on a shared lock. Each holder has a different lease, so that both servers sort the holders in the same order.
     fn shared(&mut self) -> Vec<Vec<u8>> {
         let (queue, alive) = (b"s".to_vec(), b"s+".to_vec());
         let key = match self.below(8) {
@@ -526,45 +545,45 @@ impl Author {
         match self.below(16) {
             0 | 1 => return self.fenced(),
             2 | 3 => return self.queued(),
-            4 => return self.cooling(),
+            4 => return self.minimum_hold(),
             5 | 6 => return self.shared(),
             _ => {}
         }
         let mut command = match self.below(40) {
             0..=11 => self.set(),
             12..=19 => self.script(),
-            20 if self.below(2) == 0 => self.removal(),
+            20 if self.below(2) == 0 => self.force_release(),
             20 => {
                 let mut place = || self.pick(&["0", "1", "-1", "-3", "255", "x"]);
                 let (start, end) = (place(), place());
-                vec![self.case("GETRANGE"), self.key(), start, end]
+                vec![self.random_case("GETRANGE"), self.key(), start, end]
             }
-            21 | 22 => vec![self.case("GET"), self.key()],
-            23..=26 => vec![self.case("PTTL"), self.key()],
-            27 => vec![self.case("EXISTS"), self.key()],
-            28 | 29 => vec![self.case("DEL"), self.key()],
+            21 | 22 => vec![self.random_case("GET"), self.key()],
+            23..=26 => vec![self.random_case("PTTL"), self.key()],
+            27 => vec![self.random_case("EXISTS"), self.key()],
+            28 | 29 => vec![self.random_case("DEL"), self.key()],
             30 | 31 => vec![
-                self.case("DELEX"),
+                self.random_case("DELEX"),
                 self.key(),
-                self.case("IFEQ"),
+                self.random_case("IFEQ"),
                 self.value(),
             ],
-            32 | 33 => vec![self.case("DELIFEQ"), self.key(), self.value()],
-            34 => vec![self.case("RPUSH"), self.key(), self.value()],
+            32 | 33 => vec![self.random_case("DELIFEQ"), self.key(), self.value()],
+            34 => vec![self.random_case("RPUSH"), self.key(), self.value()],
             35 => words(&["SCRIPT", "FLUSH"]),
             36 => vec![
-                self.case("HELLO"),
+                self.random_case("HELLO"),
                 self.pick(&["2", "3", "2", "3", "4", "x", "1", ""]),
             ],
             37 => vec![self.pick(&["NOSUCH", "", "TENURE", "DELX"]), self.key()],
-            38 => vec![self.case("DELEX"), self.key()],
-            _ => vec![self.case("PING")],
+            38 => vec![self.random_case("DELEX"), self.key()],
+            _ => vec![self.random_case("PING")],
         };
         if self.below(40) == 0 {
-            // One word too few, or one that does not belong.
+            // Remove or add an argument.
             match self.below(2) {
                 0 if command.len() > 1 => drop(command.pop()),
-                // A second key is none of the client's commands.
+                // For these commands, an extra argument can give a valid form that the client never sends.
                 _ if !["DEL", "EXISTS", "PING", "RPUSH", "HELLO", "SCRIPT"]
                     .iter()
                     .any(|name| command[0].eq_ignore_ascii_case(name.as_bytes())) =>
@@ -578,25 +597,27 @@ impl Author {
     }
 }
 
-/// Every required server, with the simulated one that stands for it.
-fn each(test: impl Fn(&Server, ServerModel) -> Result<usize, Failure>) -> Result<(), Failure> {
+/// Runs a test on each selected kind of server, with its model. The test returns the number of commands that it has compared.
+fn on_each_server(
+    test: impl Fn(&Server, ServerModel) -> Result<usize, Failure>,
+) -> Result<(), Failure> {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
-        let commands = test(&server, dialect(kind)).map_err(|error| format!("{kind}: {error}"))?;
-        println!("{kind}: {commands} commands answered alike");
+        let commands = test(&server, model_of(kind)).map_err(|error| format!("{kind}: {error}"))?;
+        println!("{kind}: {commands} commands had the same replies");
     }
     Ok(())
 }
 
 #[test]
 fn simulated_server_replies_like_a_real_one() -> Result<(), Failure> {
-    each(|server, dialect| {
+    on_each_server(|server, server_model| {
         let mut failures = Vec::new();
         for seed in 0..SEQUENCES {
-            let mut author = Author(Rng::new(seed));
-            let mut pair = Pair::new(server, dialect)?;
+            let mut generator = Generator(Rng::new(seed));
+            let mut pair = ServerPair::new(server, server_model)?;
             for _ in 0..COMMANDS {
-                let command = author.command();
+                let command = generator.command();
                 if let Err(error) = pair.compare(&command) {
                     failures.push(format!("seed {seed}: {error}"));
                     break;
@@ -616,8 +637,8 @@ fn simulated_server_replies_like_a_real_one() -> Result<(), Failure> {
 
 #[test]
 fn s16_simulated_wait_without_replicas_matches_a_real_server() -> Result<(), Failure> {
-    each(|server, dialect| {
-        let mut pair = Pair::new(server, dialect)?;
+    on_each_server(|server, server_model| {
+        let mut pair = ServerPair::new(server, server_model)?;
         let all = [
             "SET a b",
             "WAIT 1 1",
@@ -640,12 +661,12 @@ fn s16_simulated_wait_without_replicas_matches_a_real_server() -> Result<(), Fai
 
 #[test]
 fn simulated_keys_expire_like_real_ones() -> Result<(), Failure> {
-    each(|server, dialect| {
-        let mut author = Author(Rng::new(7));
+    on_each_server(|server, server_model| {
+        let mut generator = Generator(Rng::new(7));
         let mut commands = 0;
         for round in 0..24 {
-            let mut pair = Pair::new(server, dialect)?;
-            let ms = (20 + author.below(31)).to_string();
+            let mut pair = ServerPair::new(server, server_model)?;
+            let ms = (20 + generator.below(31)).to_string();
             let writes: Vec<Vec<&str>> = match round % 4 {
                 0 => vec![vec!["SET", "a", "one", "PX", &ms]],
                 1 => vec![vec!["SET", "a", "one", "NX", "GET", "PX", &ms]],
@@ -667,8 +688,8 @@ fn simulated_keys_expire_like_real_ones() -> Result<(), Failure> {
                 pair.compare(&words(write))?;
             }
             std::thread::sleep(Duration::from_millis(60));
-            let look = ["GET", "PTTL", "EXISTS", "DEL"][author.below(4)];
-            pair.compare(&words(&[look, "a"]))?;
+            let read = ["GET", "PTTL", "EXISTS", "DEL"][generator.below(4)];
+            pair.compare(&words(&[read, "a"]))?;
             pair.compare(&words(&["SET", "a", "new", "NX", "PX", "60000"]))?;
             pair.compare(&words(&["GET", "a"]))?;
             pair.compare(&words(&["PTTL", "a"]))?;
@@ -678,7 +699,7 @@ fn simulated_keys_expire_like_real_ones() -> Result<(), Failure> {
     })
 }
 
-/// A comparison that finds nothing shows nothing: two different servers are told apart.
+/// Checks that the comparison can fail.
 #[test]
 fn comparison_detects_the_wrong_server_model() -> Result<(), Failure> {
     let Some(kind) = ServerKind::selected()
@@ -688,12 +709,12 @@ fn comparison_detects_the_wrong_server_model() -> Result<(), Failure> {
         return Ok(());
     };
     let server = Server::start(kind, &[])?;
-    let mut pair = Pair::new(&server, ServerModel::Redis8)?;
+    let mut pair = ServerPair::new(&server, ServerModel::Redis8)?;
     let differs = pair.compare(&words(&["DELIFEQ", "a", "one"])).unwrap_err();
     assert!(differs.to_string().contains("DELIFEQ"), "{differs}");
-    let mut pair = Pair::new(&server, ServerModel::Valkey8)?;
+    let mut pair = ServerPair::new(&server, ServerModel::Valkey8)?;
     assert!(pair.compare(&words(&["DELIFEQ", "a", "one"])).is_err());
-    let mut pair = Pair::new(&server, ServerModel::Valkey9)?;
+    let mut pair = ServerPair::new(&server, ServerModel::Valkey9)?;
     pair.compare(&words(&["SET", "a", "one", "PX", "60000"]))?;
     pair.fake.advance(Duration::from_secs(5));
     assert!(pair.compare(&words(&["PTTL", "a"])).is_err());

@@ -1,8 +1,7 @@
-//! Several connections that are tracked or not: each gets the same replies and the same pushes, in the same order, from the
-//! simulated server and from the real ones.
+//! Compares client tracking. Each connection must get the same replies and pushes, in the same order, from the simulated and a real server.
 //!
-//! The real servers do not look for expired keys by themselves here, so that only an access finds one: that is the same every
-//! time. When they do look is compared on its own.
+//! Active expiry is disabled on the real server, so that only an access deletes an expired key. This makes the result deterministic. One
+//! test covers active expiry separately.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -11,35 +10,39 @@ use tenure_core::rng::Rng;
 use tenure_sim::{FakeServer, ServerModel};
 use tenure_tests::{Failure, Server, ServerKind};
 
-use crate::{Author, Real, Reply, each, show, words};
+use crate::{Generator, RealConnection, Reply, command_text, on_each_server, words};
 
 const SEQUENCES: u64 = 40;
 const STEPS: usize = 80;
 const CONNECTIONS: usize = 3;
-/// What is read next is to be watched.
+/// Makes the server track the keys that the next command reads.
 const CACHING: [&str; 3] = ["CLIENT", "CACHING", "YES"];
 
-/// Both servers with the same connections, and what they were told so far.
-struct Stage {
-    real: Vec<Real>,
+/// A real and a simulated server with several connections each, and a log of their commands.
+struct TrackingPair {
+    real: Vec<RealConnection>,
     fake: FakeServer,
     began: Instant,
     log: Vec<String>,
     pushes: usize,
 }
 
-impl Stage {
-    fn new(server: &Server, dialect: ServerModel, seeks_expired: bool) -> Result<Stage, Failure> {
+impl TrackingPair {
+    fn new(
+        server: &Server,
+        server_model: ServerModel,
+        active_expiry: bool,
+    ) -> Result<TrackingPair, Failure> {
         let mut real = (0..CONNECTIONS)
-            .map(|_| Real::connect(server))
+            .map(|_| RealConnection::connect(server))
             .collect::<Result<Vec<_>, _>>()?;
-        let active = if seeks_expired { "1" } else { "0" };
+        let active = if active_expiry { "1" } else { "0" };
         real[0].execute(&words(&["DEBUG", "SET-ACTIVE-EXPIRE", active]))?;
         real[0].execute(&words(&["FLUSHALL"]))?;
         real[0].execute(&words(&["SCRIPT", "FLUSH"]))?;
-        let mut fake = FakeServer::new(dialect);
+        let mut fake = FakeServer::new(server_model);
         fake.set_clock(SystemTime::now().duration_since(UNIX_EPOCH)?);
-        Ok(Stage {
+        Ok(TrackingPair {
             real,
             fake,
             began: Instant::now(),
@@ -48,13 +51,13 @@ impl Stage {
         })
     }
 
-    /// Sends a command to both; what was said to whom if they disagree.
+    /// Sends a command to both servers. Fails if any connection receives different frames.
     fn compare(&mut self, connection: usize, command: &[Vec<u8>]) -> Result<(), Failure> {
-        self.compare_behind(None, connection, command)
+        self.compare_after(None, connection, command)
     }
 
-    /// The same with another command right before it: the one that ends the replies of a real server must not come in between.
-    fn compare_behind(
+    /// Like `compare`, but sends `first` directly before the command, without a `PING` in between.
+    fn compare_after(
         &mut self,
         first: Option<&[&str]>,
         connection: usize,
@@ -68,25 +71,27 @@ impl Stage {
         let name = command[0].to_ascii_uppercase();
         self.real[connection].send(command)?;
         let mut real = vec![Vec::new(); CONNECTIONS];
-        // The sender first: what it has caused is on its way to the others then.
+        // Read from the sender first. After its reply, the server has queued the pushes for the other connections.
         for to in (connection..CONNECTIONS).chain(0..connection) {
             real[to] = self.real[to].until_pong()?;
         }
-        self.pass();
+        self.sync_clock();
         self.fake.send(connection, command);
         self.log.push(format!(
             "{connection}: {} -> {:?}",
-            show(command),
+            command_text(command),
             real[connection]
         ));
         for (to, real) in real.into_iter().enumerate() {
-            let real = tidy(real, &name);
-            let fake = tidy(frames(&self.fake.received(to))?, &name);
-            let pushes = real.iter().filter(|it| matches!(it, Reply::Many('>', _)));
+            let real = normalise(real, &name);
+            let fake = normalise(frames(&self.fake.received(to))?, &name);
+            let pushes = real
+                .iter()
+                .filter(|it| matches!(it, Reply::Aggregate('>', _)));
             self.pushes += pushes.count();
-            let alike = real.len() == fake.len()
+            let is_equal = real.len() == fake.len()
                 && (real.iter().zip(&fake)).all(|(real, fake)| real.agrees(fake, name == b"PTTL"));
-            if !alike {
+            if !is_equal {
                 let from = self.log.len().saturating_sub(25);
                 let log = self.log[from..].join("\n");
                 return Err(format!(
@@ -98,37 +103,37 @@ impl Stage {
         Ok(())
     }
 
-    fn say(&mut self, connection: usize, command: &[&str]) -> Result<(), Failure> {
+    fn compare_words(&mut self, connection: usize, command: &[&str]) -> Result<(), Failure> {
         self.compare(connection, &words(command))
     }
 
-    /// The clock of the simulated server is that of the real one.
-    fn pass(&mut self) {
+    /// Advances the simulated clock by the real time that has passed.
+    fn sync_clock(&mut self) {
         let now = Instant::now();
         self.fake.advance(now - self.began);
         self.began = now;
     }
 
-    /// A key that these have read expires, and nobody looks. False when this machine was too slow to say what the two servers
-    /// should have answered.
-    fn lapse(
+    /// Sets the TTL of a key, lets `readers` read it, and waits until it has expired.
+    ///
+    /// Returns `false` if the machine was so slow that the key may have expired before the reads.
+    fn expire(
         &mut self,
         key: &str,
         readers: &[usize],
         ttl: Duration,
-        by: usize,
+        writer: usize,
     ) -> Result<bool, Failure> {
         let began = Instant::now();
         let ms = ttl.as_millis().to_string();
-        let mut said = self.say(by, &["PEXPIRE", key, &ms]);
+        let mut result = self.compare_words(writer, &["PEXPIRE", key, &ms]);
         for reader in readers {
-            said = said.and_then(|()| self.say(*reader, &["GET", key]));
+            result = result.and_then(|()| self.compare_words(*reader, &["GET", key]));
         }
         if began.elapsed() > ttl * 3 / 4 {
             return Ok(false);
         }
-        said?;
-        // Not to wait for anybody: this is how time passes for a real server.
+        result?;
         std::thread::sleep(ttl + Duration::from_millis(2));
         Ok(true)
     }
@@ -142,23 +147,23 @@ fn frames(mut bytes: &[u8]) -> Result<Vec<Reply>, Failure> {
     Ok(frames)
 }
 
-/// Without the fields of a greeting that only real servers have; the keys of a scan in one order.
-fn tidy(frames: Vec<Reply>, name: &[u8]) -> Vec<Reply> {
-    let tidied = frames.into_iter().map(|frame| match (name, frame) {
-        (b"HELLO", frame @ Reply::Many('*' | '%', _)) => frame.greeting(),
-        (b"SCAN", Reply::Many('*', mut page)) => {
-            if let Some(Reply::Many(_, keys)) = page.last_mut() {
+/// Removes the fields of `HELLO` that are not compared, and sorts the keys of a `SCAN`.
+fn normalise(frames: Vec<Reply>, name: &[u8]) -> Vec<Reply> {
+    let normalised = frames.into_iter().map(|frame| match (name, frame) {
+        (b"HELLO", frame @ Reply::Aggregate('*' | '%', _)) => frame.reduce_hello(),
+        (b"SCAN", Reply::Aggregate('*', mut page)) => {
+            if let Some(Reply::Aggregate(_, keys)) = page.last_mut() {
                 keys.sort_by_key(|key| format!("{key:?}"));
             }
-            Reply::Many('*', page)
+            Reply::Aggregate('*', page)
         }
         (_, frame) => frame,
     });
-    tidied.collect()
+    normalised.collect()
 }
 
-impl Author {
-    fn reading(&mut self) -> Vec<Vec<u8>> {
+impl Generator {
+    fn read_command(&mut self) -> Vec<Vec<u8>> {
         let mut command = vec![
             self.pick(&["GET", "GET", "PTTL", "TYPE", "EXISTS"]),
             self.key(),
@@ -171,7 +176,7 @@ impl Author {
         command
     }
 
-    fn switching(&mut self) -> Vec<Vec<u8>> {
+    fn mode_command(&mut self) -> Vec<Vec<u8>> {
         match self.below(20) {
             0..=4 => words(&["CLIENT", "TRACKING", "ON"]),
             5 | 6 => words(&["CLIENT", "TRACKING", "ON", "optin"]),
@@ -195,25 +200,25 @@ impl Author {
 
     fn traffic(&mut self) -> Vec<Vec<u8>> {
         match self.below(40) {
-            0..=13 => self.reading(),
+            0..=13 => self.read_command(),
             14..=18 => self.set(),
             19..=22 => self.script(),
             23 => self.fenced(),
             24 => self.queued(),
             25..=27 => {
-                let mut command = vec![self.case("DEL"), self.key()];
+                let mut command = vec![self.random_case("DEL"), self.key()];
                 (0..self.below(3)).for_each(|_| command.push(self.key()));
                 command
             }
-            28 => vec![self.case("PEXPIRE"), self.key(), self.ttl()],
+            28 => vec![self.random_case("PEXPIRE"), self.key(), self.ttl()],
             29 => vec![self.pick(&["DELEX", "DELIFEQ"]), self.key(), self.value()],
             30 => vec![
-                self.case("DELEX"),
+                self.random_case("DELEX"),
                 self.key(),
-                self.case("IFEQ"),
+                self.random_case("IFEQ"),
                 self.value(),
             ],
-            31 => vec![self.case("RPUSH"), self.key(), self.value()],
+            31 => vec![self.random_case("RPUSH"), self.key(), self.value()],
             32 => words(&["SCAN", "0", "COUNT", "1000"]),
             33 => vec![
                 b"SCAN".to_vec(),
@@ -233,59 +238,64 @@ impl Author {
                 command
             }
             35 => words(&["SCRIPT", "FLUSH"]),
-            _ => self.switching(),
+            _ => self.mode_command(),
         }
     }
 }
 
-fn play(server: &Server, dialect: ServerModel, seed: u64) -> Result<usize, Failure> {
-    let mut author = Author(Rng::new(seed ^ 0x7ac4));
-    let mut stage = Stage::new(server, dialect, false)?;
+fn compare_sequence(
+    server: &Server,
+    server_model: ServerModel,
+    seed: u64,
+) -> Result<usize, Failure> {
+    let mut generator = Generator(Rng::new(seed ^ 0x7ac4));
+    let mut pair = TrackingPair::new(server, server_model, false)?;
     for connection in 0..CONNECTIONS {
-        // Most speak RESP3 and are tracked.
-        if author.below(5) > 0 {
-            stage.say(connection, &["HELLO", "3"])?;
+        // Most connections use RESP3 and tracking.
+        if generator.below(5) > 0 {
+            pair.compare_words(connection, &["HELLO", "3"])?;
         }
-        match author.below(6) {
+        match generator.below(6) {
             0 => {}
-            1 => stage.say(connection, &["CLIENT", "TRACKING", "ON", "NOLOOP"])?,
-            2 | 3 => stage.say(connection, &["CLIENT", "TRACKING", "ON", "OPTIN"])?,
-            _ => stage.say(connection, &["CLIENT", "TRACKING", "ON"])?,
+            1 => pair.compare_words(connection, &["CLIENT", "TRACKING", "ON", "NOLOOP"])?,
+            2 | 3 => pair.compare_words(connection, &["CLIENT", "TRACKING", "ON", "OPTIN"])?,
+            _ => pair.compare_words(connection, &["CLIENT", "TRACKING", "ON"])?,
         }
     }
     for _ in 0..STEPS {
-        let connection = author.below(CONNECTIONS);
-        match author.below(32) {
+        let connection = generator.below(CONNECTIONS);
+        match generator.below(32) {
             0 => {
-                let key = ["a", "b", "{c}"][author.below(3)];
-                let readers: Vec<usize> =
-                    (0..CONNECTIONS).filter(|_| author.below(2) == 0).collect();
+                let key = ["a", "b", "{c}"][generator.below(3)];
+                let readers: Vec<usize> = (0..CONNECTIONS)
+                    .filter(|_| generator.below(2) == 0)
+                    .collect();
                 let ttl = Duration::from_millis(20);
-                if !stage.lapse(key, &readers, ttl, connection)? {
+                if !pair.expire(key, &readers, ttl, connection)? {
                     break;
                 }
             }
-            1..=3 => stage.compare_behind(Some(&CACHING), connection, &author.reading())?,
-            4 => stage.compare_behind(Some(&CACHING), connection, &author.script())?,
-            _ => stage.compare(connection, &author.traffic())?,
+            1..=3 => pair.compare_after(Some(&CACHING), connection, &generator.read_command())?,
+            4 => pair.compare_after(Some(&CACHING), connection, &generator.script())?,
+            _ => pair.compare(connection, &generator.traffic())?,
         }
     }
-    Ok(stage.pushes)
+    Ok(pair.pushes)
 }
 
 #[test]
 fn simulated_server_pushes_the_same_invalidations() -> Result<(), Failure> {
-    each(|server, dialect| {
+    on_each_server(|server, server_model| {
         let (mut failures, mut pushes) = (Vec::new(), 0);
         for seed in 0..SEQUENCES {
-            match play(server, dialect, seed) {
-                Ok(told) => pushes += told,
+            match compare_sequence(server, server_model, seed) {
+                Ok(count) => pushes += count,
                 Err(error) => failures.push(format!("seed {seed}: {error}")),
             }
         }
         println!("{pushes} pushes");
         match failures.first() {
-            None if pushes < SEQUENCES as usize * STEPS / 16 => Err("hardly a push".into()),
+            None if pushes < SEQUENCES as usize * STEPS / 16 => Err("too few pushes".into()),
             None => Ok(SEQUENCES as usize * STEPS),
             Some(first) => Err(format!(
                 "{} of {SEQUENCES} sequences differ; {first}",
@@ -296,114 +306,114 @@ fn simulated_server_pushes_the_same_invalidations() -> Result<(), Failure> {
     })
 }
 
-/// What the waiting for a lock stands on, step by step and not by chance.
+/// Compares the fixed sequences on which waiting for a lock relies.
 #[test]
 fn simulated_server_pushes_the_same_while_a_client_waits_for_a_lock() -> Result<(), Failure> {
-    each(|server, dialect| {
-        let mut stage = Stage::new(server, dialect, false)?;
+    on_each_server(|server, server_model| {
+        let mut pair = TrackingPair::new(server, server_model, false)?;
         for connection in 0..2 {
-            stage.say(connection, &["HELLO", "3"])?;
-            stage.say(connection, &["CLIENT", "TRACKING", "ON"])?;
+            pair.compare_words(connection, &["HELLO", "3"])?;
+            pair.compare_words(connection, &["CLIENT", "TRACKING", "ON"])?;
         }
-        // A refused attempt is no read; a read of nothing is one.
-        stage.say(0, &["SET", "a", "one", "NX", "GET", "PX", "60000"])?;
-        stage.say(1, &["SET", "a", "two", "NX", "GET", "PX", "60000"])?;
-        stage.say(0, &["PEXPIRE", "a", "50000"])?;
-        stage.say(1, &["GET", "a"])?;
-        stage.say(1, &["GET", "b"])?;
-        stage.say(0, &["PEXPIRE", "a", "60000"])?;
-        stage.say(0, &["SET", "b", "one"])?;
-        // Once, and not again before another read.
-        stage.say(0, &["DEL", "a", "b"])?;
-        // Read before tracking was turned off, told when it is on again; and not to RESP2.
-        stage.say(1, &["GET", "a"])?;
-        stage.say(1, &["CLIENT", "TRACKING", "OFF"])?;
-        stage.say(1, &["CLIENT", "TRACKING", "ON"])?;
-        stage.say(0, &["SET", "a", "one"])?;
-        stage.say(1, &["GET", "a"])?;
-        stage.say(1, &["HELLO", "2"])?;
-        stage.say(0, &["SET", "a", "two"])?;
-        stage.say(1, &["HELLO", "3"])?;
-        stage.say(0, &["SET", "a", "one"])?;
-        // One's own writes, behind the reply; and one's own look at what has expired.
-        stage.say(1, &["GET", "a"])?;
-        stage.say(1, &["SET", "a", "two"])?;
+        // A refused attempt does not track the key. Reading a missing key does.
+        pair.compare_words(0, &["SET", "a", "one", "NX", "GET", "PX", "60000"])?;
+        pair.compare_words(1, &["SET", "a", "two", "NX", "GET", "PX", "60000"])?;
+        pair.compare_words(0, &["PEXPIRE", "a", "50000"])?;
+        pair.compare_words(1, &["GET", "a"])?;
+        pair.compare_words(1, &["GET", "b"])?;
+        pair.compare_words(0, &["PEXPIRE", "a", "60000"])?;
+        pair.compare_words(0, &["SET", "b", "one"])?;
+        // After a push, a key is not tracked until it is read again.
+        pair.compare_words(0, &["DEL", "a", "b"])?;
+        // A key stays tracked if tracking is turned off and on again. A RESP2 connection gets no push.
+        pair.compare_words(1, &["GET", "a"])?;
+        pair.compare_words(1, &["CLIENT", "TRACKING", "OFF"])?;
+        pair.compare_words(1, &["CLIENT", "TRACKING", "ON"])?;
+        pair.compare_words(0, &["SET", "a", "one"])?;
+        pair.compare_words(1, &["GET", "a"])?;
+        pair.compare_words(1, &["HELLO", "2"])?;
+        pair.compare_words(0, &["SET", "a", "two"])?;
+        pair.compare_words(1, &["HELLO", "3"])?;
+        pair.compare_words(0, &["SET", "a", "one"])?;
+        // A connection writes a key that it tracks, and accesses a tracked key that has expired.
+        pair.compare_words(1, &["GET", "a"])?;
+        pair.compare_words(1, &["SET", "a", "two"])?;
         let ttl = Duration::from_millis(400);
-        for look in [&["GET", "a"][..], &["SET", "a", "two", "NX", "GET"]] {
-            stage.say(0, &["SET", "a", "one"])?;
-            if !stage.lapse("a", &[1], ttl, 0)? {
+        for access in [&["GET", "a"][..], &["SET", "a", "two", "NX", "GET"]] {
+            pair.compare_words(0, &["SET", "a", "one"])?;
+            if !pair.expire("a", &[1], ttl, 0)? {
                 continue;
             }
-            stage.say(0, &["GET", "b"])?;
-            stage.say(1, look)?;
-            stage.say(0, &["SET", "a", "one"])?;
+            pair.compare_words(0, &["GET", "b"])?;
+            pair.compare_words(1, access)?;
+            pair.compare_words(0, &["SET", "a", "one"])?;
         }
-        // Only what is read right after the wish to be told.
-        stage.say(1, &CACHING)?;
-        stage.say(1, &["CLIENT", "TRACKING", "ON", "OPTIN"])?;
-        for wish in [None, Some(&CACHING[..])] {
-            stage.say(0, &["SET", "a", "one"])?;
-            stage.compare_behind(wish, 1, &words(&["PTTL", "a"]))?;
-            stage.say(1, &["GET", "b"])?;
-            stage.say(0, &["SET", "b", "two"])?;
+        // With `OPTIN`, only the read directly after `CLIENT CACHING YES` is tracked.
+        pair.compare_words(1, &CACHING)?;
+        pair.compare_words(1, &["CLIENT", "TRACKING", "ON", "OPTIN"])?;
+        for caching in [None, Some(&CACHING[..])] {
+            pair.compare_words(0, &["SET", "a", "one"])?;
+            pair.compare_after(caching, 1, &words(&["PTTL", "a"]))?;
+            pair.compare_words(1, &["GET", "b"])?;
+            pair.compare_words(0, &["SET", "b", "two"])?;
         }
-        stage.say(0, &["DEL", "a"])?;
-        stage.say(1, &["CLIENT", "TRACKING", "ON"])?;
-        // Everything at once, also to who has read nothing.
-        stage.say(0, &["FLUSHALL"])?;
-        stage.say(0, &["FLUSHDB", "ASYNC"])?;
-        stage.say(0, &["SET", "a", "one"])?;
+        pair.compare_words(0, &["DEL", "a"])?;
+        pair.compare_words(1, &["CLIENT", "TRACKING", "ON"])?;
+        // A flush is pushed even to connections that track no keys.
+        pair.compare_words(0, &["FLUSHALL"])?;
+        pair.compare_words(0, &["FLUSHDB", "ASYNC"])?;
+        pair.compare_words(0, &["SET", "a", "one"])?;
         Ok(47)
     })
 }
 
-/// When a real server looks for what has expired is its own affair; what it then says is not.
+/// Compares only the content of the pushes, because the timing of active expiry is unpredictable.
 #[test]
 fn simulated_server_pushes_expired_keys_like_a_real_one() -> Result<(), Failure> {
-    each(|server, dialect| {
-        let mut stage = Stage::new(server, dialect, true)?;
-        stage.say(0, &["HELLO", "3"])?;
-        stage.say(0, &["CLIENT", "TRACKING", "ON"])?;
+    on_each_server(|server, server_model| {
+        let mut pair = TrackingPair::new(server, server_model, true)?;
+        pair.compare_words(0, &["HELLO", "3"])?;
+        pair.compare_words(0, &["CLIENT", "TRACKING", "ON"])?;
         let keys: Vec<String> = (0..8).map(|n| format!("k{n}")).collect();
         for key in &keys {
-            stage.say(0, &["GET", key])?;
-            stage.say(1, &["SET", key, "one"])?;
-            stage.say(0, &["GET", key])?;
+            pair.compare_words(0, &["GET", key])?;
+            pair.compare_words(1, &["SET", key, "one"])?;
+            pair.compare_words(0, &["GET", key])?;
         }
-        // By a script, so that all expire at once.
+        // Use a script, so that all keys expire at the same time.
         let text = "for _, key in ipairs(KEYS) do redis.call('PEXPIRE', key, 600) end";
         let mut all = words(&["EVAL", text, "8"]);
         let mut reads = words(&["EXISTS"]);
         for key in &keys {
             all.push(key.clone().into_bytes());
             reads.push(key.clone().into_bytes());
-            stage.fake.send(1, &["PEXPIRE", key, "600"]);
+            pair.fake.send(1, &["PEXPIRE", key, "600"]);
         }
-        stage.real[1].execute(&all)?;
-        stage.fake.received(1);
-        assert_eq!(stage.real[0].until_pong()?.len(), keys.len());
-        assert_eq!(frames(&stage.fake.received(0))?.len(), keys.len());
-        stage.compare(0, &reads)?;
-        // These come when they come.
+        pair.real[1].execute(&all)?;
+        pair.fake.received(1);
+        assert_eq!(pair.real[0].until_pong()?.len(), keys.len());
+        assert_eq!(frames(&pair.fake.received(0))?.len(), keys.len());
+        pair.compare(0, &reads)?;
+        // The pushes arrive in any order.
         let mut real = BTreeSet::new();
         for _ in &keys {
-            real.insert(format!("{:?}", Reply::read(&mut stage.real[0].0)?));
+            real.insert(format!("{:?}", Reply::read(&mut pair.real[0].0)?));
         }
-        stage.fake.advance(Duration::from_secs(1));
-        stage.fake.find_expired();
-        let fake = frames(&stage.fake.received(0))?;
+        pair.fake.advance(Duration::from_secs(1));
+        pair.fake.find_expired();
+        let fake = frames(&pair.fake.received(0))?;
         let fake: BTreeSet<String> = fake.iter().map(|push| format!("{push:?}")).collect();
         assert_eq!(real, fake);
         assert_eq!(real.len(), keys.len());
-        // Each once.
-        assert!(stage.real[0].until_pong()?.is_empty());
-        stage.fake.find_expired();
-        assert!(stage.fake.received(0).is_empty());
+        // Each key is pushed only once.
+        assert!(pair.real[0].until_pong()?.is_empty());
+        pair.fake.find_expired();
+        assert!(pair.fake.received(0).is_empty());
         Ok(keys.len())
     })
 }
 
-/// A comparison that finds nothing shows nothing.
+/// Checks that the comparison can fail.
 #[test]
 fn comparison_detects_missing_and_misplaced_pushes() -> Result<(), Failure> {
     let Some(kind) = ServerKind::selected()
@@ -413,22 +423,22 @@ fn comparison_detects_missing_and_misplaced_pushes() -> Result<(), Failure> {
         return Ok(());
     };
     let server = Server::start(kind, &[])?;
-    // Redis 8 tells who flushes before it answers.
-    let mut stage = Stage::new(&server, ServerModel::Redis8, false)?;
-    stage.say(0, &["CLIENT", "TRACKING", "ON"])?;
-    stage.say(0, &["FLUSHALL"])?;
-    stage.real[0].execute(&words(&["HELLO", "3"]))?;
-    stage.fake.send(0, &["HELLO", "3"]);
-    stage.fake.received(0);
-    stage.say(0, &["CLIENT", "TRACKING", "ON"])?;
-    let differs = stage.say(0, &["FLUSHALL"]).unwrap_err();
+    // Unlike Valkey 9, Redis 8 sends the push for a flush before the reply.
+    let mut pair = TrackingPair::new(&server, ServerModel::Redis8, false)?;
+    pair.compare_words(0, &["CLIENT", "TRACKING", "ON"])?;
+    pair.compare_words(0, &["FLUSHALL"])?;
+    pair.real[0].execute(&words(&["HELLO", "3"]))?;
+    pair.fake.send(0, &["HELLO", "3"]);
+    pair.fake.received(0);
+    pair.compare_words(0, &["CLIENT", "TRACKING", "ON"])?;
+    let differs = pair.compare_words(0, &["FLUSHALL"]).unwrap_err();
     assert!(differs.to_string().contains("FLUSHALL"), "{differs}");
-    let mut stage = Stage::new(&server, ServerModel::Valkey9, false)?;
-    stage.say(0, &["HELLO", "3"])?;
-    stage.say(0, &["CLIENT", "TRACKING", "ON"])?;
-    stage.say(0, &["GET", "a"])?;
-    stage.fake.send(0, &["CLIENT", "TRACKING", "OFF"]);
-    stage.fake.received(0);
-    assert!(stage.say(1, &["SET", "a", "one"]).is_err());
+    let mut pair = TrackingPair::new(&server, ServerModel::Valkey9, false)?;
+    pair.compare_words(0, &["HELLO", "3"])?;
+    pair.compare_words(0, &["CLIENT", "TRACKING", "ON"])?;
+    pair.compare_words(0, &["GET", "a"])?;
+    pair.fake.send(0, &["CLIENT", "TRACKING", "OFF"]);
+    pair.fake.received(0);
+    assert!(pair.compare_words(1, &["SET", "a", "one"]).is_err());
     Ok(())
 }

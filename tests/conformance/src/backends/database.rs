@@ -1,4 +1,4 @@
-//! A database behind a proxy, at which somebody else looks with SQL.
+//! A database behind a proxy. Scenarios read and change its rows directly with SQL.
 
 mod server;
 
@@ -11,7 +11,7 @@ use tenure_client::{Config, Error};
 use tenure_tests::{Failure, Proxy};
 
 use self::server::{Server, Session};
-use super::{locked, nothing, unusable};
+use super::{locked, proxy_error, unsupported};
 use crate::backend::{Backend, Connected, Key, Refusal, ServerEvent};
 use crate::runtime::TestRuntime;
 use crate::{Boxed, Need};
@@ -27,8 +27,8 @@ pub enum Database {
     MySql,
 }
 
-/// How a server writes what scenarios need.
-struct Dialect {
+/// The SQL fragments that differ between servers.
+struct SqlDialect {
     /// Unix time in microseconds.
     now: &'static str,
     /// The column with the key of a lock.
@@ -39,14 +39,14 @@ struct Dialect {
     replace: &'static str,
 }
 
-const POSTGRESQL: Dialect = Dialect {
+const POSTGRESQL: SqlDialect = SqlDialect {
     now: "(extract(epoch from now()) * 1000000)::bigint",
     key: "key",
     token: "convert_from(token, 'UTF8')",
     replace: "on conflict (key) do update set token = excluded.token, until_us = excluded.until_us",
 };
 
-const MYSQL: Dialect = Dialect {
+const MYSQL: SqlDialect = SqlDialect {
     now: "timestampdiff(microsecond, '1970-01-01', utc_timestamp(6))",
     key: "name",
     token: "token",
@@ -54,10 +54,10 @@ const MYSQL: Dialect = Dialect {
 };
 
 impl Database {
-    /// All there are.
+    /// All kinds.
     pub const ALL: [Database; 3] = [Database::PostgreSql, Database::MariaDb, Database::MySql];
 
-    /// The name that people use.
+    /// Returns the product name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -67,7 +67,7 @@ impl Database {
         }
     }
 
-    const fn dialect(self) -> &'static Dialect {
+    const fn dialect(self) -> &'static SqlDialect {
         match self {
             Database::PostgreSql => &POSTGRESQL,
             Database::MariaDb | Database::MySql => &MYSQL,
@@ -75,22 +75,22 @@ impl Database {
     }
 }
 
-/// A database of its own.
-pub struct InDatabase(Arc<Site>);
+/// The database of one scenario.
+pub struct InDatabase(Arc<State>);
 
-struct Site {
+struct State {
     kind: Database,
     server: Arc<Server>,
     name: String,
-    /// Of somebody who does not use Tenure. `None` before its first statement.
-    other: Mutex<Option<Session>>,
+    /// A session that bypasses Tenure. It is opened for the first statement.
+    admin_session: Mutex<Option<Session>>,
 }
 
 impl InDatabase {
     /// An empty database, on the server that all scenarios of this process share.
     ///
     /// # Errors
-    /// When there is no port for the server.
+    /// If there is no port for the server.
     pub fn new(kind: Database) -> Result<InDatabase, Failure> {
         Ok(InDatabase::on(kind, Server::shared(kind)?))
     }
@@ -98,56 +98,56 @@ impl InDatabase {
     /// An empty database on a server of its own, which can be restarted.
     ///
     /// # Errors
-    /// When there is no port for the server.
-    pub fn alone(kind: Database) -> Result<InDatabase, Failure> {
+    /// If there is no port for the server.
+    pub fn on_own_server(kind: Database) -> Result<InDatabase, Failure> {
         Ok(InDatabase::on(kind, Arc::new(Server::start(kind)?)))
     }
 
     fn on(kind: Database, server: Arc<Server>) -> InDatabase {
-        InDatabase(Arc::new(Site {
+        InDatabase(Arc::new(State {
             kind,
             name: server.create_database(),
             server,
-            other: Mutex::new(None),
+            admin_session: Mutex::new(None),
         }))
     }
 
-    /// The URL for a program.
+    /// Returns the URL of the database, without a proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_by(self.0.server.address)
+        self.url_at(self.0.server.address)
     }
 
-    fn url_by(&self, address: SocketAddr) -> String {
+    fn url_at(&self, address: SocketAddr) -> String {
         let name = &self.0.name;
         match self.0.kind {
-            // In PostgreSQL it is a schema, which its user finds first.
+            // On PostgreSQL, `name` is a user and the first schema in its search path.
             Database::PostgreSql => format!("postgres://{name}@{address}/postgres"),
             Database::MariaDb | Database::MySql => format!("mysql://app@{address}/{name}"),
         }
     }
 
-    fn dialect(&self) -> &'static Dialect {
+    fn dialect(&self) -> &'static SqlDialect {
         self.0.kind.dialect()
     }
 
-    /// Executes statements, and returns the column of the rows that the first one returns.
+    /// Executes statements. Returns the single column of the first result.
     ///
     /// # Errors
-    /// When the server refuses them.
+    /// If the server refuses them.
     pub fn run(&self, sql: &str) -> Result<Vec<String>, Failure> {
         self.0.run(sql)
     }
 }
 
-impl Site {
+impl State {
     fn run(&self, sql: &str) -> Result<Vec<String>, Failure> {
         let run = || {
-            let mut other = locked(&self.other);
-            let session = other.get_or_insert_with(|| self.server.session(&self.name));
+            let mut admin_session = locked(&self.admin_session);
+            let session = admin_session.get_or_insert_with(|| self.server.session(&self.name));
             session(sql)
         };
-        // On another thread, because this one may belong to a runtime.
+        // The call blocks, and the current thread may belong to a runtime.
         let rows = thread::scope(|scope| scope.spawn(run).join());
         rows.map_err(|_| format!("the server refuses: {sql}").into())
     }
@@ -159,10 +159,10 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for State {
     fn drop(&mut self) {
-        let other = locked(&self.other).take();
-        let _ = thread::spawn(move || drop(other)).join();
+        let admin_session = locked(&self.admin_session).take();
+        let _ = thread::spawn(move || drop(admin_session)).join();
     }
 }
 
@@ -176,19 +176,19 @@ impl Backend for InDatabase {
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
     ) -> Result<Connected, Error> {
-        let proxy = Proxy::start(self.0.server.address).map_err(|error| unusable(&error))?;
-        let config = settings(Config::from_url(&self.url_by(proxy.addr()))?);
+        let proxy = Proxy::start(self.0.server.address).map_err(|error| proxy_error(&error))?;
+        let config = settings(Config::from_url(&self.url_at(proxy.addr()))?);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 
-    fn look(&self, key: &str) -> Result<Option<Key>, Failure> {
-        let Dialect {
+    fn read_key(&self, key: &str) -> Result<Option<Key>, Failure> {
+        let SqlDialect {
             now,
             key: name,
             token,
             ..
         } = self.dialect();
-        // On other servers the last fence has a key of its own.
+        // Scenarios use the Redis key of the fence counter. In a database, the counter is a column.
         if let Some(key) = key.strip_prefix("lock:{")
             && let Some(key) = key.strip_suffix("}:fence")
         {
@@ -210,7 +210,7 @@ impl Backend for InDatabase {
     }
 
     fn delete(&self, key: &str) -> Result<bool, Failure> {
-        let Dialect { now, key: name, .. } = self.dialect();
+        let SqlDialect { now, key: name, .. } = self.dialect();
         let row = format!("from tenure_locks where {name} = '{key}' and until_us > {now}");
         Ok(!self
             .run(&format!("select 1 {row}; delete {row}"))?
@@ -218,7 +218,7 @@ impl Backend for InDatabase {
     }
 
     fn put(&self, key: &str, value: &str, ttl: Option<Duration>) -> Result<(), Failure> {
-        let Dialect {
+        let SqlDialect {
             now,
             key: name,
             replace,
@@ -236,34 +236,34 @@ impl Backend for InDatabase {
     }
 
     fn make_list(&self, _: &str) -> Result<(), Failure> {
-        nothing()
+        unsupported()
     }
 
-    fn server(&self, what: ServerEvent) -> Boxed<Result<(), Failure>> {
-        let site = Arc::clone(&self.0);
-        crate::runtimes::off_thread(move || match what {
+    fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {
+        let state = Arc::clone(&self.0);
+        crate::runtimes::off_thread(move || match event {
             ServerEvent::Restart { with_data } => {
-                *locked(&site.other) = None;
-                site.server.restart();
+                *locked(&state.admin_session) = None;
+                state.server.restart();
                 match with_data {
                     true => Ok(()),
-                    false => site.clear(),
+                    false => state.clear(),
                 }
             }
-            ServerEvent::Flush => site.clear(),
+            ServerEvent::Flush => state.clear(),
             ServerEvent::Freeze(on) => {
-                site.server.freeze(on);
+                state.server.freeze(on);
                 Ok(())
             }
             ServerEvent::ReadOnly(on) => {
-                site.server.set_read_only(on);
+                state.server.set_read_only(on);
                 Ok(())
             }
             ServerEvent::ForgetScripts
             | ServerEvent::PrimaryDown(_)
             | ServerEvent::Busy(_)
             | ServerEvent::OutOfMemory(_)
-            | ServerEvent::NoReplicas(_) => nothing(),
+            | ServerEvent::NoReplicas(_) => unsupported(),
         })
     }
 

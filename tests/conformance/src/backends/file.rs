@@ -1,4 +1,4 @@
-//! A file, at which somebody else looks with SQLite.
+//! A SQLite file. Scenarios read and change its rows directly with SQL.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,24 +8,24 @@ use tempfile::TempDir;
 use tenure_client::{Config, Error};
 use tenure_tests::Failure;
 
-use super::{Nothing, nothing};
+use super::{NoLink, unsupported};
 use crate::backend::{Backend, Connected, Key, ServerEvent};
 use crate::runtime::TestRuntime;
 use crate::{Boxed, Need};
 
-/// Milliseconds of Unix time, as the file has them.
+/// The Unix time in milliseconds, which is the unit used in the file.
 const NOW: &str = "cast(unixepoch('subsec') * 1000 as integer)";
-/// Longer than anything keeps the file locked.
-const BUSY: Duration = Duration::from_secs(10);
+/// Longer than any client keeps the file locked.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file in a folder of its own.
 pub struct InFile(TempDir);
 
 impl InFile {
-    /// A folder in which nothing is yet.
+    /// Creates an empty folder for the file.
     ///
     /// # Errors
-    /// When the system has no room for it.
+    /// If the folder cannot be created.
     pub fn new() -> Result<InFile, Failure> {
         Ok(InFile(TempDir::new()?))
     }
@@ -34,9 +34,9 @@ impl InFile {
         self.0.path().join("locks.db")
     }
 
-    fn other(&self) -> Result<Connection, Failure> {
+    fn connect(&self) -> Result<Connection, Failure> {
         let connection = Connection::open(self.path())?;
-        connection.busy_timeout(BUSY)?;
+        connection.busy_timeout(BUSY_TIMEOUT)?;
         Ok(connection)
     }
 }
@@ -52,15 +52,15 @@ impl Backend for InFile {
         settings: &dyn Fn(Config) -> Config,
     ) -> Result<Connected, Error> {
         let config = settings(Config::in_file(self.path()));
-        Ok((runtime.open(&config)?, Box::new(Nothing)))
+        Ok((runtime.open(&config)?, Box::new(NoLink)))
     }
 
-    fn look(&self, key: &str) -> Result<Option<Key>, Failure> {
+    fn read_key(&self, key: &str) -> Result<Option<Key>, Failure> {
         let get = format!(
             "select value, until_ms, until_ms - {NOW} from tenure_locks where key = ?1 and until_ms > {NOW}"
         );
         let found = self
-            .other()?
+            .connect()?
             .query_row(&get, params![key.as_bytes()], |row| {
                 Ok((row.get(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
             });
@@ -72,7 +72,7 @@ impl Backend for InFile {
 
     fn delete(&self, key: &str) -> Result<bool, Failure> {
         let delete = "delete from tenure_locks where key = ?1";
-        Ok(self.other()?.execute(delete, params![key.as_bytes()])? > 0)
+        Ok(self.connect()?.execute(delete, params![key.as_bytes()])? > 0)
     }
 
     fn put(&self, key: &str, value: &str, ttl: Option<Duration>) -> Result<(), Failure> {
@@ -82,15 +82,15 @@ impl Backend for InFile {
         };
         let put = format!("insert or replace into tenure_locks values (?1, ?2, {until})");
         let values = params![key.as_bytes(), value.as_bytes()];
-        self.other()?.execute(&put, values)?;
+        self.connect()?.execute(&put, values)?;
         Ok(())
     }
 
     fn make_list(&self, _: &str) -> Result<(), Failure> {
-        nothing()
+        unsupported()
     }
 
     fn server(&self, _: ServerEvent) -> Boxed<Result<(), Failure>> {
-        Box::pin(async { nothing() })
+        Box::pin(async { unsupported() })
     }
 }

@@ -1,6 +1,6 @@
-//! Redis and Valkey as an engine, to compare their scripts and commands with the reference.
+//! Wraps Redis and Valkey in an [`Engine`], to compare their scripts and commands with the reference.
 //!
-//! A [`Call`] makes the commands, as for every client. Here each is executed alone, without a table of leases.
+//! A [`Call`] builds the commands, as in the real client. They are executed one at a time, without a lease table.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseTable, Op, Options, Request};
 use tenure_core::names::{FENCE_SUFFIX, FORCED_RELEASE_SUFFIX, Names};
 use tenure_core::time::Tick;
-use tenure_tests::{Client, Failure, Reply as Answer, Server};
+use tenure_tests::{Client, Failure, Reply as RedisReply, Server};
 
-use super::{TestedStore, Traits, author, names};
+use super::{Quirks, TestedStore, generator, names};
 
-/// Moves the times of all keys: arguments are the seconds, and how the keys of locks begin.
+/// Subtracts `ARGV[1]` seconds from all times on the server.
 ///
-/// A lock that is shared has the times of its holders as scores, and marks with negative ones. Fences are times as well.
-const PASS: &str = "local ms,us=ARGV[1]*1000,ARGV[1]*1000000
+/// Times are stored in TTLs, in fences, and in the scores of sorted sets. The markers of a shared lock have negated times as scores.
+const SHIFT_TIMES: &str = "local ms,us=ARGV[1]*1000,ARGV[1]*1000000
 local function number(n) return string.format('%.0f',n) end
 for _,k in ipairs(redis.call('KEYS','*')) do
   local ends=redis.call('PEXPIRETIME',k)-ms
@@ -44,15 +44,15 @@ struct Redis {
     client: Client,
     names: Names,
     capabilities: Capabilities,
-    /// An operation, of which each command changes what it needs.
+    /// The template for the operation of each command.
     op: Op,
 }
 
-/// The store on a server of its own.
+/// Returns the store for a server that no other test uses.
 ///
 /// # Errors
 /// The server cannot be reached.
-pub fn subject(server: &Server, info: &ServerInfo) -> Result<TestedStore, Failure> {
+pub fn tested_store(server: &Server, info: &ServerInfo) -> Result<TestedStore, Failure> {
     let names = names();
     let mut leases = LeaseTable::new(names.clone(), 1);
     let request = Request {
@@ -64,7 +64,7 @@ pub fn subject(server: &Server, info: &ServerInfo) -> Result<TestedStore, Failur
         requested_at_ms: 0,
     };
     leases.acquire(Tick::ZERO, &request)?;
-    let (mut flushing, mut passing) = (server.client()?, server.client()?);
+    let (mut flush_client, mut time_client) = (server.client()?, server.client()?);
     Ok(TestedStore {
         engine: Box::new(Redis {
             client: server.client()?,
@@ -72,22 +72,22 @@ pub fn subject(server: &Server, info: &ServerInfo) -> Result<TestedStore, Failur
             capabilities: Capabilities::of(info),
             op: leases.poll_op(Tick::ZERO).ok_or("the first attempt")?,
         }),
-        clear: Box::new(move || Ok(flushing.cmd(&["FLUSHALL"]).map(drop)?)),
-        pass: Box::new(move |seconds| {
-            match passing.cmd(&["EVAL", PASS, "0", &seconds.to_string()])? {
-                Answer::Error(error) => Err(error.into()),
+        clear: Box::new(move || Ok(flush_client.cmd(&["FLUSHALL"]).map(drop)?)),
+        advance_time: Box::new(move |seconds| {
+            match time_client.cmd(&["EVAL", SHIFT_TIMES, "0", &seconds.to_string()])? {
+                RedisReply::Error(error) => Err(error.into()),
                 _ => Ok(()),
             }
         }),
-        traits: Traits {
-            forgets_ended: true,
+        quirks: Quirks {
+            forgets_expired: true,
             keeps_limits: true,
         },
     })
 }
 
 impl Redis {
-    fn ask<A: AsRef<[u8]>>(&mut self, arguments: &[A]) -> Result<Answer, StoreError> {
+    fn send<A: AsRef<[u8]>>(&mut self, arguments: &[A]) -> Result<RedisReply, StoreError> {
         let answer = self.client.cmd(arguments);
         answer.map_err(|error| StoreError::new(StoreFault::Io, error.to_string()))
     }
@@ -134,42 +134,44 @@ impl Redis {
         call.commands(command, |arguments| {
             commands.push(arguments.iter().map(|argument| argument.to_vec()).collect());
         });
-        let answers = commands.iter().map(|command| self.ask(command));
-        let answers = answers.collect::<Result<Vec<Answer>, StoreError>>()?;
+        let answers = commands.iter().map(|command| self.send(command));
+        let answers = answers.collect::<Result<Vec<RedisReply>, StoreError>>()?;
         if let Action::Release { holding_count, .. } = command.action {
-            let mut released = answers.iter().map(|answer| *answer == Answer::Int(1));
+            let mut released = answers.iter().map(|answer| *answer == RedisReply::Int(1));
             let at = released.position(|released| released);
             return Ok(Reply::Released {
-                // A script for all tokens says itself whether one of them held the lock.
+                // A script that gets all tokens reports directly whether one of them held the lock.
                 was_held: at
                     .is_some_and(|at| call.op.fair || call.op.keep_taken || at < holding_count),
                 force_release_note: self.force_release_note(command.key)?,
             });
         }
         let is_acquire = matches!(command.action, Action::Acquire { .. });
-        Ok(match answers.last().unwrap_or(&Answer::Nil) {
-            Answer::Simple(_) => Reply::Granted { fence: None },
-            Answer::Nil if is_acquire => Reply::Granted { fence: None },
-            Answer::Int(_) if let Action::Read { attempt } = command.action => {
+        Ok(match answers.last().unwrap_or(&RedisReply::Nil) {
+            RedisReply::Simple(_) => Reply::Granted { fence: None },
+            RedisReply::Nil if is_acquire => Reply::Granted { fence: None },
+            RedisReply::Int(_) if let Action::Read { attempt } = command.action => {
                 let own = command.tokens.token(attempt);
                 self.refused(command, holder(own.as_bytes()))?
             }
-            Answer::Int(fence @ 1..) => Reply::Granted {
+            RedisReply::Int(fence @ 1..) => Reply::Granted {
                 fence: command.fence.map(|_| fence.unsigned_abs()),
             },
-            Answer::Int(-1) => FenceFault::FenceAboveTooHigh.into(),
-            Answer::Int(-2) => FenceFault::CounterTooHigh.into(),
-            Answer::Nil => self.refused(command, KeyHolder::Nobody)?,
-            // The place of a token was looked for, and the lock is not shared.
-            Answer::Error(_) if call.op.shared => match self.ask(&[&b"GET"[..], command.key])? {
-                Answer::Bulk(token) => self.refused(command, holder(&token))?,
-                _ => self.refused(command, KeyHolder::Nobody)?,
-            },
-            Answer::Int(0) | Answer::Error(_) => {
+            RedisReply::Int(-1) => FenceFault::FenceAboveTooHigh.into(),
+            RedisReply::Int(-2) => FenceFault::CounterTooHigh.into(),
+            RedisReply::Nil => self.refused(command, KeyHolder::Nobody)?,
+            // The command looked for the token in a sorted set, but the lock is not shared.
+            RedisReply::Error(_) if call.op.shared => {
+                match self.send(&[&b"GET"[..], command.key])? {
+                    RedisReply::Bulk(token) => self.refused(command, holder(&token))?,
+                    _ => self.refused(command, KeyHolder::Nobody)?,
+                }
+            }
+            RedisReply::Int(0) | RedisReply::Error(_) => {
                 self.refused(command, KeyHolder::SeveralRequests)?
             }
             // `SET .. IFEQ .. GET` returns the old token, which was replaced if it is the right one.
-            Answer::Bulk(token)
+            RedisReply::Bulk(token)
                 if let Action::Swap {
                     old_attempt: old, ..
                 } = command.action
@@ -178,12 +180,12 @@ impl Redis {
             {
                 Reply::Granted { fence: None }
             }
-            Answer::Bulk(token) => self.refused(command, holder(token))?,
-            Answer::Array(found) => {
+            RedisReply::Bulk(token) => self.refused(command, holder(token))?,
+            RedisReply::Array(found) => {
                 let holder = match &found[..] {
-                    [_, Answer::Int(-1), ..] => KeyHolder::SeveralRequests,
-                    [Answer::Bulk(none), ..] if none.is_empty() => KeyHolder::SeveralRequests,
-                    [Answer::Bulk(token), ..] => holder(token),
+                    [_, RedisReply::Int(-1), ..] => KeyHolder::SeveralRequests,
+                    [RedisReply::Bulk(none), ..] if none.is_empty() => KeyHolder::SeveralRequests,
+                    [RedisReply::Bulk(token), ..] => holder(token),
                     _ => KeyHolder::Nobody,
                 };
                 let reply = self.refused(command, holder)?;
@@ -193,7 +195,7 @@ impl Redis {
                 }
             }
             answer => {
-                let text = format!("what is {answer:?}?");
+                let text = format!("unexpected reply: {answer:?}");
                 return Err(StoreError::new(StoreFault::Unusable, text));
             }
         })
@@ -204,8 +206,9 @@ impl Redis {
         command: &Command<'_>,
         holder: KeyHolder<'static>,
     ) -> Result<Reply<'static>, StoreError> {
-        let is_one = matches!(holder, KeyHolder::Token(_)) && !self.is_shared(command.key)?;
-        let remaining = match is_one {
+        let has_one_holder =
+            matches!(holder, KeyHolder::Token(_)) && !self.is_shared(command.key)?;
+        let remaining = match has_one_holder {
             true => self.remaining(command.key)?,
             false => None,
         };
@@ -217,30 +220,30 @@ impl Redis {
     }
 
     fn is_shared(&mut self, key: &[u8]) -> Result<bool, StoreError> {
-        Ok(self.ask(&[&b"TYPE"[..], key])?.text() == "zset")
+        Ok(self.send(&[&b"TYPE"[..], key])?.text() == "zset")
     }
 
     fn remaining(&mut self, key: &[u8]) -> Result<Option<Duration>, StoreError> {
-        Ok(match self.ask(&[&b"PTTL"[..], key])? {
-            Answer::Int(ms) => u64::try_from(ms).ok().map(Duration::from_millis),
+        Ok(match self.send(&[&b"PTTL"[..], key])? {
+            RedisReply::Int(ms) => u64::try_from(ms).ok().map(Duration::from_millis),
             _ => None,
         })
     }
 
     fn force_release_note(&mut self, key: &[u8]) -> Result<Option<Cow<'static, [u8]>>, StoreError> {
         let note = self.names.helper_key(key, FORCED_RELEASE_SUFFIX);
-        Ok(match self.ask(&[&b"GET"[..], &note])? {
-            Answer::Bulk(note) => Some(without_limit(&note).to_vec().into()),
+        Ok(match self.send(&[&b"GET"[..], &note])? {
+            RedisReply::Bulk(note) => Some(without_limit(&note).to_vec().into()),
             _ => None,
         })
     }
 
     fn inspect_one(&mut self, key: &Bytes) -> Result<KeyInfo, StoreError> {
         let counter = self.names.helper_key(key, FENCE_SUFFIX);
-        let counter = self.ask(&[&b"GET"[..], &counter])?;
-        let (tokens, remaining) = match self.ask(&[&b"GET"[..], key])? {
-            Answer::Bulk(token) => (vec![without_limit(&token).into()], self.remaining(key)?),
-            Answer::Error(_) => self.holders(key)?,
+        let counter = self.send(&[&b"GET"[..], &counter])?;
+        let (tokens, remaining) = match self.send(&[&b"GET"[..], key])? {
+            RedisReply::Bulk(token) => (vec![without_limit(&token).into()], self.remaining(key)?),
+            RedisReply::Error(_) => self.holders(key)?,
             _ => Default::default(),
         };
         Ok(KeyInfo {
@@ -250,10 +253,10 @@ impl Redis {
         })
     }
 
-    /// The tokens of those who share a lock, and how long the last one stays.
+    /// Returns the tokens of the holders of a shared lock, and the longest remaining lease.
     fn holders(&mut self, key: &[u8]) -> Result<(Vec<Bytes>, Option<Duration>), StoreError> {
         let now = "return redis.call('TIME')[1]*1000";
-        let now = self.ask(&["EVAL", now, "0"])?.text();
+        let now = self.send(&["EVAL", now, "0"])?.text();
         let range = [
             &b"ZRANGEBYSCORE"[..],
             key,
@@ -261,10 +264,10 @@ impl Redis {
             b"+inf",
             b"WITHSCORES",
         ];
-        let Answer::Array(holders) = self.ask(&range)? else {
+        let RedisReply::Array(holders) = self.send(&range)? else {
             return Ok(Default::default());
         };
-        let tokens = holders.iter().step_by(2).map(Answer::text);
+        let tokens = holders.iter().step_by(2).map(RedisReply::text);
         let tokens = tokens.map(|token| without_limit(token.as_bytes()).into());
         let ms = |text: String| text.parse::<u64>().ok();
         let last = holders.last().and_then(|last| ms(last.text()));
@@ -294,10 +297,10 @@ impl Engine for Redis {
     }
 
     fn list(&mut self, _: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-        let mut taken = author::keys();
+        let mut taken = generator::keys();
         let mut found = Vec::new();
         for key in taken.drain(..) {
-            if self.ask(&[&b"EXISTS"[..], &key])? == Answer::Int(1) {
+            if self.send(&[&b"EXISTS"[..], &key])? == RedisReply::Int(1) {
                 found.push(key);
             }
         }
@@ -314,8 +317,8 @@ impl Engine for Redis {
         let mut arguments = vec![&b"EVAL"[..], REMOVE.text.as_bytes(), b"2", key, &note];
         arguments.push(by.as_bytes());
         arguments.extend(only_token);
-        Ok(match self.ask(&arguments)? {
-            Answer::Bulk(token) => Some(token.into()),
+        Ok(match self.send(&arguments)? {
+            RedisReply::Bulk(token) => Some(token.into()),
             _ => None,
         })
     }
@@ -325,7 +328,7 @@ fn holder(token: &[u8]) -> KeyHolder<'static> {
     KeyHolder::Token(without_limit(token).to_vec().into())
 }
 
-/// Behind the token under which a waiter gets its place in a shared lock stands its limit.
+/// Removes the limit that follows the token when a shared lock is handed over to a waiter.
 fn without_limit(token: &[u8]) -> &[u8] {
     token.split(|byte| *byte == b' ').next().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Threads without `async`: each verb waits on a thread of its own.
+//! The blocking client. Each call runs on its own thread.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use tenure_client::{
 use tokio::runtime::{Builder, Handle};
 
 use super::off_thread;
-use crate::runtime::{Play, TestRuntime, open};
-use crate::test_client::{ClientApi, Guard, LockApi, Ran, Tried, Work};
+use crate::runtime::{StartScenario, TestRuntime, open};
+use crate::test_client::{ClientApi, Guard, LockApi, RunResult, TestAttempt, Work};
 use crate::{Boxed, Outcome};
 
-/// The scenario itself is a future; whatever it calls is not.
-pub(super) fn on_threads(play: Play) -> Outcome {
+/// The scenario runs on tokio, but it calls only the blocking API.
+pub(super) fn on_threads(run: StartScenario) -> Outcome {
     let executor = Builder::new_current_thread().enable_all().build()?;
     let runtime = Arc::new(Threads {
         began: Instant::now(),
         scenario: executor.handle().clone(),
     });
-    executor.block_on(async { play(runtime).await })
+    executor.block_on(async { run(runtime).await })
 }
 
 struct Threads {
@@ -57,10 +57,10 @@ impl TestRuntime for Threads {
     }
 }
 
-/// Calls it on another thread from the first poll on; a panic comes back.
-fn call<T: Send + 'static>(verb: impl FnOnce() -> T + Send + 'static) -> Boxed<T> {
+/// Runs `operation` on a new thread when the future is first polled. Panics are propagated.
+fn call<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> Boxed<T> {
     Box::pin(async {
-        let called = off_thread(|| catch_unwind(AssertUnwindSafe(verb))).await;
+        let called = off_thread(|| catch_unwind(AssertUnwindSafe(operation))).await;
         called.unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
@@ -77,22 +77,22 @@ impl ClientApi for Blocking {
         call(|| Ok(Box::new(request.acquire()?) as Guard))
     }
 
-    fn attempt(&self, name: &[u8], options: LockOptions) -> Boxed<Result<Tried, Error>> {
+    fn try_acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<TestAttempt, Error>> {
         let request = self.locks.lock(name).options(options);
         call(|| {
             Ok(match request.try_acquire()? {
-                Attempt::Acquired(lock) => Tried::Acquired(Box::new(lock)),
-                Attempt::Held(holder) => Tried::Held(holder),
+                Attempt::Acquired(lock) => TestAttempt::Acquired(Box::new(lock)),
+                Attempt::Held(holder) => TestAttempt::Held(holder),
             })
         })
     }
 
-    fn run(&self, name: &[u8], options: LockOptions, work: Work) -> Boxed<Ran> {
+    fn run(&self, name: &[u8], options: LockOptions, work: Work) -> Boxed<RunResult> {
         let request = self.locks.lock(name).options(options);
         let scenario = self.scenario.clone();
         call(move || {
             request.run(|held| {
-                // A thread is not cancelled: the work looks by itself whether it still holds the lock.
+                // A thread cannot be cancelled, so the work itself has to stop when the lock is lost.
                 let held = held.into_async();
                 scenario.block_on(async {
                     tokio::select! { biased;
@@ -142,7 +142,7 @@ impl ClientApi for Blocking {
         self.locks.clone().into_async()
     }
 
-    fn another(&self) -> Box<dyn ClientApi> {
+    fn clone_handle(&self) -> Box<dyn ClientApi> {
         Box::new(self.clone())
     }
 }

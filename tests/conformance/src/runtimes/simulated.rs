@@ -1,4 +1,4 @@
-//! The simulated world: a runtime, and the store with it.
+//! The simulation, which provides both the runtime and the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use crate::runtime::TestRuntime;
 use crate::test_client::ClientApi;
 use crate::{Boxed, Outcome};
 
-/// Runs a scenario in a world of its own: on a server of this dialect, or in memory.
+/// Runs a scenario in a new simulation, on this server model or in memory.
 ///
 /// # Errors
-/// Those of the scenario.
+/// If the scenario fails.
 pub fn simulate(
     seed: u64,
     server_model: Option<ServerModel>,
-    play: impl FnOnce(Arc<dyn TestRuntime>, Arc<dyn Backend>) -> Boxed<Outcome>,
+    run: impl FnOnce(Arc<dyn TestRuntime>, Arc<dyn Backend>) -> Boxed<Outcome>,
 ) -> Outcome {
     let mut sim = Sim::new(seed);
     let world = sim.world();
@@ -33,7 +33,7 @@ pub fn simulate(
     };
     let host = world.client();
     let runtime = Arc::new(Simulation { world, host });
-    let scenario = play(runtime, backend);
+    let scenario = run(runtime, backend);
     sim.block_on(scenario)
 }
 

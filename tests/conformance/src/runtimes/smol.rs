@@ -1,4 +1,4 @@
-//! The binding to smol, on smol's global executor and on that of async-std.
+//! `tenure-smol`, on the global executors of smol and async-std.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,42 +7,42 @@ use tenure_client::runtime::{Driver, memory_with};
 use tenure_client::{Config, Error};
 use tenure_smol::SmolRuntime;
 
-use crate::runtime::{Play, TestRuntime, open};
+use crate::runtime::{StartScenario, TestRuntime, open};
 use crate::test_client::ClientApi;
 use crate::{Boxed, Outcome};
 
-pub(super) fn on_smol(play: Play) -> Outcome {
+pub(super) fn on_smol(run: StartScenario) -> Outcome {
     let runtime = Spawning::new(|task| smol::spawn(task).detach());
-    // As a task, so that it is polled by the executor's thread.
-    smol::block_on(smol::spawn(async { play(runtime).await }))
+    // Spawn the scenario, so that the executor's thread polls it.
+    smol::block_on(smol::spawn(async { run(runtime).await }))
 }
 
-pub(super) fn on_async_std(play: Play) -> Outcome {
+pub(super) fn on_async_std(run: StartScenario) -> Outcome {
     let runtime = Spawning::new(|task| drop(async_std::task::spawn(task)));
-    async_std::task::block_on(async_std::task::spawn(async { play(runtime).await }))
+    async_std::task::block_on(async_std::task::spawn(async { run(runtime).await }))
 }
 
 struct Spawning {
     spawn: fn(Boxed<()>),
     began: Instant,
-    /// Each task has one.
-    token: Arc<()>,
+    /// Each running task owns a clone.
+    task_counter: Arc<()>,
 }
 
 impl Spawning {
     fn new(spawn: fn(Boxed<()>)) -> Arc<Spawning> {
-        let (began, token) = (Instant::now(), Arc::new(()));
+        let (began, task_counter) = (Instant::now(), Arc::new(()));
         Arc::new(Spawning {
             spawn,
             began,
-            token,
+            task_counter,
         })
     }
 
     fn drive(&self, driver: Driver) {
-        let token = Arc::clone(&self.token);
+        let task_counter = Arc::clone(&self.task_counter);
         (self.spawn)(Box::pin(async {
-            let _token = token;
+            let _task_counter = task_counter;
             driver.await;
         }));
     }
@@ -72,6 +72,6 @@ impl TestRuntime for Spawning {
     }
 
     fn tasks(&self) -> Option<usize> {
-        Some(Arc::strong_count(&self.token) - 1)
+        Some(Arc::strong_count(&self.task_counter) - 1)
     }
 }

@@ -7,22 +7,22 @@ use tenure_client::{Config, Error};
 use tenure_tokio::{memory_config, open_with};
 use tokio::runtime::{Builder, Handle};
 
-use crate::runtime::{Play, TestRuntime, open};
+use crate::runtime::{StartScenario, TestRuntime, open};
 use crate::test_client::ClientApi;
 use crate::{Boxed, Outcome};
 
-pub(super) fn on_threads(play: Play) -> Outcome {
+pub(super) fn on_threads(run: StartScenario) -> Outcome {
     let executor = Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
-    // As a task, so that it is polled by one of the threads.
-    executor.block_on(async { tokio::spawn(async { play(Tokio::new()).await }).await })?
+    // Spawn the scenario, so that a worker thread polls it.
+    executor.block_on(async { tokio::spawn(async { run(Tokio::new()).await }).await })?
 }
 
-pub(super) fn on_one_thread(play: Play) -> Outcome {
+pub(super) fn on_one_thread(run: StartScenario) -> Outcome {
     let executor = Builder::new_current_thread().enable_all().build()?;
-    executor.block_on(async { play(Tokio::new()).await })
+    executor.block_on(async { run(Tokio::new()).await })
 }
 
 struct Tokio(Instant);

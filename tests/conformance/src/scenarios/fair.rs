@@ -1,4 +1,4 @@
-//! First come, first served.
+//! Fair locks, which are granted in order of arrival.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tenure_client::{ConfigError, Error, LockOptions, Reason};
 use super::scenarios;
 use crate::backend::ServerEvent;
 use crate::order::Order;
-use crate::test_client::Tried;
+use crate::test_client::TestAttempt;
 use crate::test_context::{LONG, SOON};
 use crate::{Outcome, TestContext};
 
@@ -29,13 +29,13 @@ fn fair(test: &TestContext) -> LockOptions {
 async fn s19_fair_waiters_are_served_in_order_of_arrival(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let (name, order) = (test.name("n"), Order::default());
-    let guard = a.take(&name, fair(&test)).await?;
-    let one = |number, client| order.come(&test, number, (client, fair(&test)), &name);
+    let guard = a.acquire_free(&name, fair(&test)).await?;
+    let one = |number, client| order.acquire_in_turn(&test, number, (client, fair(&test)), &name);
     let releasing = async {
-        order.have_come(&test, 4).await;
+        order.wait_until_started(&test, 4).await;
         guard.release().await
     };
-    // Of two processes, one of which has it: whoever comes later waits longer, wherever that is.
+    // The order holds across two clients, including the holder's client.
     let (first, second, third, fourth, released) =
         tokio::join!(one(1, &b), one(2, &a), one(3, &b), one(4, &a), releasing);
     for released in [first, second, third, fourth, released] {
@@ -53,23 +53,29 @@ async fn s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) -> Ou
     );
     let (a, b, c) = &clients;
     let name = test.name("n");
-    let guard = a.take(&name, fair(&test)).await?;
+    let guard = a.acquire_free(&name, fair(&test)).await?;
     let waiting = b.acquire(&name, fair(&test));
     let trying = async {
         test.sleep(SOON).await;
-        let tried = c.attempt(&name, fair(&test)).await?;
-        assert!(matches!(tried, Tried::Held(_)), "it was granted twice");
+        let tried = c.try_acquire(&name, fair(&test)).await?;
+        assert!(
+            matches!(tried, TestAttempt::Held(_)),
+            "it was granted twice"
+        );
         let released = guard.release().await?;
-        // Whether it has come to the one who waits or is still on its way.
-        let tried = c.attempt(&name, fair(&test)).await?;
+        // The try must fail even if the waiter has not taken the lock yet.
+        let tried = c.try_acquire(&name, fair(&test)).await?;
         Ok::<_, Error>((released, tried))
     };
     let (guard, tried) = tokio::join!(waiting, trying);
     let (released, tried) = tried?;
     assert!(released.confirmed);
-    assert!(matches!(tried, Tried::Held(_)), "a try came in between");
+    assert!(
+        matches!(tried, TestAttempt::Held(_)),
+        "a try overtook the waiter"
+    );
     assert!(guard?.release().await?.confirmed);
-    let guard = c.take(&name, fair(&test)).await?;
+    let guard = c.acquire_free(&name, fair(&test)).await?;
     assert!(guard.release().await?.confirmed);
     Ok(())
 }
@@ -82,25 +88,25 @@ async fn s19_fair_waiter_that_gives_up_does_not_delay_the_others(test: TestConte
     );
     let (a, b, c) = &clients;
     let (name, order) = (test.name("n"), Order::default());
-    // Far longer than all of this takes: a place that was not left would be waited for.
+    // The waiter lease is so long that the test times out if a waiter does not leave the queue.
     let options = fair(&test).waiter_lease(Duration::from_secs(600));
-    let guard = a.take(&name, options.clone()).await?;
+    let guard = a.acquire_free(&name, options.clone()).await?;
     let have_left = AtomicBool::new(false);
     let leaving = async {
-        // One is dropped, one has waited for long enough.
+        // One waiter is dropped, and one times out.
         let dropped = test.within(SOON, b.acquire(&name, options.clone())).await;
         let ended = b.acquire(&name, options.clone().wait(SOON)).await;
         have_left.store(true, Ordering::SeqCst);
         (dropped.is_none(), ended.err())
     };
     let releasing = async {
-        order.have_come(&test, 1).await;
+        order.wait_until_started(&test, 1).await;
         while !have_left.load(Ordering::SeqCst) {
             test.sleep(Duration::from_millis(1)).await;
         }
         guard.release().await
     };
-    let staying = order.come(&test, 1, (c, options.clone()), &name);
+    let staying = order.acquire_in_turn(&test, 1, (c, options.clone()), &name);
     let (left, stayed, released) = tokio::join!(leaving, staying, releasing);
     assert!(
         left.0 && matches!(left.1, Some(Error::TimedOut { .. })),
@@ -119,9 +125,9 @@ async fn s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcom
     let (a, b, c) = &clients;
     let name = test.name("n");
     let one = || fair(&test).wait(LONG).max_waiters(1);
-    let timed_out = |asked| matches!(asked, Err(Error::TimedOut { .. }));
-    let guard = a.take(&name, one()).await?;
-    // In the process of the holder, which asks nobody.
+    let timed_out = |result| matches!(result, Err(Error::TimedOut { .. }));
+    let guard = a.acquire_free(&name, one()).await?;
+    // The holder's client applies the limit without sending a command.
     let waiting = a.acquire(&name, one().wait(SOON * 6));
     let another = async {
         test.sleep(SOON).await;
@@ -132,15 +138,18 @@ async fn s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcom
     let waiting = b.acquire(&name, one());
     let others = async {
         test.sleep(SOON).await;
-        // Turned away at once, however long it would wait, and without a trace.
-        let asked = test.now();
+        // A full queue refuses a request at once, even if the request may wait.
+        let began = test.now();
         for _ in 0..3 {
             let refused = c.acquire(&name, one()).await;
             assert!(matches!(refused, Err(Error::QueueFull)));
         }
-        assert!(test.now() - asked < LONG);
-        // A single try does not wait; who does not count may join, and is counted.
-        assert!(matches!(c.attempt(&name, one()).await?, Tried::Held(_)));
+        assert!(test.now() - began < LONG);
+        // A try reports the holder instead. Requests with a higher limit or without a limit can still join.
+        assert!(matches!(
+            c.try_acquire(&name, one()).await?,
+            TestAttempt::Held(_)
+        ));
         let two = fair(&test).max_waiters(2).wait(SOON);
         assert!(timed_out(c.acquire(&name, two).await));
         let plain = fair(&test).wait(SOON);
@@ -150,7 +159,7 @@ async fn s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcom
     let (next, released) = tokio::join!(waiting, others);
     assert!(released?.confirmed);
     let next = next?;
-    // There is room again.
+    // The queue is empty again.
     let waiting = c.acquire(&name, one());
     let releasing = async {
         test.sleep(SOON).await;
@@ -160,7 +169,7 @@ async fn s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcom
     assert!(released?.confirmed && last?.release().await?.confirmed);
     let none = c.acquire(&name, fair(&test).max_waiters(0)).await;
     let Err(Error::Misconfigured(Reason::Config(ConfigError::MaxWaiters))) = none else {
-        return Err("nobody may wait".into());
+        return Err("max_waiters(0) was not refused".into());
     };
     Ok(())
 }
@@ -168,14 +177,14 @@ async fn s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcom
 async fn s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let (name, order) = (test.name("n"), Order::default());
-    let guard = a.take(&name, fair(&test).fenced()).await?;
+    let guard = a.acquire_free(&name, fair(&test).fenced()).await?;
     let first = guard.held().fence();
     let one = |number, client| {
         let options = fair(&test).fenced();
-        order.come(&test, number, (client, options), &name)
+        order.acquire_in_turn(&test, number, (client, options), &name)
     };
     let releasing = async {
-        order.have_come(&test, 2).await;
+        order.wait_until_started(&test, 2).await;
         guard.release().await
     };
     let (second, third, released) = tokio::join!(one(1, &b), one(2, &a), releasing);
@@ -205,13 +214,13 @@ async fn s19_fair_waiter_gets_the_lock_after_the_server_loses_its_data(
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, fair(&test)).await?;
-    let forgetting = async {
+    let guard = a.acquire_free(&name, fair(&test)).await?;
+    let restarting = async {
         test.sleep(SOON).await;
         test.server(ServerEvent::Restart { with_data: false }).await
     };
-    let (waited, forgotten) = tokio::join!(b.acquire(&name, fair(&test)), forgetting);
-    forgotten?;
+    let (waited, restarted) = tokio::join!(b.acquire(&name, fair(&test)), restarting);
+    restarted?;
     let waited = waited?;
     assert!(waited.held().is_held());
     drop(guard);

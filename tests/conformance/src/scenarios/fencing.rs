@@ -1,10 +1,10 @@
-//! Fences: numbers that only grow, from one holder to the next.
+//! Fences, which increase from each holder to the next.
 
-use tenure_client::{ConfigError, Error, Failure as Why, FenceFault, Reason};
+use tenure_client::{ConfigError, Error, Failure as ClientFailure, FenceFault, Reason};
 
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
-use crate::test_client::{Guard, TestClient, Tried};
+use crate::test_client::{Guard, TestAttempt, TestClient};
 use crate::test_context::LONG;
 use crate::{Failure, Outcome, TestContext};
 
@@ -20,7 +20,7 @@ scenarios! {
     s14_fences_keep_growing_after_the_server_loses_its_data: [Server];
 }
 
-async fn take(
+async fn acquire_fenced(
     client: &TestClient,
     test: &TestContext,
     name: &str,
@@ -36,11 +36,11 @@ async fn s14_each_holder_has_a_higher_fence(test: TestContext) -> Outcome {
     let mut last = 0;
     for round in 0..10 {
         let client = if round % 2 == 0 { &a } else { &b };
-        let (guard, fence) = take(client, &test, &name).await?;
+        let (guard, fence) = acquire_fenced(client, &test, &name).await?;
         assert!(fence > last, "{fence} after {last}");
         last = fence;
         match round % 3 {
-            // The key runs out.
+            // The key expires.
             0 if round < 3 => guard.abandon(),
             1 => drop(guard),
             _ => _ = guard.release().await?,
@@ -52,7 +52,7 @@ async fn s14_each_holder_has_a_higher_fence(test: TestContext) -> Outcome {
 
 async fn s14_lock_has_no_fence_unless_requested(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
-    let guard = client.take(&test.name("n"), test.options()).await?;
+    let guard = client.acquire_free(&test.name("n"), test.options()).await?;
     assert_eq!(guard.held().fence(), None);
     Ok(())
 }
@@ -65,10 +65,10 @@ async fn s14_fenced_and_unfenced_holders_exclude_each_other(test: TestContext) -
             true => test.options().lease(LONG).fenced(),
             false => test.options().lease(LONG),
         };
-        let guard = a.take(&name, options(first)).await?;
-        match b.attempt(&name, options(second)).await? {
-            Tried::Held(holder) => assert_eq!(holder.label.as_deref(), Some("a")),
-            Tried::Acquired(_) => return Err("held twice".into()),
+        let guard = a.acquire_free(&name, options(first)).await?;
+        match b.try_acquire(&name, options(second)).await? {
+            TestAttempt::Held(holder) => assert_eq!(holder.label.as_deref(), Some("a")),
+            TestAttempt::Acquired(_) => return Err("held twice".into()),
         }
         let waiting = b.acquire(&name, options(second));
         let (released, guard) = tokio::join!(guard.release(), waiting);
@@ -83,17 +83,17 @@ async fn s14_fenced_and_unfenced_holders_exclude_each_other(test: TestContext) -
 async fn s14_inspect_shows_the_fence_of_the_holder(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let (guard, fence) = take(&a, &test, &name).await?;
-    let found = b.inspect(&name).await?.ok_or("nobody")?;
+    let (guard, fence) = acquire_fenced(&a, &test, &name).await?;
+    let found = b.inspect(&name).await?.ok_or("no holder")?;
     assert_eq!(found.fence, Some(fence));
     assert!(found.to_string().contains(&fence.to_string()));
     let listed = b.list(&name).await?;
     assert_eq!(listed.names[0].1.fence, Some(fence));
     assert_eq!(listed.names.len(), 1);
     assert!(guard.release().await?.confirmed);
-    // The counter is still there, and is nobody's.
-    let _guard = a.take(&name, test.options()).await?;
-    let found = b.inspect(&name).await?.ok_or("nobody")?;
+    // The counter still exists, but it does not belong to this holder.
+    let _guard = a.acquire_free(&name, test.options()).await?;
+    let found = b.inspect(&name).await?.ok_or("no holder")?;
     assert_eq!(found.fence, None);
     Ok(())
 }
@@ -101,16 +101,16 @@ async fn s14_inspect_shows_the_fence_of_the_holder(test: TestContext) -> Outcome
 async fn s14_renewals_do_not_change_the_fence(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let (guard, fence) = take(&client, &test, &name).await?;
+    let (guard, fence) = acquire_fenced(&client, &test, &name).await?;
     for _ in 0..3 {
         guard.renew_now().await?;
     }
     assert_eq!(guard.held().fence(), Some(fence));
     let held = guard.held().clone();
     assert!(guard.release().await?.confirmed);
-    // It is known after the end, too.
+    // The fence is still available after the release.
     assert_eq!(held.fence(), Some(fence));
-    let (_guard, next) = take(&client, &test, &name).await?;
+    let (_guard, next) = acquire_fenced(&client, &test, &name).await?;
     assert!(next > fence);
     Ok(())
 }
@@ -118,16 +118,16 @@ async fn s14_renewals_do_not_change_the_fence(test: TestContext) -> Outcome {
 async fn s14_fence_above_sets_a_lower_bound_for_the_fence(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let (guard, fence) = take(&client, &test, &name).await?;
+    let (guard, fence) = acquire_fenced(&client, &test, &name).await?;
     drop(guard);
-    // An hour ahead of any clock here.
+    // One hour ahead of the clock.
     let floor = fence + 3_600_000_000;
     let guard = client
         .acquire(&name, test.options().fence_above(floor))
         .await?;
     assert_eq!(guard.held().fence(), Some(floor + 1));
     drop(guard);
-    let (_guard, next) = take(&client, &test, &name).await?;
+    let (_guard, next) = acquire_fenced(&client, &test, &name).await?;
     assert_eq!(next, floor + 2);
     Ok(())
 }
@@ -135,14 +135,17 @@ async fn s14_fence_above_sets_a_lower_bound_for_the_fence(test: TestContext) -> 
 async fn s14_fence_above_refuses_a_value_far_in_the_future(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let (guard, fence) = take(&client, &test, &name).await?;
+    let (guard, fence) = acquire_fenced(&client, &test, &name).await?;
     assert!(guard.release().await?.confirmed);
     let far = fence + 2 * 86_400_000_000;
     let refused = client.acquire(&name, test.options().fence_above(far)).await;
     let Err(Error::Misconfigured(Reason::Failure { failure, .. })) = &refused else {
         return Err("granted".into());
     };
-    assert_eq!(*failure, Why::Fence(FenceFault::FenceAboveTooHigh));
+    assert_eq!(
+        *failure,
+        ClientFailure::Fence(FenceFault::FenceAboveTooHigh)
+    );
     let refused = client
         .acquire(&name, test.options().fence_above(1 << 53))
         .await;
@@ -152,9 +155,9 @@ async fn s14_fence_above_refuses_a_value_far_in_the_future(test: TestContext) ->
             ConfigError::FenceAbove(_)
         )))
     ));
-    // Nothing of it is left.
+    // The refused requests have left no key, and have not raised the counter.
     assert_eq!(test.token(&name), None);
-    let (_guard, next) = take(&client, &test, &name).await?;
+    let (_guard, next) = acquire_fenced(&client, &test, &name).await?;
     assert!(next > fence && next < far);
     Ok(())
 }
@@ -163,24 +166,24 @@ async fn s14_retry_after_a_lost_reply_gets_a_new_fence(test: TestContext) -> Out
     let client = test.client("a").await?;
     let name = test.name("n");
     let counter = format!("{{lock:{name}}}:fence");
-    // Executed, and never answered.
-    client.inject_fault(NetworkFault::Deaf(true))?;
-    let asking = take(&client, &test, &name);
+    // The attempt is executed, but its reply is lost.
+    client.inject_fault(NetworkFault::HoldReplies(true))?;
+    let acquiring = acquire_fenced(&client, &test, &name);
     let cutting = async {
         test.until("the key", || test.is_taken(&name)).await?;
-        let (left, _) = test.look(&counter)?.ok_or("no counter")?;
+        let (first_fence, _) = test.read_key(&counter)?.ok_or("no counter")?;
         client.inject_fault(NetworkFault::Cut)?;
-        client.inject_fault(NetworkFault::Deaf(false))?;
-        Ok::<_, Failure>(left)
+        client.inject_fault(NetworkFault::HoldReplies(false))?;
+        Ok::<_, Failure>(first_fence)
     };
-    let (taken, left) = tokio::join!(asking, cutting);
+    let (taken, first_fence) = tokio::join!(acquiring, cutting);
     let (_guard, fence) = taken?;
-    let left: u64 = String::from_utf8(left?)?.parse()?;
-    // A simulated answer may have been on its way already: then the first attempt counts, with its fence.
-    let (value, _) = test.look(&name)?.ok_or("no key")?;
-    match value.ends_with(b".1") {
-        true => assert_eq!(fence, left),
-        false => assert!(fence > left, "{fence} after {left}"),
+    let first_fence: u64 = String::from_utf8(first_fence?)?.parse()?;
+    // In the simulation, the reply may already be in flight. Then the first attempt succeeds with its own fence.
+    let (token, _) = test.read_key(&name)?.ok_or("no key")?;
+    match token.ends_with(b".1") {
+        true => assert_eq!(fence, first_fence),
+        false => assert!(fence > first_fence, "{fence} after {first_fence}"),
     }
     Ok(())
 }
@@ -188,14 +191,14 @@ async fn s14_retry_after_a_lost_reply_gets_a_new_fence(test: TestContext) -> Out
 async fn s14_fences_keep_growing_after_the_server_loses_its_data(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let (guard, before) = take(&client, &test, &name).await?;
+    let (guard, before) = acquire_fenced(&client, &test, &name).await?;
     assert!(guard.release().await?.confirmed);
     test.server(ServerEvent::Flush).await?;
-    let (guard, flushed) = take(&client, &test, &name).await?;
+    let (guard, flushed) = acquire_fenced(&client, &test, &name).await?;
     assert!(flushed > before && guard.release().await?.confirmed);
     test.server(ServerEvent::Restart { with_data: false })
         .await?;
-    let (_guard, restarted) = take(&client, &test, &name).await?;
+    let (_guard, restarted) = acquire_fenced(&client, &test, &name).await?;
     assert!(restarted > flushed);
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! The shortest hold, and renewals that write a new value each.
+//! The minimum hold time, and token rotation.
 
 use tenure_client::{Error, RunError};
 
 use super::scenarios;
 use crate::backend::NetworkFault;
-use crate::test_client::{Tried, Work};
+use crate::test_client::{TestAttempt, Work};
 use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Outcome, TestContext};
 
@@ -26,14 +26,16 @@ async fn s6_released_lock_stays_taken_until_its_minimum_hold_time_ends(
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    // Longer than the lease.
-    let guard = a.take(&name, test.options().min_hold(LONG * 10)).await?;
+    // The minimum hold time is longer than the lease.
+    let guard = a
+        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .await?;
     assert!(guard.release().await?.confirmed);
-    let Tried::Held(holder) = b.attempt(&name, test.options()).await? else {
+    let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
         return Err("granted".into());
     };
     assert!(holder.released_early && holder.label.as_deref() == Some("a"));
-    let found = b.inspect(&name).await?.ok_or("nobody")?;
+    let found = b.inspect(&name).await?.ok_or("no holder")?;
     assert!(found.released_early && found.remaining > Some(LONG));
     assert!(found.to_string().starts_with("last held by a"));
     let listed = b.list(&name).await?;
@@ -47,9 +49,12 @@ async fn s6_dropped_lock_stays_taken_until_its_minimum_hold_time_ends(
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    drop(a.take(&name, test.options().min_hold(LONG * 10)).await?);
+    drop(
+        a.acquire_free(&name, test.options().min_hold(LONG * 10))
+            .await?,
+    );
     test.sleep(LEASE / 2).await;
-    let Tried::Held(holder) = b.attempt(&name, test.options()).await? else {
+    let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
         return Err("granted".into());
     };
     assert!(holder.released_early);
@@ -60,7 +65,7 @@ async fn s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends(test: TestConte
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let options = || test.options().min_hold(LEASE * 2);
-    let guard = a.take(&name, options()).await?;
+    let guard = a.acquire_free(&name, options()).await?;
     let granted = test.now();
     assert!(guard.release().await?.confirmed);
     let guard = b.acquire(&name, options()).await?;
@@ -75,11 +80,13 @@ async fn s6_lock_of_a_closed_client_stays_taken_until_its_minimum_hold_time_ends
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options().min_hold(LONG * 10)).await?;
+    let guard = a
+        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .await?;
     let closing = a.close();
     drop(guard);
     closing.await;
-    let Tried::Held(holder) = b.attempt(&name, test.options()).await? else {
+    let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
         return Err("granted".into());
     };
     assert!(holder.released_early);
@@ -102,18 +109,20 @@ async fn s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends(
     Ok(())
 }
 
-/// Nobody is left to say that the name has to stay taken: it does for the lease, and no longer.
+/// The placeholder is written by the release, which a dead holder never sends.
 async fn s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_hold_time(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options().min_hold(LONG * 10)).await?;
-    // Nothing of it is heard any more, nor what it leaves behind.
+    let guard = a
+        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .await?;
+    // Neither renewals nor the release reach the server from now on.
     a.inject_fault(NetworkFault::Silent(true))?;
-    let (_, left) = test.look(&name)?.ok_or("there is no key")?;
+    let (_, left) = test.read_key(&name)?.ok_or("there is no key")?;
     assert!(left.is_some_and(|left| left <= LEASE), "{left:?}");
-    let Tried::Held(holder) = b.attempt(&name, test.options()).await? else {
+    let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
         return Err("granted".into());
     };
     assert!(!holder.released_early);
@@ -128,12 +137,14 @@ async fn s6_release_after_the_minimum_hold_time_frees_the_lock_at_once(
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options().min_hold(LEASE / 4)).await?;
+    let guard = a
+        .acquire_free(&name, test.options().min_hold(LEASE / 4))
+        .await?;
     test.sleep(LEASE / 2).await;
     assert!(guard.release().await?.confirmed);
     assert!(matches!(
-        b.attempt(&name, test.options()).await?,
-        Tried::Acquired(_)
+        b.try_acquire(&name, test.options()).await?,
+        TestAttempt::Acquired(_)
     ));
     Ok(())
 }
@@ -141,13 +152,15 @@ async fn s6_release_after_the_minimum_hold_time_frees_the_lock_at_once(
 async fn s6_force_release_ends_the_minimum_hold_time(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options().min_hold(LONG * 10)).await?;
+    let guard = a
+        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .await?;
     assert!(guard.release().await?.confirmed);
     let removed = b.force_release(&name).await?.ok_or("nothing")?;
     assert_eq!(removed.label.as_deref(), Some("a"));
     assert!(matches!(
-        b.attempt(&name, test.options()).await?,
-        Tried::Acquired(_)
+        b.try_acquire(&name, test.options()).await?,
+        TestAttempt::Acquired(_)
     ));
     Ok(())
 }
@@ -160,15 +173,15 @@ async fn a5_lock_with_rotating_tokens_is_renewed_and_released(test: TestContext)
             true => test.options().rotate_token().fenced(),
             false => test.options().rotate_token(),
         };
-        let guard = a.take(&name, options).await?;
+        let guard = a.acquire_free(&name, options).await?;
         for _ in 0..4 {
             guard.renew_now().await?;
             test.sleep(LEASE / 2).await;
             guard.held().check()?;
         }
         assert!(guard.release().await?.confirmed);
-        let tried = b.attempt(&name, test.options()).await?;
-        let Tried::Acquired(guard) = tried else {
+        let tried = b.try_acquire(&name, test.options()).await?;
+        let TestAttempt::Acquired(guard) = tried else {
             return Err("still taken".into());
         };
         assert!(guard.release().await?.confirmed);
@@ -179,15 +192,17 @@ async fn a5_lock_with_rotating_tokens_is_renewed_and_released(test: TestContext)
 async fn a5_rotate_token_writes_a_new_token_at_each_renewal(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().rotate_token()).await?;
+    let guard = client
+        .acquire_free(&name, test.options().rotate_token())
+        .await?;
     let mut seen = Vec::new();
     for _ in 0..4 {
-        let (value, _) = test.look(&name)?.ok_or("there is no key")?;
-        assert!(!seen.contains(&value), "a value came again");
-        seen.push(value);
+        let (token, _) = test.read_key(&name)?.ok_or("there is no key")?;
+        assert!(!seen.contains(&token), "a token was used twice");
+        seen.push(token);
         guard.renew_now().await?;
         guard.held().check()?;
     }
     assert!(guard.release().await?.confirmed);
-    test.free(&name).await
+    test.wait_until_free(&name).await
 }

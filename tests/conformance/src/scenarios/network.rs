@@ -1,12 +1,12 @@
-//! The connection: cut, silent, slow, refused.
+//! Connections that are cut, silent, slow or refused.
 
 use std::time::Duration;
 
-use tenure_client::{Cause, ConnectionFault, Error, Failure as Why, Reason};
+use tenure_client::{Cause, ConnectionFault, Error, Failure as ClientFailure, Reason};
 
 use super::scenarios;
 use crate::backend::NetworkFault;
-use crate::test_client::Tried;
+use crate::test_client::TestAttempt;
 use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Failure, Outcome, TestClient, TestContext};
 
@@ -34,8 +34,8 @@ scenarios! {
 async fn s7_lock_survives_a_lost_connection(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
-    let (value, _) = test.look(&name)?.ok_or("there is no key")?;
+    let guard = client.acquire_free(&name, test.options()).await?;
+    let (token, _) = test.read_key(&name)?.ok_or("there is no key")?;
     for cuts in 1..=4 {
         test.sleep(LEASE / 5).await;
         client.inject_fault(NetworkFault::Cut)?;
@@ -45,18 +45,18 @@ async fn s7_lock_survives_a_lost_connection(test: TestContext) -> Outcome {
     }
     test.sleep(LEASE).await;
     guard.held().check()?;
-    assert_eq!(test.look(&name)?.map(|(value, _)| value), Some(value));
+    assert_eq!(test.read_key(&name)?.map(|(token, _)| token), Some(token));
     assert!(guard.release().await?.confirmed);
     Ok(())
 }
 
 async fn s7_all_locks_are_renewed_immediately_after_a_reconnect(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
-    // Renewals of their own are far.
+    // Long enough that no regular renewal is due during the test.
     let options = || test.options().lease(LEASE * 40);
     let mut guards = Vec::new();
     for name in ["1", "2", "3"] {
-        guards.push(client.take(&test.name(name), options()).await?);
+        guards.push(client.acquire_free(&test.name(name), options()).await?);
     }
     client.inject_fault(NetworkFault::Cut)?;
     for name in ["renewed 1", "renewed 2", "renewed 3"] {
@@ -72,49 +72,52 @@ async fn s5_acquire_succeeds_after_its_first_reply_is_lost(test: TestContext) ->
     let client = test.client("a").await?;
     for number in 0..4 {
         let name = test.name(&number.to_string());
-        // Executed, and never answered.
-        client.inject_fault(NetworkFault::Deaf(true))?;
-        let asking = client.acquire(&name, test.options());
+        // The attempt is executed, but its reply is lost.
+        client.inject_fault(NetworkFault::HoldReplies(true))?;
+        let acquiring = client.acquire(&name, test.options());
         let cutting = async {
             test.until("the key", || test.is_taken(&name)).await?;
             client.inject_fault(NetworkFault::Cut)?;
-            client.inject_fault(NetworkFault::Deaf(false))
+            client.inject_fault(NetworkFault::HoldReplies(false))
         };
-        let (guard, cut) = tokio::join!(asking, cutting);
+        let (guard, cut) = tokio::join!(acquiring, cutting);
         cut?;
         let guard = guard?;
         test.sleep(LEASE).await;
         guard.held().check()?;
         assert!(guard.release().await?.confirmed);
-        assert_eq!(test.look(&name)?, None);
+        assert_eq!(test.read_key(&name)?, None);
     }
     Ok(())
 }
 
-/// A client that never looks for changes. Where a store answers one question at a time, its command would wait behind that.
-async fn alone(test: &TestContext) -> Result<TestClient, Failure> {
-    let client = test.party_with("a", |config| config.polling_only())?;
+/// Connects a client that does not check for changes. On a store that executes one command at a time, such a check would block the tested
+/// command.
+async fn polling_client(test: &TestContext) -> Result<TestClient, Failure> {
+    let client = test.client_with("a", |config| config.polling_only())?;
     client.ready().await?;
     Ok(client)
 }
 
 async fn s5_lock_survives_a_lost_reply_to_its_renewal(test: TestContext) -> Outcome {
-    let client = alone(&test).await?;
+    let client = polling_client(&test).await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().lease(LEASE * 4)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(LEASE * 4))
+        .await?;
     let token = test.token(&name);
-    let remaining = || Ok::<_, Failure>(test.look(&name)?.and_then(|(_, left)| left));
+    let remaining = || Ok::<_, Failure>(test.read_key(&name)?.and_then(|(_, left)| left));
     for _ in 0..3 {
         test.sleep(SOON).await;
         let (before, valid) = (remaining()?, guard.held().remaining());
-        client.inject_fault(NetworkFault::Deaf(true))?;
+        client.inject_fault(NetworkFault::HoldReplies(true))?;
         let cutting = async {
             let is_renewed = || remaining().is_ok_and(|left| left > before);
             test.until("the renewal", is_renewed).await?;
-            // It does not count before its reply arrives.
+            // A renewal extends the validity only when its reply arrives.
             assert!(guard.held().remaining() <= valid);
             client.inject_fault(NetworkFault::Cut)?;
-            client.inject_fault(NetworkFault::Deaf(false))
+            client.inject_fault(NetworkFault::HoldReplies(false))
         };
         let (_, cut) = tokio::join!(guard.renew_now(), cutting);
         cut?;
@@ -126,11 +129,11 @@ async fn s5_lock_survives_a_lost_reply_to_its_renewal(test: TestContext) -> Outc
 }
 
 async fn s5_release_succeeds_although_its_reply_is_lost(test: TestContext) -> Outcome {
-    let client = alone(&test).await?;
+    let client = polling_client(&test).await?;
     let name = test.name("n");
     // The command is executed without a reply, or does not arrive.
     for (fault, is_executed) in [
-        (NetworkFault::Deaf as fn(bool) -> NetworkFault, true),
+        (NetworkFault::HoldReplies as fn(bool) -> NetworkFault, true),
         (NetworkFault::Silent, false),
     ] {
         let guard = client
@@ -139,7 +142,7 @@ async fn s5_release_succeeds_although_its_reply_is_lost(test: TestContext) -> Ou
         client.inject_fault(fault(true))?;
         let cutting = async {
             match is_executed {
-                true => test.free(&name).await?,
+                true => test.wait_until_free(&name).await?,
                 false => test.sleep(SOON).await,
             }
             client.inject_fault(NetworkFault::Cut)?;
@@ -148,7 +151,7 @@ async fn s5_release_succeeds_although_its_reply_is_lost(test: TestContext) -> Ou
         let (released, cut) = tokio::join!(guard.release(), cutting);
         cut?;
         assert!(released?.confirmed);
-        assert_eq!(test.look(&name)?, None);
+        assert_eq!(test.read_key(&name)?, None);
     }
     Ok(())
 }
@@ -158,21 +161,21 @@ async fn s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
 ) -> Outcome {
     let (holder, operator) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = holder.take(&name, test.options()).await?;
-    operator.inject_fault(NetworkFault::Deaf(true))?;
+    let guard = holder.acquire_free(&name, test.options()).await?;
+    operator.inject_fault(NetworkFault::HoldReplies(true))?;
     let cutting = async {
-        test.free(&name).await?;
+        test.wait_until_free(&name).await?;
         operator.inject_fault(NetworkFault::Cut)?;
-        operator.inject_fault(NetworkFault::Deaf(false))
+        operator.inject_fault(NetworkFault::HoldReplies(false))
     };
     let (removed, cut) = tokio::join!(operator.force_release(&name), cutting);
     cut?;
-    // If it were sent again, it would find nothing. In the simulated world its answer still arrives.
-    let is_told = matches!(removed, Err(Error::OutcomeUnknown(_)) | Ok(Some(_)));
-    assert!(is_told, "{removed:?}");
+    // A repeated command would return `Ok(None)`. In the simulation, the first reply may still arrive.
+    let is_reported = matches!(removed, Err(Error::OutcomeUnknown(_)) | Ok(Some(_)));
+    assert!(is_reported, "{removed:?}");
     assert_eq!(test.lost(&guard).await?.cause, Cause::Forced);
     // It is not sent again, so the next holder keeps the lock.
-    let next = holder.take(&name, test.options()).await?;
+    let next = holder.acquire_free(&name, test.options()).await?;
     assert!(operator.inspect(&name).await?.is_some());
     next.renew_now().await?;
     assert!(next.release().await?.confirmed);
@@ -185,12 +188,14 @@ async fn s6_lock_dropped_during_an_outage_is_released_after_the_reconnect(
     let client = test.client("a").await?;
     let name = test.name("n");
     for _ in 0..4 {
-        let guard = client.take(&name, test.options().lease(LEASE * 40)).await?;
+        let guard = client
+            .acquire_free(&name, test.options().lease(LEASE * 40))
+            .await?;
         client.inject_fault(NetworkFault::Silent(true))?;
         drop(guard);
         client.inject_fault(NetworkFault::Cut)?;
         client.inject_fault(NetworkFault::Silent(false))?;
-        test.free(&name).await?;
+        test.wait_until_free(&name).await?;
     }
     Ok(())
 }
@@ -198,7 +203,7 @@ async fn s6_lock_dropped_during_an_outage_is_released_after_the_reconnect(
 async fn s7_lock_survives_a_short_network_outage(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let token = test.token(&name);
     for _ in 0..3 {
         client.inject_fault(NetworkFault::Silent(true))?;
@@ -217,7 +222,7 @@ async fn s1_holder_learns_of_a_long_outage_before_its_key_expires(test: TestCont
     let client = test.client("a").await?;
     let name = test.name("n");
     for outlasts_the_key in [false, true] {
-        let guard = client.take(&name, test.options()).await?;
+        let guard = client.acquire_free(&name, test.options()).await?;
         client.inject_fault(NetworkFault::Silent(true))?;
         let lost = test.lost(&guard).await?;
         assert!(
@@ -229,16 +234,16 @@ async fn s1_holder_learns_of_a_long_outage_before_its_key_expires(test: TestCont
         assert!(window < LEASE / 3, "{window:?}");
         assert!(!guard.held().is_held());
         if outlasts_the_key {
-            test.free(&name).await?;
+            test.wait_until_free(&name).await?;
         }
         client.inject_fault(NetworkFault::Silent(false))?;
         if outlasts_the_key {
-            // The renewal that was on its way can still count in a database. None follows it.
+            // A database may still apply the renewal that was in flight. No further renewal is sent.
             test.sleep(LEASE / 2).await;
-            test.free(&name).await?;
+            test.wait_until_free(&name).await?;
         }
         assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
-        test.free(&name).await?;
+        test.wait_until_free(&name).await?;
     }
     Ok(())
 }
@@ -246,14 +251,14 @@ async fn s1_holder_learns_of_a_long_outage_before_its_key_expires(test: TestCont
 async fn s1_lock_is_lost_when_the_server_stays_unreachable(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     client.inject_fault(NetworkFault::Refused(true))?;
     client.inject_fault(NetworkFault::Cut)?;
     let lost = test.lost(&guard).await?;
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
     assert!(!guard.held().is_held());
     drop(guard);
-    // Closing waits no longer than until the key has expired.
+    // `close` waits at most until the key has expired.
     let closed = test.within(LONG, client.close()).await;
     Ok(closed.ok_or("it does not close")?)
 }
@@ -261,13 +266,15 @@ async fn s1_lock_is_lost_when_the_server_stays_unreachable(test: TestContext) ->
 async fn s8_unanswered_release_returns_and_continues_in_the_background(
     test: TestContext,
 ) -> Outcome {
-    let client = test.party_with("a", |config| {
+    let client = test.client_with("a", |config| {
         config.reply_timeout(LEASE / 2).connect_timeout(LEASE / 2)
     })?;
     client.ready().await?;
     let name = test.name("n");
     let lease = LEASE * 40;
-    let guard = client.take(&name, test.options().lease(lease)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(lease))
+        .await?;
     client.inject_fault(NetworkFault::Silent(true))?;
     let began = test.now();
     let released = guard.release().await?;
@@ -275,22 +282,22 @@ async fn s8_unanswered_release_returns_and_continues_in_the_background(
     assert!(!released.confirmed);
     assert!(took < lease / 4, "{took:?}");
     client.inject_fault(NetworkFault::Silent(false))?;
-    test.free(&name).await
+    test.wait_until_free(&name).await
 }
 
 async fn s9_unanswered_try_acquire_fails_and_leaves_no_lock_behind(test: TestContext) -> Outcome {
-    let client = test.party_with("a", |config| {
+    let client = test.client_with("a", |config| {
         config.reply_timeout(LEASE / 2).connect_timeout(LEASE / 2)
     })?;
     client.ready().await?;
     let name = test.name("n");
-    client.inject_fault(NetworkFault::Deaf(true))?;
+    client.inject_fault(NetworkFault::HoldReplies(true))?;
     let tried = client
-        .attempt(&name, test.options().lease(LEASE * 40))
+        .try_acquire(&name, test.options().lease(LEASE * 40))
         .await;
     assert!(matches!(tried, Err(Error::Unavailable(_))), "{tried:?}");
-    client.inject_fault(NetworkFault::Deaf(false))?;
-    test.free(&name).await
+    client.inject_fault(NetworkFault::HoldReplies(false))?;
+    test.wait_until_free(&name).await
 }
 
 async fn s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
@@ -300,7 +307,7 @@ async fn s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
     let name = test.name("n");
     // A reply arrives when four fifths of the lease have passed, and so does the reply to its renewal.
     client.inject_fault(NetworkFault::Slow(LEASE * 2 / 5))?;
-    let tried = client.attempt(&name, test.options()).await.map(drop);
+    let tried = client.try_acquire(&name, test.options()).await.map(drop);
     let waited = client.acquire(&name, test.options()).await.map(drop);
     for outcome in [tried, waited] {
         let error = outcome.err().ok_or("it was granted")?;
@@ -308,27 +315,27 @@ async fn s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
         assert!(error.to_string().contains("longer lease"), "{error}");
     }
     client.inject_fault(NetworkFault::Slow(Duration::from_millis(1)))?;
-    test.free(&name).await
+    test.wait_until_free(&name).await
 }
 
 async fn lock_survives_a_slow_connection(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     client.inject_fault(NetworkFault::Slow(LEASE / 50))?;
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     test.sleep(LEASE * 2).await;
     guard.held().check()?;
     assert!(guard.release().await?.confirmed);
 
     // A grant that arrives after more than half of the lease is renewed before the caller gets it.
-    let client = alone(&test).await?;
-    client.inject_fault(NetworkFault::Deaf(true))?;
-    let hearing = async {
+    let client = polling_client(&test).await?;
+    client.inject_fault(NetworkFault::HoldReplies(true))?;
+    let restoring = async {
         test.sleep(LEASE * 3 / 5).await;
-        client.inject_fault(NetworkFault::Deaf(false))
+        client.inject_fault(NetworkFault::HoldReplies(false))
     };
-    let (guard, heard) = tokio::join!(client.take(&name, test.options()), hearing);
-    heard?;
+    let (guard, restored) = tokio::join!(client.acquire_free(&name, test.options()), restoring);
+    restored?;
     let guard = guard?;
     assert!(guard.held().remaining() > LEASE / 2);
     assert!(guard.release().await?.confirmed);
@@ -337,11 +344,11 @@ async fn lock_survives_a_slow_connection(test: TestContext) -> Outcome {
 
 async fn replies_that_arrive_in_pieces_are_read_correctly(test: TestContext) -> Outcome {
     let (client, other) = (
-        test.party_with("a", |config| config)?,
+        test.client_with("a", |config| config)?,
         test.client("b").await?,
     );
     let name = test.name("n");
-    // Those to a new connection, too.
+    // Reconnect, so that the handshake also arrives in pieces.
     client.inject_fault(NetworkFault::InPieces(true))?;
     client.inject_fault(NetworkFault::Cut)?;
     for options in [
@@ -354,7 +361,7 @@ async fn replies_that_arrive_in_pieces_are_read_correctly(test: TestContext) -> 
         let waiting = other.acquire(&name, options.clone());
         let (theirs, released) = tokio::join!(waiting, guard.release());
         assert!(released?.confirmed);
-        let Tried::Held(holder) = client.attempt(&name, options.clone()).await? else {
+        let TestAttempt::Held(holder) = client.try_acquire(&name, options.clone()).await? else {
             return Err("it was granted twice".into());
         };
         assert_eq!(holder.label.as_deref(), Some("b"));
@@ -370,8 +377,8 @@ async fn s10_refused_connection_is_reported_as_unavailable(test: TestContext) ->
     let client = test.client("a").await?;
     client.inject_fault(NetworkFault::Refused(true))?;
     client.inject_fault(NetworkFault::Cut)?;
-    // Depending on when the reset arrives, the connection was never there or has ended.
-    is_unavailable(&test, &client, |fault| {
+    // Depending on when the reset arrives, connecting fails or the new connection is closed.
+    assert_unavailable(&test, &client, |fault| {
         matches!(
             fault,
             ConnectionFault::ConnectFailed | ConnectionFault::Closed
@@ -386,11 +393,11 @@ async fn s10_refused_connection_is_reported_as_unavailable(test: TestContext) ->
 }
 
 async fn s10_silent_server_is_reported_as_unavailable(test: TestContext) -> Outcome {
-    let client = test.party_with("a", |config| config.connect_timeout(SOON))?;
+    let client = test.client_with("a", |config| config.connect_timeout(SOON))?;
     client.inject_fault(NetworkFault::Silent(true))?;
-    // It may have been faster.
+    // The client may have connected already.
     client.inject_fault(NetworkFault::Cut)?;
-    is_unavailable(&test, &client, |fault| {
+    assert_unavailable(&test, &client, |fault| {
         fault == ConnectionFault::ConnectTimedOut
     })
     .await?;
@@ -400,8 +407,8 @@ async fn s10_silent_server_is_reported_as_unavailable(test: TestContext) -> Outc
     Ok(())
 }
 
-/// Checks that requests fail for this reason, and that one that may wait does so first.
-async fn is_unavailable(
+/// Checks that `acquire` fails with the expected fault after its whole wait, and that `try_acquire` fails with it too.
+async fn assert_unavailable(
     test: &TestContext,
     client: &TestClient,
     is_expected: impl Fn(ConnectionFault) -> bool,
@@ -410,11 +417,11 @@ async fn is_unavailable(
     let began = test.now();
     let waited = client.acquire(&name, test.options().wait(SOON * 2)).await;
     assert!(test.now() - began >= SOON * 2);
-    let tried = client.attempt(&name, test.options()).await;
+    let tried = client.try_acquire(&name, test.options()).await;
     for outcome in [waited.map(drop), tried.map(drop)] {
         match outcome {
             Err(Error::Unavailable(Reason::Failure {
-                failure: Why::Connection(fault),
+                failure: ClientFailure::Connection(fault),
                 ..
             })) if is_expected(fault) || matches!(fault, ConnectionFault::Store(_)) => {}
             other => return Err(format!("{other:?}").into()),
@@ -426,19 +433,19 @@ async fn is_unavailable(
 async fn request_made_before_the_server_starts_is_granted_once_it_runs(
     test: TestContext,
 ) -> Outcome {
-    let client = test.party_with("a", |config| config)?;
+    let client = test.client_with("a", |config| config)?;
     let name = test.name("n");
     client.inject_fault(NetworkFault::Refused(true))?;
-    // It may have been faster.
+    // The client may have connected already.
     client.inject_fault(NetworkFault::Cut)?;
     let waiting = client.acquire(&name, test.options());
-    let coming = async {
+    let accepting = async {
         test.until("no connection", || client.count("connect failed") > 0)
             .await?;
         client.inject_fault(NetworkFault::Refused(false))
     };
-    let (guard, came) = tokio::join!(waiting, coming);
-    came?;
+    let (guard, accepted) = tokio::join!(waiting, accepting);
+    accepted?;
     assert!(guard?.release().await?.confirmed);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Whoever waits or holds is told by the store, and does not find out by asking.
+//! The store notifies waiters and holders, so they do not have to poll.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::backend::{NetworkFault, ServerEvent};
 use crate::test_context::{LONG, SOON};
 use crate::{Outcome, TestContext};
 
-/// Nothing is renewed and nothing expires before a scenario would have failed.
-const AGE: Duration = Duration::from_secs(300);
+/// Long enough that no lock is renewed or expires before a scenario times out.
+const LONG_LEASE: Duration = Duration::from_secs(300);
 
 scenarios! {
     s9_release_wakes_the_next_waiter: [Push];
@@ -25,30 +25,35 @@ scenarios! {
     holder_learns_of_a_deleted_key_after_a_renewal_and_a_reconnect: [Push, Keys, Link];
 }
 
-fn aged(test: &TestContext) -> LockOptions {
-    test.options().lease(AGE).wait(LONG)
+fn long_lease(test: &TestContext) -> LockOptions {
+    test.options().lease(LONG_LEASE).wait(LONG)
 }
 
-/// A client that does not ask by itself.
-async fn told_only(test: &TestContext, label: &str) -> Result<crate::TestClient, crate::Failure> {
-    let client = test.party_with(label, |config| config.max_poll_interval(Duration::MAX))?;
+async fn client_without_polling(
+    test: &TestContext,
+    label: &str,
+) -> Result<crate::TestClient, crate::Failure> {
+    let client = test.client_with(label, |config| config.max_poll_interval(Duration::MAX))?;
     client.ready().await?;
     Ok(client)
 }
 
 async fn s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
-    let (a, b) = (told_only(&test, "a").await?, told_only(&test, "b").await?);
+    let (a, b) = (
+        client_without_polling(&test, "a").await?,
+        client_without_polling(&test, "b").await?,
+    );
     let name = test.name("n");
-    let mut guard = a.take(&name, aged(&test)).await?;
+    let mut guard = a.acquire_free(&name, long_lease(&test)).await?;
     for turn in 0..20 {
         let (from, to) = if turn % 2 == 0 { (&a, &b) } else { (&b, &a) };
         let held = guard.held();
         let releasing = async {
-            // Now and then before the other has asked, now and then after.
+            // Release sometimes before the other client's first attempt, and sometimes after it.
             test.sleep(SOON / 40 * (turn % 5)).await;
             guard.release().await
         };
-        let (next, released) = tokio::join!(to.acquire(&name, aged(&test)), releasing);
+        let (next, released) = tokio::join!(to.acquire(&name, long_lease(&test)), releasing);
         assert!(released?.confirmed, "{turn}");
         assert!(!held.is_held());
         guard = next.map_err(|error| format!("hand-over {turn} was missed: {error}"))?;
@@ -59,15 +64,15 @@ async fn s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
 }
 
 async fn s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
-    let client = told_only(&test, "a").await?;
+    let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
     for _ in 0..5 {
-        test.put(&name, "theirs", Some(AGE))?;
+        test.put(&name, "theirs", Some(LONG_LEASE))?;
         let deleting = async {
             test.sleep(SOON).await;
             test.delete(&name)
         };
-        let (guard, deleted) = tokio::join!(client.acquire(&name, aged(&test)), deleting);
+        let (guard, deleted) = tokio::join!(client.acquire(&name, long_lease(&test)), deleting);
         deleted?;
         assert!(guard?.release().await?.confirmed);
     }
@@ -75,23 +80,23 @@ async fn s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
 }
 
 async fn s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcome {
-    let client = told_only(&test, "a").await?;
+    let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
-    test.put(&name, "theirs", Some(AGE))?;
+    test.put(&name, "theirs", Some(LONG_LEASE))?;
     let flushing = async {
         test.sleep(SOON).await;
         test.server(ServerEvent::Flush).await
     };
-    let (guard, flushed) = tokio::join!(client.acquire(&name, aged(&test)), flushing);
+    let (guard, flushed) = tokio::join!(client.acquire(&name, long_lease(&test)), flushing);
     flushed?;
     assert!(guard?.release().await?.confirmed);
     Ok(())
 }
 
 async fn s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> Outcome {
-    let client = told_only(&test, "a").await?;
+    let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
-    test.put(&name, "theirs", Some(AGE))?;
+    test.put(&name, "theirs", Some(LONG_LEASE))?;
     let meanwhile = async {
         for _ in 0..3 {
             test.sleep(SOON).await;
@@ -100,7 +105,7 @@ async fn s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> Outco
         test.sleep(SOON * 3).await;
         test.delete(&name)
     };
-    let (guard, done) = tokio::join!(client.acquire(&name, aged(&test)), meanwhile);
+    let (guard, done) = tokio::join!(client.acquire(&name, long_lease(&test)), meanwhile);
     done?;
     assert!(guard?.release().await?.confirmed);
     Ok(())
@@ -109,9 +114,9 @@ async fn s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> Outco
 async fn s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
     test: TestContext,
 ) -> Outcome {
-    let client = told_only(&test, "a").await?;
+    let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
-    test.put(&name, "theirs", Some(AGE))?;
+    test.put(&name, "theirs", Some(LONG_LEASE))?;
     let meanwhile = async {
         test.sleep(SOON).await;
         client.inject_fault(NetworkFault::Refused(true))?;
@@ -120,7 +125,7 @@ async fn s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
         test.sleep(SOON).await;
         client.inject_fault(NetworkFault::Refused(false))
     };
-    let (guard, done) = tokio::join!(client.acquire(&name, aged(&test)), meanwhile);
+    let (guard, done) = tokio::join!(client.acquire(&name, long_lease(&test)), meanwhile);
     done?;
     assert!(guard?.release().await?.confirmed);
     Ok(())
@@ -129,13 +134,13 @@ async fn s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
 async fn s9_every_waiter_gets_its_turn(test: TestContext) -> Outcome {
     let mut clients = Vec::new();
     for label in ["a", "b", "c"] {
-        clients.push(told_only(&test, label).await?);
+        clients.push(client_without_polling(&test, label).await?);
     }
     let name = test.name("n");
-    let guard = clients[0].take(&name, aged(&test)).await?;
+    let guard = clients[0].acquire_free(&name, long_lease(&test)).await?;
     let turn = |at: usize| {
         let client = &clients[at % clients.len()];
-        let (name, options) = (&name, aged(&test));
+        let (name, options) = (&name, long_lease(&test));
         async move { Ok::<_, crate::Failure>(client.acquire(name, options).await?.release().await?) }
     };
     let releasing = async {
@@ -159,15 +164,15 @@ async fn s9_every_waiter_gets_its_turn(test: TestContext) -> Outcome {
 }
 
 async fn s9_waiter_without_notifications_gets_the_lock_by_polling(test: TestContext) -> Outcome {
-    let client = test.party_with("a", |config| config.polling_only())?;
+    let client = test.client_with("a", |config| config.polling_only())?;
     client.ready().await?;
     let name = test.name("n");
-    test.put(&name, "theirs", Some(AGE))?;
+    test.put(&name, "theirs", Some(LONG_LEASE))?;
     let deleting = async {
         test.sleep(SOON).await;
         test.delete(&name)
     };
-    let (guard, deleted) = tokio::join!(client.acquire(&name, aged(&test)), deleting);
+    let (guard, deleted) = tokio::join!(client.acquire(&name, long_lease(&test)), deleting);
     deleted?;
     assert!(guard?.release().await?.confirmed);
     Ok(())
@@ -176,10 +181,13 @@ async fn s9_waiter_without_notifications_gets_the_lock_by_polling(test: TestCont
 async fn holder_learns_of_a_deleted_key_before_the_next_renewal(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    for options in [aged(&test), aged(&test).no_renew()] {
-        let guard = client.take(&name, options).await?;
+    for options in [long_lease(&test), long_lease(&test).no_renew()] {
+        let guard = client.acquire_free(&name, options).await?;
         test.delete(&name)?;
-        let lost = test.lost_within(&guard, LONG).await.ok_or("not told")?;
+        let lost = test
+            .lost_within(&guard, LONG)
+            .await
+            .ok_or("no loss was reported")?;
         assert_eq!(lost.cause, Cause::Gone);
         assert_eq!(client.count("renewed n"), 0);
     }
@@ -189,9 +197,12 @@ async fn holder_learns_of_a_deleted_key_before_the_next_renewal(test: TestContex
 async fn holder_learns_of_a_replaced_key_before_the_next_renewal(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, aged(&test)).await?;
-    test.put(&name, "theirs", Some(AGE))?;
-    let lost = test.lost_within(&guard, LONG).await.ok_or("not told")?;
+    let guard = client.acquire_free(&name, long_lease(&test)).await?;
+    test.put(&name, "theirs", Some(LONG_LEASE))?;
+    let lost = test
+        .lost_within(&guard, LONG)
+        .await
+        .ok_or("no loss was reported")?;
     assert_eq!((lost.cause, lost.by), (Cause::Replaced, None));
     test.delete(&name)
 }
@@ -201,13 +212,16 @@ async fn holder_learns_of_a_deleted_key_after_a_renewal_and_a_reconnect(
 ) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, aged(&test)).await?;
+    let guard = client.acquire_free(&name, long_lease(&test)).await?;
     guard.renew_now().await?;
     client.inject_fault(NetworkFault::Cut)?;
     test.sleep(SOON * 3).await;
     guard.renew_now().await?;
     test.delete(&name)?;
-    let lost = test.lost_within(&guard, LONG).await.ok_or("not told")?;
+    let lost = test
+        .lost_within(&guard, LONG)
+        .await
+        .ok_or("no loss was reported")?;
     assert_eq!(lost.cause, Cause::Gone);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What an operator asks and does: who holds a name, which names are held, free one by force.
+//! The commands for operators: `inspect`, `list`, `force_release` and `release_by_token`.
 
 use tenure_client::{Cause, Error, Warning};
 
@@ -28,16 +28,16 @@ async fn inspect_shows_the_holder_the_start_and_the_remaining_time(test: TestCon
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     assert_eq!(b.inspect(&name).await?, None);
-    let guard = a.take(&name, test.options().lease(LONG)).await?;
-    let found = b.inspect(&name).await?.ok_or("nobody")?;
+    let guard = a.acquire_free(&name, test.options().lease(LONG)).await?;
+    let found = b.inspect(&name).await?.ok_or("no holder")?;
     assert_eq!(found.label.as_deref(), Some("a"));
     assert!(found.since.is_some());
-    let left = found.remaining.ok_or("no end")?;
+    let left = found.remaining.ok_or("no expiry")?;
     assert!(left > LONG / 2 && left <= LONG, "{left:?}");
     assert_eq!(found.warnings, []);
     let text = found.to_string();
     assert!(text.starts_with("held by a since "), "{text}");
-    // Asking changes nothing.
+    // `inspect` does not affect the lock.
     guard.held().check()?;
     assert!(guard.release().await?.confirmed);
     assert_eq!(b.inspect(&name).await?, None);
@@ -48,12 +48,12 @@ async fn inspect_warns_about_keys_that_tenure_did_not_write(test: TestContext) -
     let client = test.client("a").await?;
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LONG))?;
-    let found = client.inspect(&name).await?.ok_or("nobody")?;
+    let found = client.inspect(&name).await?.ok_or("no holder")?;
     assert_eq!(found.warnings, [Warning::ForeignValue]);
     assert!(found.label.is_none() && found.remaining.is_some());
     assert!(!found.to_string().contains("somebody else's"));
     test.put(&name, "somebody else's", None)?;
-    let found = client.inspect(&name).await?.ok_or("nobody")?;
+    let found = client.inspect(&name).await?.ok_or("no holder")?;
     assert_eq!(
         found.warnings,
         [Warning::ForeignValue, Warning::NeverExpires]
@@ -61,7 +61,7 @@ async fn inspect_warns_about_keys_that_tenure_did_not_write(test: TestContext) -
     assert_eq!(found.remaining, None);
     if test.has_types() {
         test.make_list(&name)?;
-        let found = client.inspect(&name).await?.ok_or("nobody")?;
+        let found = client.inspect(&name).await?.ok_or("no holder")?;
         assert_eq!(found.warnings, [Warning::NotAString, Warning::NeverExpires]);
     }
     test.delete(&name)
@@ -70,20 +70,20 @@ async fn inspect_warns_about_keys_that_tenure_did_not_write(test: TestContext) -
 async fn list_returns_all_locks_with_a_prefix(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let mut guards = Vec::new();
-    let mut wanted = Vec::new();
+    let mut expected = Vec::new();
     for at in 0..130 {
-        // Some need escaping.
+        // These names need escaping.
         let name = test.name(&format!("{{{at}}}%*"));
-        guards.push(a.take(&name, test.options().lease(LONG)).await?);
-        wanted.push(name.into_bytes());
+        guards.push(a.acquire_free(&name, test.options().lease(LONG)).await?);
+        expected.push(name.into_bytes());
     }
-    wanted.sort();
+    expected.sort();
     let listed = b.list(&test.name("")).await?;
     assert!(!listed.more);
     let (names, found): (Vec<_>, Vec<_>) = listed.names.into_iter().unzip();
     assert_eq!(
         names.iter().map(|name| name.to_vec()).collect::<Vec<_>>(),
-        wanted
+        expected
     );
     assert!(
         found
@@ -109,14 +109,14 @@ async fn list_returns_all_locks_with_a_prefix(test: TestContext) -> Outcome {
 async fn list_omits_keys_without_a_valid_lock_name(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let guard = client
-        .take(&test.name("n"), test.options().lease(LONG))
+        .acquire_free(&test.name("n"), test.options().lease(LONG))
         .await?;
-    let odd = [
+    let invalid = [
         test.name("%zz"),
         test.name("{"),
         format!("{{lock:{}}}:forced", test.name("n")),
     ];
-    for name in &odd {
+    for name in &invalid {
         test.put(name, "x", Some(LONG))?;
     }
     test.put(&test.name("theirs"), "x", Some(LONG))?;
@@ -126,7 +126,7 @@ async fn list_omits_keys_without_a_valid_lock_name(test: TestContext) -> Outcome
         names,
         [test.name("n"), test.name("theirs")].map(String::into_bytes)
     );
-    for name in &odd {
+    for name in &invalid {
         test.delete(name)?;
     }
     test.delete(&test.name("theirs"))?;
@@ -140,13 +140,13 @@ async fn s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it(
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let operator = test.client("operator").await?;
     let name = test.name("n");
-    // In memory every party is the same client, with one label.
+    // In memory, all clients are clones of the first one and have its label.
     let by = match test.has_keys() {
         true => "operator",
         false => "a",
     };
     let lease = LONG * 6;
-    let guard = a.take(&name, test.options().lease(lease)).await?;
+    let guard = a.acquire_free(&name, test.options().lease(lease)).await?;
     let options = test.options().lease(lease);
     let waiting = b.acquire(&name, options);
     let forcing = async {
@@ -171,7 +171,7 @@ async fn s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it(
         other => return Err(format!("{other:?}").into()),
     }
     next.held().check()?;
-    // It may release the lock before it has learned of the loss.
+    // The holder may release the lock before it has learned of the loss.
     assert!(operator.force_release(&name).await?.is_some());
     match next.release().await {
         Err(Error::Lost(lost)) => assert_eq!(lost.cause, Cause::Forced),
@@ -184,7 +184,9 @@ async fn s8_client_can_force_release_its_own_lock(test: TestContext) -> Outcome 
     let client = test.client("a").await?;
     let name = test.name("n");
     for _ in 0..2 {
-        let guard = client.take(&name, test.options().lease(LONG * 6)).await?;
+        let guard = client
+            .acquire_free(&name, test.options().lease(LONG * 6))
+            .await?;
         assert!(client.force_release(&name).await?.is_some());
         let lost = test.lost(&guard).await?;
         assert_eq!((lost.cause, lost.by.as_deref()), (Cause::Forced, Some("a")));
@@ -199,9 +201,12 @@ async fn s8_release_by_token_frees_the_lock_and_notifies_the_holder(test: TestCo
     let name = test.name("n");
     let options = || test.options().lease(LONG);
     for options in [options(), options().fenced(), options().fair()] {
-        let guard = a.take(&name, options).await?;
+        let guard = a.acquire_free(&name, options).await?;
         let token = guard.held().token().ok_or("no token")?;
-        let removed = b.release_by_token(&name, &token).await?.ok_or("nobody")?;
+        let removed = b
+            .release_by_token(&name, &token)
+            .await?
+            .ok_or("no holder")?;
         assert_eq!(removed.label.as_deref(), Some("a"));
         guard.held().renew_now().await.unwrap_err();
         let lost = guard.held().lost().await;
@@ -214,7 +219,7 @@ async fn s8_release_by_token_frees_the_lock_and_notifies_the_holder(test: TestCo
         drop(guard);
         assert!(b.inspect(&name).await?.is_none());
     }
-    let guard = a.take(&name, options().rotate_token()).await?;
+    let guard = a.acquire_free(&name, options().rotate_token()).await?;
     assert!(guard.held().token().is_none());
     guard.release().await?;
     Ok(())
@@ -224,14 +229,14 @@ async fn s3_token_releases_only_the_lock_it_was_issued_for(test: TestContext) ->
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let (name, other) = (test.name("n"), test.name("m"));
     let options = || test.options().lease(LONG);
-    let old = a.take(&name, options()).await?;
+    let old = a.acquire_free(&name, options()).await?;
     let token = old.held().token().ok_or("no token")?;
     old.release().await?;
     assert!(b.release_by_token(&name, &token).await?.is_none());
-    // The same holder, the next hold; and another name.
-    let (next, beside) = (
-        a.take(&name, options()).await?,
-        a.take(&other, options()).await?,
+    // A token releases neither a later lock of the same client, nor a lock with another name.
+    let (next, other_guard) = (
+        a.acquire_free(&name, options()).await?,
+        a.acquire_free(&other, options()).await?,
     );
     assert!(b.release_by_token(&name, &token).await?.is_none());
     assert!(
@@ -240,8 +245,8 @@ async fn s3_token_releases_only_the_lock_it_was_issued_for(test: TestContext) ->
             .is_none()
     );
     next.held().renew_now().await?;
-    beside.held().renew_now().await?;
-    assert!(next.release().await?.confirmed && beside.release().await?.confirmed);
+    other_guard.held().renew_now().await?;
+    assert!(next.release().await?.confirmed && other_guard.release().await?.confirmed);
     assert!(b.inspect(&name).await?.is_none());
     Ok(())
 }
@@ -250,7 +255,7 @@ async fn force_release_of_a_free_lock_does_nothing(test: TestContext) -> Outcome
     let client = test.client("a").await?;
     let name = test.name("n");
     assert_eq!(client.force_release(&name).await?, None);
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     assert!(guard.release().await?.confirmed);
     assert_eq!(client.force_release(&name).await?, None);
     Ok(())
@@ -270,7 +275,7 @@ async fn force_release_deletes_keys_that_tenure_did_not_write(test: TestContext)
         let removed = client.force_release(&name).await?.ok_or("it was free")?;
         assert_eq!(removed.warning, Some(Warning::NotAString));
     }
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     assert!(guard.release().await?.confirmed);
     Ok(())
 }
@@ -278,9 +283,11 @@ async fn force_release_deletes_keys_that_tenure_did_not_write(test: TestContext)
 async fn cancelled_queries_do_not_affect_the_lock(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().lease(LONG)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(LONG))
+        .await?;
     let locks = client.locks();
-    // Not polled: not asked.
+    // A future that is never polled sends nothing.
     drop(locks.force_release(&name));
     for _ in 0..20 {
         tokio::select! { biased;
@@ -315,16 +322,18 @@ async fn s11_inspect_list_and_force_release_refuse_invalid_names(test: TestConte
 async fn inspect_and_list_wait_until_the_client_reconnects(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().lease(LONG)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(LONG))
+        .await?;
     client.inject_fault(NetworkFault::Refused(true))?;
     client.inject_fault(NetworkFault::Cut)?;
     let healing = async {
         test.sleep(SOON).await;
         client.inject_fault(NetworkFault::Refused(false))
     };
-    let start = test.name("");
-    let asking = async { tokio::join!(client.inspect(&name), client.list(&start)) };
-    let ((found, listed), healed) = tokio::join!(asking, healing);
+    let prefix = test.name("");
+    let querying = async { tokio::join!(client.inspect(&name), client.list(&prefix)) };
+    let ((found, listed), healed) = tokio::join!(querying, healing);
     healed?;
     assert!(found?.is_some());
     assert_eq!(listed?.names.len(), 1);
@@ -336,9 +345,9 @@ async fn inspect_and_list_wait_until_the_client_reconnects(test: TestContext) ->
 async fn s17_closed_client_refuses_inspect_and_force_release(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let asking = client.locks().inspect(&name);
+    let querying = client.locks().inspect(&name);
     client.close().await;
-    assert_eq!(asking.await, Err(Error::Closed));
+    assert_eq!(querying.await, Err(Error::Closed));
     assert_eq!(client.force_release(&name).await, Err(Error::Closed));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Asking for a lock: tries, waits, refusals.
+//! Requests for a lock: tries, waits and refusals.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tenure_client::{Error, LockOptions, Wait, Warning};
 
 use super::scenarios;
 use crate::order::Order;
-use crate::test_client::Tried;
+use crate::test_client::TestAttempt;
 use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Outcome, TestContext};
 
@@ -36,7 +36,7 @@ async fn free_lock_is_acquired_and_released(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     for _ in 0..3 {
-        let guard = client.take(&name, test.options()).await?;
+        let guard = client.acquire_free(&name, test.options()).await?;
         let held = guard.held();
         assert_eq!(held.name(), name.as_bytes());
         assert!(held.is_held());
@@ -53,18 +53,18 @@ async fn free_lock_is_acquired_and_released(test: TestContext) -> Outcome {
 async fn try_acquire_of_a_taken_lock_returns_its_holder(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.options()).await?;
     let token = test.token(&name);
-    let Tried::Held(holder) = b.attempt(&name, test.options()).await? else {
+    let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
         return Err("it was granted twice".into());
     };
     assert_eq!(holder.label.as_deref(), Some("a"));
-    let left = holder.remaining.ok_or("no end")?;
+    let left = holder.remaining.ok_or("no expiry")?;
     assert!(left > LEASE / 2 && left <= LEASE, "{left:?}");
     assert_eq!(test.token(&name), token);
     assert!(guard.release().await?.confirmed);
     assert!(
-        b.take(&name, test.options())
+        b.acquire_free(&name, test.options())
             .await?
             .release()
             .await?
@@ -76,11 +76,12 @@ async fn try_acquire_of_a_taken_lock_returns_its_holder(test: TestContext) -> Ou
 async fn s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let token = test.token(&name);
-    let tried = client.attempt(&name, test.options()).await?;
+    let tried = client.try_acquire(&name, test.options()).await?;
     let waited = client.acquire(&name, test.options().wait(SOON)).await;
-    let (Tried::Held(first), Err(Error::TimedOut { holder: second })) = (tried, waited) else {
+    let (TestAttempt::Held(first), Err(Error::TimedOut { holder: second })) = (tried, waited)
+    else {
         return Err("it was granted twice".into());
     };
     for holder in [first, second] {
@@ -96,11 +97,11 @@ async fn s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
 async fn waiter_gets_the_lock_when_it_is_released(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.options()).await?;
     let held = guard.held();
     let waiting = async {
         let guard = b.acquire(&name, test.options()).await?;
-        assert!(!held.is_held(), "two hold it");
+        assert!(!held.is_held(), "the lock has two holders");
         Ok::<_, crate::Failure>(guard)
     };
     let releasing = async {
@@ -116,11 +117,11 @@ async fn waiter_gets_the_lock_when_it_is_released(test: TestContext) -> Outcome 
 async fn waiters_in_one_process_are_served_in_order(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let order = Order::default();
-    let one = |number| order.come(&test, number, (&client, test.options()), &name);
+    let one = |number| order.acquire_in_turn(&test, number, (&client, test.options()), &name);
     let releasing = async {
-        order.have_come(&test, 3).await;
+        order.wait_until_started(&test, 3).await;
         guard.release().await
     };
     let (a, b, c, d) = tokio::join!(one(1), one(2), one(3), releasing);
@@ -134,7 +135,7 @@ async fn waiters_in_one_process_are_served_in_order(test: TestContext) -> Outcom
 async fn s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.options()).await?;
     let began = test.now();
     let wait = SOON * 2;
     let waited = b.acquire(&name, test.options().wait(wait)).await;
@@ -169,7 +170,7 @@ async fn s9_zero_wait_makes_a_single_attempt(test: TestContext) -> Outcome {
 async fn s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let began = test.now();
     let wait = |wait: Duration| {
         let (test, client, name) = (&test, &client, &name);
@@ -191,7 +192,7 @@ async fn one_client_holds_many_locks_at_once(test: TestContext) -> Outcome {
     let mut guards = Vec::new();
     for number in 0..40 {
         let name = test.name(&number.to_string());
-        guards.push(client.take(&name, test.options()).await?);
+        guards.push(client.acquire_free(&name, test.options()).await?);
     }
     test.sleep(LEASE * 3 / 2).await;
     for guard in &guards {
@@ -206,17 +207,17 @@ async fn one_client_holds_many_locks_at_once(test: TestContext) -> Outcome {
 async fn lock_has_only_one_holder_at_a_time(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let inside = std::sync::atomic::AtomicU32::new(0);
+    let holders = std::sync::atomic::AtomicU32::new(0);
     let work = |client| {
-        let (test, name, inside): (&TestContext, &String, _) = (&test, &name, &inside);
+        let (test, name, holders): (&TestContext, &String, _) = (&test, &name, &holders);
         let client: &crate::TestClient = client;
         async move {
             for _ in 0..8 {
                 let guard = client.acquire(name, test.options()).await?;
-                let others = inside.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-                assert_eq!(others, 0, "two hold it");
+                let others = holders.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+                assert_eq!(others, 0, "the lock has two holders");
                 test.sleep(Duration::from_millis(1)).await;
-                inside.fetch_sub(1, std::sync::atomic::Ordering::SeqCst);
+                holders.fetch_sub(1, std::sync::atomic::Ordering::SeqCst);
                 guard.release().await?;
             }
             Ok::<_, Error>(())
@@ -232,15 +233,15 @@ async fn lock_has_only_one_holder_at_a_time(test: TestContext) -> Outcome {
 async fn s13_names_with_special_characters_do_not_collide(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let mut guards = Vec::new();
-    for odd in [
+    for special in [
         "", "%", "%25", "{", "}", "{n}", "%7Bn%7D", " ", "\n", "\0", "ü", "n", "N", "*",
     ] {
-        let name = test.name(&format!("odd{odd}"));
-        guards.push(client.take(&name, test.options()).await?);
+        let name = test.name(&format!("odd{special}"));
+        guards.push(client.acquire_free(&name, test.options()).await?);
     }
-    let longest = test.name("").len();
-    let long = test.name(&"l".repeat(1024 - longest));
-    guards.push(client.take(&long, test.options()).await?);
+    let prefix_length = test.name("").len();
+    let long = test.name(&"l".repeat(1024 - prefix_length));
+    guards.push(client.acquire_free(&long, test.options()).await?);
     for guard in guards {
         assert!(guard.release().await?.confirmed);
     }
@@ -249,13 +250,13 @@ async fn s13_names_with_special_characters_do_not_collide(test: TestContext) -> 
 
 async fn s11_invalid_names_and_options_are_refused(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
-    let refused = |why: Result<_, Error>| match why {
+    let refused = |result: Result<_, Error>| match result {
         Err(Error::Misconfigured(_)) => Ok(()),
         other => Err(crate::Failure::from(format!("{other:?}"))),
     };
     let ms = Duration::from_millis;
-    refused(client.attempt("", test.options()).await)?;
-    refused(client.attempt(&"l".repeat(1025), test.options()).await)?;
+    refused(client.try_acquire("", test.options()).await)?;
+    refused(client.try_acquire(&"l".repeat(1025), test.options()).await)?;
     let name = test.name("n");
     for options in [
         LockOptions::new().lease(Duration::ZERO),
@@ -265,12 +266,12 @@ async fn s11_invalid_names_and_options_are_refused(test: TestContext) -> Outcome
         LockOptions::new().lease(ms(1_000)).margin(ms(1_000)),
         LockOptions::new().lease(ms(1_000)).max_hold(ms(500)),
     ] {
-        refused(client.attempt(&name, options).await)?;
+        refused(client.try_acquire(&name, options).await)?;
     }
-    // And nothing is left of them.
+    // The refused requests have not taken the lock.
     assert!(
         client
-            .take(&name, test.options())
+            .acquire_free(&name, test.options())
             .await?
             .release()
             .await?
@@ -281,11 +282,11 @@ async fn s11_invalid_names_and_options_are_refused(test: TestContext) -> Outcome
 
 async fn s11_invalid_client_settings_are_refused(test: TestContext) -> Outcome {
     for (label, prefix) in [("a", "with{brace"), ("a", "with}brace")] {
-        let client = test.party_with(label, |config| config.prefix(prefix));
+        let client = test.client_with(label, |config| config.prefix(prefix));
         assert!(matches!(client, Err(Error::Misconfigured(_))), "{client:?}");
     }
     let long = "l".repeat(200);
-    let client = test.party_with(&long, |config| config);
+    let client = test.client_with(&long, |config| config);
     assert!(matches!(client, Err(Error::Misconfigured(_))), "{client:?}");
     Ok(())
 }
@@ -294,19 +295,20 @@ async fn key_written_by_another_program_is_left_unchanged(test: TestContext) -> 
     let client = test.client("a").await?;
     let name = test.name("n");
     // The second one begins like a token.
-    for value in ["s3cret", "tn1:p:12:s3cret"] {
-        test.put(&name, value, Some(LEASE * 20))?;
-        let tried = client.attempt(&name, test.options()).await?;
+    for token in ["s3cret", "tn1:p:12:s3cret"] {
+        test.put(&name, token, Some(LEASE * 20))?;
+        let tried = client.try_acquire(&name, test.options()).await?;
         let waited = client.acquire(&name, test.options().wait(SOON)).await;
         let text = format!("{tried:?} {waited:?}");
-        let (Tried::Held(first), Err(error @ Error::TimedOut { .. })) = (tried, waited) else {
+        let (TestAttempt::Held(first), Err(error @ Error::TimedOut { .. })) = (tried, waited)
+        else {
             return Err(text.into());
         };
         assert_eq!(first.label, None);
         assert!(first.remaining.is_some_and(|left| left > LEASE * 10));
         assert!(!format!("{text} {error}").contains("s3cret"), "{text}");
-        let (found, left) = test.look(&name)?.ok_or("it was deleted")?;
-        assert_eq!(found, value.as_bytes());
+        let (found, left) = test.read_key(&name)?.ok_or("it was deleted")?;
+        assert_eq!(found, token.as_bytes());
         let left = left.ok_or("it never expires")?;
         assert!(left > LEASE * 10 && left <= LEASE * 20 - SOON, "{left:?}");
     }
@@ -317,13 +319,13 @@ async fn key_without_an_expiry_is_left_unchanged(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     test.put(&name, "for ever", None)?;
-    let Tried::Held(holder) = client.attempt(&name, test.options()).await? else {
+    let TestAttempt::Held(holder) = client.try_acquire(&name, test.options()).await? else {
         return Err("it was granted".into());
     };
     assert_eq!(holder.remaining, None);
     let waited = client.acquire(&name, test.options().wait(SOON)).await;
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
-    assert_eq!(test.look(&name)?, Some((b"for ever".to_vec(), None)));
+    assert_eq!(test.read_key(&name)?, Some((b"for ever".to_vec(), None)));
     test.delete(&name)
 }
 
@@ -332,7 +334,7 @@ async fn s10_key_of_another_type_ends_the_wait_with_an_error(test: TestContext) 
     let name = test.name("n");
     test.make_list(&name)?;
     let began = test.now();
-    let tried = client.attempt(&name, test.options()).await.map(drop);
+    let tried = client.try_acquire(&name, test.options()).await.map(drop);
     let waited = client.acquire(&name, test.options()).await.map(drop);
     assert!(test.now() - began < LONG / 2);
     for outcome in [tried, waited] {
@@ -375,15 +377,15 @@ async fn s9_waiter_gets_the_lock_when_the_key_is_deleted(test: TestContext) -> O
 async fn key_of_a_lock_has_an_expiry_and_contains_the_client_label(test: TestContext) -> Outcome {
     let client = test.client("the-label").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
-    let (value, left) = test.look(&name)?.ok_or("there is no key")?;
-    let value = String::from_utf8(value)?;
+    let guard = client.acquire_free(&name, test.options()).await?;
+    let (token, left) = test.read_key(&name)?.ok_or("there is no key")?;
+    let token = String::from_utf8(token)?;
     assert!(
-        value.starts_with("tn1:p:") && value.contains(":the-label."),
-        "{value}"
+        token.starts_with("tn1:p:") && token.contains(":the-label."),
+        "{token}"
     );
     assert!(left.is_some_and(|left| left <= LEASE), "{left:?}");
     assert!(guard.release().await?.confirmed);
-    assert_eq!(test.look(&name)?, None);
+    assert_eq!(test.read_key(&name)?, None);
     Ok(())
 }

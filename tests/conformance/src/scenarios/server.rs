@@ -1,4 +1,4 @@
-//! The server: restarted, emptied, made to refuse.
+//! Servers that restart, lose their data, or refuse commands.
 
 use tenure_client::{Cause, Config, Error};
 
@@ -22,12 +22,14 @@ scenarios! {
 }
 
 /// Longer than a server takes to start on a busy machine.
-const PATIENT: std::time::Duration = LEASE.saturating_mul(15);
+const LONG_LEASE: std::time::Duration = LEASE.saturating_mul(15);
 
 async fn lock_survives_a_server_restart_that_keeps_the_data(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().lease(PATIENT)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(LONG_LEASE))
+        .await?;
     let token = test.token(&name);
     test.server(ServerEvent::Restart { with_data: true })
         .await?;
@@ -43,13 +45,15 @@ async fn lock_survives_a_server_restart_that_keeps_the_data(test: TestContext) -
 async fn lock_is_reported_lost_after_a_server_restart_without_data(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().lease(PATIENT)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(LONG_LEASE))
+        .await?;
     test.server(ServerEvent::Restart { with_data: false })
         .await?;
     let lost = test.lost(&guard).await?;
     assert_eq!((lost.cause, lost.by.as_deref()), (Cause::Gone, None));
     assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
-    assert_eq!(test.look(&name)?, None);
+    assert_eq!(test.read_key(&name)?, None);
     let guard = client.acquire(&name, test.options()).await?;
     assert!(guard.release().await?.confirmed);
     Ok(())
@@ -58,14 +62,14 @@ async fn lock_is_reported_lost_after_a_server_restart_without_data(test: TestCon
 async fn locks_are_reported_lost_after_the_server_is_flushed(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let (one, two) = (test.name("1"), test.name("2"));
-    let first = client.take(&one, test.options()).await?;
-    let second = client.take(&two, test.options()).await?;
+    let first = client.acquire_free(&one, test.options()).await?;
+    let second = client.acquire_free(&two, test.options()).await?;
     test.server(ServerEvent::Flush).await?;
     assert_eq!(test.lost(&first).await?.cause, Cause::Gone);
     assert_eq!(test.lost(&second).await?.cause, Cause::Gone);
-    // Longer than from one renewal to the next.
+    // Longer than the renewal interval.
     test.sleep(LEASE / 2).await;
-    assert_eq!((test.look(&one)?, test.look(&two)?), (None, None));
+    assert_eq!((test.read_key(&one)?, test.read_key(&two)?), (None, None));
     Ok(())
 }
 
@@ -73,7 +77,9 @@ async fn waiter_gets_the_lock_after_a_server_restart(test: TestContext) -> Outco
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     for with_data in [true, false] {
-        let guard = a.take(&name, test.options().lease(PATIENT)).await?;
+        let guard = a
+            .acquire_free(&name, test.options().lease(LONG_LEASE))
+            .await?;
         let waiting = b.acquire(&name, test.options());
         let restarting = async {
             test.sleep(SOON).await;
@@ -92,11 +98,16 @@ async fn waiter_gets_the_lock_after_a_server_restart(test: TestContext) -> Outco
 }
 
 async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> Outcome {
-    let hasty = |config: Config| config.reply_timeout(SOON).connect_timeout(SOON);
-    let (a, b) = (test.party_with("a", hasty)?, test.client("b").await?);
+    let short_timeouts = |config: Config| config.reply_timeout(SOON).connect_timeout(SOON);
+    let (a, b) = (
+        test.client_with("a", short_timeouts)?,
+        test.client("b").await?,
+    );
     a.ready().await?;
     let (name, other) = (test.name("n"), test.name("m"));
-    let guard = a.take(&other, test.options().lease(PATIENT * 2)).await?;
+    let guard = a
+        .acquire_free(&other, test.options().lease(LONG_LEASE * 2))
+        .await?;
     let freezing = async {
         test.sleep(SOON).await;
         test.server(ServerEvent::Freeze(true)).await
@@ -104,7 +115,7 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
     let waiting = b.acquire(&other, test.options().wait(SOON * 4));
     let (waited, frozen) = tokio::join!(waiting, freezing);
     frozen?;
-    // The last reply named the holder of this lock. Nothing is known about the other.
+    // The last reply named the holder, so this request reports `TimedOut`. The next one gets no reply at all, and reports `Unavailable`.
     match waited {
         Err(Error::TimedOut { holder }) => assert_eq!(holder.label.as_deref(), Some("a")),
         other => return Err(format!("{other:?}").into()),
@@ -112,7 +123,7 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
     let waited = a.acquire(&name, test.options().wait(SOON * 2)).await;
     assert!(matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
     let thawing = async {
-        // The first command is given up, and a new connection gets no reply either.
+        // The first command times out, and a new connection gets no reply either.
         let failed = a.count("connect failed");
         test.until("no connection", || a.count("connect failed") > failed)
             .await?;
@@ -121,14 +132,14 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
     let (next, thawed) = tokio::join!(a.acquire(&name, test.options()), thawing);
     thawed?;
     let next = next?;
-    // The commands that were given up are executed now, and change nothing.
+    // The commands that timed out are executed now, and must change nothing.
     let token = test.token(&name);
     test.sleep(LEASE).await;
     next.held().check()?;
     assert_eq!(test.token(&name), token);
     assert!(next.release().await?.confirmed && guard.release().await?.confirmed);
     test.sleep(SOON).await;
-    assert_eq!(test.look(&name)?, None);
+    assert_eq!(test.read_key(&name)?, None);
     Ok(())
 }
 
@@ -137,14 +148,14 @@ async fn scripts_missing_on_the_server_are_sent_again(test: TestContext) -> Outc
     let name = test.name("n");
     for _ in 0..3 {
         // Every server needs a script for a fence.
-        let guard = client.take(&name, test.options().fenced()).await?;
+        let guard = client.acquire_free(&name, test.options().fenced()).await?;
         let renewals = client.count("renewed n");
         test.server(ServerEvent::ForgetScripts).await?;
         test.until("a renewal", || client.count("renewed n") > renewals)
             .await?;
         test.server(ServerEvent::ForgetScripts).await?;
         assert!(guard.release().await?.confirmed);
-        assert_eq!(test.look(&name)?, None);
+        assert_eq!(test.read_key(&name)?, None);
     }
     assert_eq!(client.count("renewal failed n"), 0);
     Ok(())
@@ -155,13 +166,15 @@ async fn s7_lock_survives_a_server_that_refuses_commands_for_a_short_time(
 ) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    for (incident, _) in test.refusals() {
-        // Short against the lease; the renewals in it are refused.
-        let guard = client.take(&name, test.options().lease(LEASE * 2)).await?;
+    for (fault, _) in test.refusals() {
+        // The fault is much shorter than the lease, but a renewal is due during it.
+        let guard = client
+            .acquire_free(&name, test.options().lease(LEASE * 2))
+            .await?;
         let token = test.token(&name);
-        test.server(incident(true)).await?;
+        test.server(fault(true)).await?;
         test.sleep(LEASE / 2).await;
-        test.server(incident(false)).await?;
+        test.server(fault(false)).await?;
         let renewals = client.count("renewed n");
         test.until("a renewal", || client.count("renewed n") > renewals)
             .await?;
@@ -175,10 +188,10 @@ async fn s7_lock_survives_a_server_that_refuses_commands_for_a_short_time(
 async fn s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    // The last refusal of every server concerns only writes, so that the key can be read.
-    let (incident, _) = test.refusals().last().ok_or("it refuses nothing")?;
-    let guard = client.take(&name, test.options()).await?;
-    test.server(incident(true)).await?;
+    // The last refusal in each list affects only writes, so the test can still read the key.
+    let (fault, _) = test.refusals().last().ok_or("it refuses nothing")?;
+    let guard = client.acquire_free(&name, test.options()).await?;
+    test.server(fault(true)).await?;
     let lost = test.lost(&guard).await?;
     assert!(
         test.is_taken(&name),
@@ -187,10 +200,10 @@ async fn s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestContext)
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
     assert!(guard.held().stop_window(&lost) < LEASE / 3);
     assert!(client.count("renewal failed n") > 0);
-    // Its release is refused as well, so the lease ends the key.
+    // The release is refused too, so the key has to expire.
     drop(guard);
-    test.free(&name).await?;
-    test.server(incident(false)).await?;
+    test.wait_until_free(&name).await?;
+    test.server(fault(false)).await?;
     let guard = client.acquire(&name, test.options()).await?;
     assert!(guard.release().await?.confirmed);
     Ok(())
@@ -199,7 +212,7 @@ async fn s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestContext)
 async fn s7_lock_is_renewed_while_the_server_is_out_of_memory(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let token = test.token(&name);
     test.server(ServerEvent::OutOfMemory(true)).await?;
     test.sleep(LEASE * 3 / 2).await;
@@ -214,9 +227,9 @@ async fn s7_lock_is_renewed_while_the_server_is_out_of_memory(test: TestContext)
 async fn s10_temporary_server_error_is_retried_and_named_on_timeout(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    for (incident, word) in test.refusals() {
-        test.server(incident(true)).await?;
-        let tried = client.attempt(&name, test.options()).await.map(drop);
+    for (fault, word) in test.refusals() {
+        test.server(fault(true)).await?;
+        let tried = client.try_acquire(&name, test.options()).await.map(drop);
         let began = test.now();
         let options = test.options().wait(SOON * 2);
         let waited = client.acquire(&name, options).await.map(drop);
@@ -229,12 +242,12 @@ async fn s10_temporary_server_error_is_retried_and_named_on_timeout(test: TestCo
                 "{error}"
             );
         }
-        let curing = async {
+        let recovering = async {
             test.sleep(SOON).await;
-            test.server(incident(false)).await
+            test.server(fault(false)).await
         };
-        let (guard, cured) = tokio::join!(client.acquire(&name, test.options()), curing);
-        cured?;
+        let (guard, recovered) = tokio::join!(client.acquire(&name, test.options()), recovering);
+        recovered?;
         assert!(guard?.release().await?.confirmed);
     }
     Ok(())
@@ -243,9 +256,11 @@ async fn s10_temporary_server_error_is_retried_and_named_on_timeout(test: TestCo
 async fn s6_lock_is_released_while_the_server_is_out_of_memory(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().lease(PATIENT)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(LONG_LEASE))
+        .await?;
     test.server(ServerEvent::OutOfMemory(true)).await?;
     assert!(guard.release().await?.confirmed);
-    assert_eq!(test.look(&name)?, None);
+    assert_eq!(test.read_key(&name)?, None);
     test.server(ServerEvent::OutOfMemory(false)).await
 }

@@ -1,4 +1,4 @@
-//! Readers and permits: several hold a lock at the same time.
+//! Shared locks and semaphores, which have several holders at the same time.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tenure_client::{Cause, ConfigError, Error, LockOptions, Reason};
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
 use crate::order::Order;
-use crate::test_client::{Guard, TestClient, Tried};
+use crate::test_client::{Guard, TestAttempt, TestClient};
 use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Failure, Outcome, TestContext};
 
@@ -34,23 +34,22 @@ fn limit(test: &TestContext, count: u32) -> LockOptions {
     test.options().lease(LONG).limit(count)
 }
 
-/// Two clients.
-async fn two(test: &TestContext) -> Result<(TestClient, TestClient), Failure> {
+async fn two_clients(test: &TestContext) -> Result<(TestClient, TestClient), Failure> {
     Ok((test.client("a").await?, test.client("b").await?))
 }
 
 async fn is_free(client: &TestClient, name: &str, options: LockOptions) -> Result<bool, Error> {
-    match client.attempt(name, options).await? {
-        Tried::Acquired(guard) => guard.release().await.map(|_| true),
-        Tried::Held(_) => Ok(false),
+    match client.try_acquire(name, options).await? {
+        TestAttempt::Acquired(guard) => guard.release().await.map(|_| true),
+        TestAttempt::Held(_) => Ok(false),
     }
 }
 
 async fn s20_shared_a_writer_waits_for_the_last_reader(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     for fair in [false, true] {
-        let first = a.take(&name, shared(&test)).await?;
-        let second = b.take(&name, shared(&test)).await?;
+        let first = a.acquire_free(&name, shared(&test)).await?;
+        let second = b.acquire_free(&name, shared(&test)).await?;
         let writer = test.options().lease(LONG);
         let writer = if fair { writer.fair() } else { writer };
         let writing = b.acquire(&name, writer);
@@ -78,19 +77,19 @@ async fn s20_shared_a_writer_waits_for_the_last_reader(test: TestContext) -> Out
 }
 
 async fn s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let (c, order) = (test.client("c").await?, Order::default());
-    let first = a.take(&name, shared(&test)).await?;
+    let first = a.acquire_free(&name, shared(&test)).await?;
     let writer = test.options().lease(LONG);
     let releasing = async {
-        order.have_come(&test, 2).await;
-        // There would be room, but somebody came before.
+        order.wait_until_started(&test, 2).await;
+        // A new reader is refused, because a writer waits.
         assert!(!is_free(&a, &name, shared(&test)).await?);
         first.release().await
     };
     let (writing, reading, released) = tokio::join!(
-        order.come(&test, 1, (&b, writer), &name),
-        order.come(&test, 2, (&c, shared(&test)), &name),
+        order.acquire_in_turn(&test, 1, (&b, writer), &name),
+        order.acquire_in_turn(&test, 2, (&c, shared(&test)), &name),
         releasing
     );
     for released in [writing, reading, released] {
@@ -101,9 +100,9 @@ async fn s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestContext) 
 }
 
 async fn s20_shared_waiting_readers_get_the_lock_together(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
-    let writer = a.take(&name, test.options().lease(LONG)).await?;
-    let read = |client: &TestClient| client.verbs.acquire(name.as_bytes(), shared(&test));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
+    let writer = a.acquire_free(&name, test.options().lease(LONG)).await?;
+    let read = |client: &TestClient| client.api.acquire(name.as_bytes(), shared(&test));
     let releasing = async {
         test.sleep(SOON).await;
         writer.release().await
@@ -111,7 +110,7 @@ async fn s20_shared_waiting_readers_get_the_lock_together(test: TestContext) -> 
     let (one, two, three, four, released) =
         tokio::join!(read(&a), read(&b), read(&a), read(&b), releasing);
     assert!(released?.confirmed);
-    // Nobody has released by now.
+    // All readers hold the lock at the same time.
     let readers = [one?, two?, three?, four?];
     assert!(readers.iter().all(|reader| reader.held().is_held()));
     for reader in readers {
@@ -121,9 +120,9 @@ async fn s20_shared_waiting_readers_get_the_lock_together(test: TestContext) -> 
 }
 
 async fn s20_shared_lowest_limit_of_all_holders_applies(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
-    let low = a.take(&name, limit(&test, 2)).await?;
-    let high = b.take(&name, limit(&test, 5)).await?;
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
+    let low = a.acquire_free(&name, limit(&test, 2)).await?;
+    let high = b.acquire_free(&name, limit(&test, 5)).await?;
     for options in [limit(&test, 2), limit(&test, 5), shared(&test)] {
         assert!(!is_free(&a, &name, options).await?);
     }
@@ -143,10 +142,10 @@ async fn s20_shared_lowest_limit_of_all_holders_applies(test: TestContext) -> Ou
 }
 
 async fn s20_shared_one_client_can_hold_several_permits(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let mut held = Vec::new();
     for _ in 0..3 {
-        held.push(a.take(&name, limit(&test, 3).lease(LEASE)).await?);
+        held.push(a.acquire_free(&name, limit(&test, 3).lease(LEASE)).await?);
     }
     assert!(!is_free(&a, &name, limit(&test, 3)).await?);
     // Each of them is renewed.
@@ -161,10 +160,12 @@ async fn s20_shared_one_client_can_hold_several_permits(test: TestContext) -> Ou
 }
 
 async fn s20_shared_abandoned_permit_is_free_when_its_lease_ends(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
-    let stays = a.take(&name, limit(&test, 2)).await?;
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
+    let stays = a.acquire_free(&name, limit(&test, 2)).await?;
     let begun = test.now();
-    b.take(&name, limit(&test, 2).lease(LEASE)).await?.abandon();
+    b.acquire_free(&name, limit(&test, 2).lease(LEASE))
+        .await?
+        .abandon();
     assert!(!is_free(&b, &name, limit(&test, 2)).await?);
     let next = b.acquire(&name, limit(&test, 2)).await?;
     assert!(test.now() - begun >= LEASE);
@@ -174,20 +175,20 @@ async fn s20_shared_abandoned_permit_is_free_when_its_lease_ends(test: TestConte
 }
 
 async fn s20_shared_concurrent_readers_have_the_same_fence(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let fence = |guard: &Guard| guard.held().fence().ok_or("no fence");
-    let writer = a.take(&name, test.options().fenced()).await?;
+    let writer = a.acquire_free(&name, test.options().fenced()).await?;
     let mut last = fence(&writer)?;
     writer.release().await?;
     for _ in 0..2 {
-        let one = a.take(&name, shared(&test).fenced()).await?;
-        let other = b.take(&name, shared(&test).fenced()).await?;
+        let one = a.acquire_free(&name, shared(&test).fenced()).await?;
+        let other = b.acquire_free(&name, shared(&test).fenced()).await?;
         assert_eq!(fence(&one)?, fence(&other)?);
         assert!(fence(&one)? > last);
         last = fence(&one)?;
         one.release().await?;
         other.release().await?;
-        let writer = b.take(&name, test.options().fenced()).await?;
+        let writer = b.acquire_free(&name, test.options().fenced()).await?;
         assert!(fence(&writer)? > last);
         last = fence(&writer)?;
         writer.release().await?;
@@ -196,13 +197,13 @@ async fn s20_shared_concurrent_readers_have_the_same_fence(test: TestContext) ->
 }
 
 async fn s20_shared_inspect_and_force_release_include_every_holder(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
-        a.take(&name, test.options().shared()).await?,
-        b.take(&name, test.options().shared()).await?,
+        a.acquire_free(&name, test.options().shared()).await?,
+        b.acquire_free(&name, test.options().shared()).await?,
     ];
     let found = a.inspect(&name).await?.ok_or("nobody has it")?;
-    // In memory both are one client.
+    // The labels are not compared, because in memory both holders have the same one.
     assert!(found.label.is_some());
     assert_eq!(found.others.len(), 1);
     let listed = b.list(&name).await?;
@@ -232,18 +233,18 @@ async fn s20_shared_invalid_options_are_refused(test: TestContext) -> Outcome {
 }
 
 async fn s20_shared_lost_reply_does_not_take_a_second_permit(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
-    a.inject_fault(NetworkFault::Deaf(true))?;
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
+    a.inject_fault(NetworkFault::HoldReplies(true))?;
     let cutting = async {
-        // The store has executed it, and the answer is lost with the connection.
+        // The store executes the attempt, and the reply is lost with the connection.
         test.sleep(SOON).await;
         a.inject_fault(NetworkFault::Cut)?;
-        a.inject_fault(NetworkFault::Deaf(false))
+        a.inject_fault(NetworkFault::HoldReplies(false))
     };
     let (guard, cut) = tokio::join!(a.acquire(&name, limit(&test, 2)), cutting);
     cut?;
     let guard = guard?;
-    let other = b.take(&name, limit(&test, 2)).await?;
+    let other = b.acquire_free(&name, limit(&test, 2)).await?;
     assert!(guard.held().is_held());
     assert!(!is_free(&b, &name, limit(&test, 2)).await?);
     other.release().await?;
@@ -251,10 +252,10 @@ async fn s20_shared_lost_reply_does_not_take_a_second_permit(test: TestContext) 
 }
 
 async fn s20_shared_permits_are_free_after_the_server_loses_its_data(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
-        a.take(&name, limit(&test, 2).lease(LEASE)).await?,
-        b.take(&name, limit(&test, 2).lease(LEASE)).await?,
+        a.acquire_free(&name, limit(&test, 2).lease(LEASE)).await?,
+        b.acquire_free(&name, limit(&test, 2).lease(LEASE)).await?,
     ];
     test.server(ServerEvent::Restart { with_data: false })
         .await?;
@@ -271,10 +272,10 @@ async fn s20_shared_permits_are_free_after_the_server_loses_its_data(test: TestC
 }
 
 async fn s20_shared_permits_survive_a_server_restart(test: TestContext) -> Outcome {
-    let ((a, b), name) = (two(&test).await?, test.name("n"));
+    let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
-        a.take(&name, limit(&test, 2)).await?,
-        b.take(&name, limit(&test, 2)).await?,
+        a.acquire_free(&name, limit(&test, 2)).await?,
+        b.acquire_free(&name, limit(&test, 2)).await?,
     ];
     test.server(ServerEvent::Restart { with_data: true })
         .await?;

@@ -1,4 +1,4 @@
-//! Database servers: one that scenarios share, or one that is killed and started again.
+//! Database servers. Scenarios share one server, unless they inject server faults.
 
 #[path = "../../../../../stores/mysql/tests/common/mod.rs"]
 mod mysql;
@@ -16,19 +16,19 @@ use tenure_tests::{Failure, ServerKind};
 use super::Database;
 use crate::backends::locked;
 
-/// Executes statements, and returns the column of the rows that the first one returns.
+/// Executes statements. Returns the single column of the first result.
 pub(super) type Session = Box<dyn FnMut(&str) -> Vec<String> + Send>;
 
 /// A running server. It ends when this is dropped.
 pub(super) struct Server {
     program: Program,
-    /// Where it listens.
+    /// The TCP address.
     pub(super) address: SocketAddr,
     databases: AtomicU32,
 }
 
 enum Program {
-    /// The first field is set while the server is frozen. It is dropped first, because only a running server ends.
+    /// The first field is set while the server is frozen. It is dropped first, because a frozen server cannot shut down.
     PostgreSql(Mutex<Option<postgres::Frozen>>, Mutex<postgres::Server>),
     MySql(mysql::Server),
 }
@@ -76,7 +76,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Creates a database with the tables, and returns its name. On PostgreSQL it is a schema, which takes much less time, and a user.
+    /// Creates a database with the tables, and returns its name. On PostgreSQL, creates a user and a schema instead, which is much faster.
     pub(super) fn create_database(&self) -> String {
         let count = self.databases.fetch_add(1, Ordering::Relaxed);
         let name = format!("test{count}");
@@ -95,7 +95,7 @@ impl Server {
         name
     }
 
-    /// A session of an administrator.
+    /// Opens a session as an administrator.
     pub(super) fn session(&self, database: &str) -> Session {
         match &self.program {
             Program::PostgreSql(_, server) => {
@@ -134,18 +134,18 @@ impl Server {
         }
     }
 
-    /// Has the server refuse writes, or accept them again.
+    /// Sets whether the server refuses writes.
     pub(super) fn set_read_only(&self, on: bool) {
         match &self.program {
             Program::PostgreSql(..) => {
                 let mut session = self.session("tenure");
-                // The administrator is refused as well.
+                // The setting also applies to the administrator.
                 session("set transaction_read_only = off");
                 session(&format!(
                     "alter system set default_transaction_read_only = {on}"
                 ));
                 session("select pg_reload_conf()");
-                // New sessions know it once all others have been told.
+                // When a new session has the setting, the server has signalled all existing sessions.
                 let expected = if on { "on" } else { "off" };
                 let current = || self.session("tenure")("show default_transaction_read_only");
                 while current() != [expected] {

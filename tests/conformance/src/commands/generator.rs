@@ -1,4 +1,4 @@
-//! Makes up the steps of a sequence: what the requests of some clients might ask for, in any order.
+//! Generates random steps: the commands that several requests could send, in any order.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,10 +11,10 @@ use tenure_core::rng::Rng;
 use super::{Step, names};
 
 pub(super) const PREFIX: &[u8] = b"lock:";
-/// Who removes by force.
+/// The label used for forced releases.
 pub(super) const OPERATOR: &str = "operator";
 const KEYS: [&str; 3] = ["lock:'%_\\", "lock:a", "lock:b"];
-/// The requests for each key. The first half is exclusive, the others share the lock.
+/// The number of requests per key. The first half is exclusive, and the others share the lock.
 const REQUESTS: usize = 6;
 
 /// The keys in order.
@@ -22,19 +22,19 @@ pub(super) fn keys() -> Vec<Bytes> {
     KEYS.map(|key| key.as_bytes().into()).into()
 }
 
-/// An endless sequence.
-pub(super) struct Author {
+/// An endless iterator of steps.
+pub(super) struct Generator {
     random: Rng,
     names: Names,
-    /// How many may hold each key together: one answer for all requests that share it, or one for each.
+    /// The sharing mode of each request. The shared requests of a key have the same limit, unless `mixes_limits` is set.
     limits: [[Sharing; REQUESTS]; KEYS.len()],
     /// The newest attempt of each request.
     attempts: [[u32; REQUESTS]; KEYS.len()],
 }
 
-impl Author {
-    pub(super) fn new(seed: u64, mixes_limits: bool) -> Author {
-        let mut author = Author {
+impl Generator {
+    pub(super) fn new(seed: u64, mixes_limits: bool) -> Generator {
+        let mut generator = Generator {
             random: Rng::new(seed),
             names: names(),
             limits: Default::default(),
@@ -42,13 +42,13 @@ impl Author {
         };
         for key in 0..KEYS.len() {
             let limits = [Sharing::Unlimited, Sharing::Limited(2), Sharing::Limited(3)];
-            let same = author.pick(&limits);
+            let same = generator.pick(&limits);
             for request in REQUESTS / 2..REQUESTS {
-                let own = author.pick(&limits);
-                author.limits[key][request] = if mixes_limits { own } else { same };
+                let own = generator.pick(&limits);
+                generator.limits[key][request] = if mixes_limits { own } else { same };
             }
         }
-        author
+        generator
     }
 
     fn below(&mut self, bound: usize) -> usize {
@@ -67,7 +67,7 @@ impl Author {
         Duration::from_secs(self.pick(from))
     }
 
-    /// One of the last attempts, of which others may have been lost or replaced.
+    /// Returns one of the last three attempts of a request.
     fn recent(&mut self, key: usize, request: usize) -> u32 {
         let back = [0, 0, 0, 1, 2];
         let newest = self.attempts[key][request];
@@ -79,7 +79,7 @@ impl Author {
         self.attempts[key][request]
     }
 
-    /// The lease of a waiter is the same for as long as it waits.
+    /// A request always uses the same waiter lease.
     fn waiter(&mut self, key: usize, request: usize) -> Waiter {
         Waiter {
             lease: Duration::from_secs(1_500 * (request as u64 + 1)),
@@ -114,7 +114,7 @@ impl Author {
         let action = match self.below(20) {
             0..=7 => {
                 fence = self.floor();
-                // Whoever shares a lock has to queue.
+                // Shared requests always use the queue.
                 let queue = (sharing.is_shared() || self.one_in(2)).then(|| QueueOptions {
                     waiter: (!self.one_in(4)).then(|| self.waiter(key, request)),
                     max_waiters: self.pick(&[None, None, Some(1), Some(2)]),
@@ -197,13 +197,13 @@ impl Author {
     }
 }
 
-impl Iterator for Author {
+impl Iterator for Generator {
     type Item = Step;
 
     fn next(&mut self) -> Option<Step> {
         Some(match self.below(40) {
-            0..=2 => Step::Pass(self.pick(&[1_100, 1_100, 2_100, 4_100])),
-            3 if self.one_in(4) => Step::Pass(-90_000),
+            0..=2 => Step::AdvanceTime(self.pick(&[1_100, 1_100, 2_100, 4_100])),
+            3 if self.one_in(4) => Step::AdvanceTime(-90_000),
             4 | 5 => {
                 let (key, request) = (self.below(KEYS.len()), self.below(REQUESTS));
                 let attempt = self.recent(key, request);

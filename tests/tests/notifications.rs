@@ -1,4 +1,4 @@
-//! Waiters and holders that the server tells, on real servers.
+//! Tests that real servers notify waiters and holders.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Cause, Config, Locks};
 use tenure_tests::{
-    Client, Failure, Observed, Server, ServerKind, Tenure, Watch, eventually, key_of,
+    Client, CommandLog, Failure, Observed, Server, ServerKind, TestClient, eventually, key_of,
 };
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 type Outcome = Result<(), Failure>;
 
-/// Nothing takes this long, unless it never comes.
+/// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
-/// No renewal is due, and nothing expires, before a test would have failed.
+/// Long enough that no lock is renewed or expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);
 
 fn runtime() -> Result<Runtime, Failure> {
@@ -24,24 +24,26 @@ fn runtime() -> Result<Runtime, Failure> {
     Ok(builder.worker_threads(2).enable_all().build()?)
 }
 
-/// A client that asks for nothing by itself: it is woken, or waits for ever.
-fn told_only(url: &str) -> Result<Config, Failure> {
+/// Without polling, a waiter that misses its notification makes the test fail.
+fn without_polling(url: &str) -> Result<Config, Failure> {
     Ok(Config::from_url(url)?.max_poll_interval(Duration::MAX))
 }
 
-/// Waits until somebody has sent more than so many SET.
-fn asks(client: &mut Client, than: u64) -> Outcome {
-    match eventually(LONG, || client.calls("set").is_ok_and(|calls| calls > than)) {
+/// Waits until the server has executed more than `count` `SET` commands.
+fn wait_for_attempts(client: &mut Client, count: u64) -> Outcome {
+    match eventually(LONG, || {
+        client.calls("set").is_ok_and(|calls| calls > count)
+    }) {
         true => Ok(()),
-        false => Err("nobody asks".into()),
+        false => Err("the waiter made no attempt".into()),
     }
 }
 
 async fn connect(url: &str) -> Result<Locks, Failure> {
-    Ok(tenure_tokio::connect_config(&told_only(url)?).await?)
+    Ok(tenure_tokio::connect_config(&without_polling(url)?).await?)
 }
 
-/// 5,000 times the lock goes from one client to the other and back, released at any moment of the other's asking.
+/// Two clients take turns. Each release happens at a different point of the other client's request.
 #[test]
 fn s9_none_of_5000_hand_overs_is_missed() -> Outcome {
     for kind in ServerKind::selected() {
@@ -54,16 +56,16 @@ fn s9_none_of_5000_hand_overs_is_missed() -> Outcome {
             let clients = [connect(&server.url()).await?, connect(&server.url()).await?];
             let mut held = clients[0].lock("a").lease(LEASE).acquire().await?;
             for turn in 1..=hand_overs {
-                let asking = clients[turn % 2].lock("a").lease(LEASE).acquire();
-                let asking = tokio::spawn(asking);
-                // Now and then at once, else a little later, on either side of what a round trip takes.
+                let acquiring = clients[turn % 2].lock("a").lease(LEASE).acquire();
+                let acquiring = tokio::spawn(acquiring);
+                // The pauses range from zero to more than a round trip.
                 let pause = Duration::from_micros((turn * 7 % 50 * 8) as u64);
                 let until = Instant::now() + pause;
                 while Instant::now() < until {
                     tokio::task::yield_now().await;
                 }
                 assert!(held.release().await?.confirmed);
-                let woken = timeout(LONG, asking).await;
+                let woken = timeout(LONG, acquiring).await;
                 held = woken.map_err(|_| format!("{kind}: hand-over {turn} was missed"))???;
             }
             Ok::<_, Failure>(())
@@ -76,12 +78,12 @@ fn s9_none_of_5000_hand_overs_is_missed() -> Outcome {
     Ok(())
 }
 
-/// The same for threads: nobody looks away while somebody waits to be woken.
+/// A blocking client must not pause reading while a request waits for a notification.
 #[test]
 fn s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
-        let config = told_only(&server.url())?;
+        let config = without_polling(&server.url())?;
         let clients = [
             tenure_blocking::connect_config(&config)?,
             tenure_blocking::connect_config(&config)?,
@@ -100,28 +102,27 @@ fn s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
     Ok(())
 }
 
-/// Whatever frees the name.
 #[test]
 fn s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        let acts: [&[&str]; 5] = [
+        let commands: [&[&str]; 5] = [
             &["DEL", "lock:a"],
             &["UNLINK", "lock:a"],
             &["PEXPIRE", "lock:a", "1"],
             &["FLUSHALL"],
             &["FLUSHDB", "ASYNC"],
         ];
-        let tenure = Tenure::start(&server.url(), |config| {
+        let tenure = TestClient::start(&server.url(), |config| {
             config.max_poll_interval(Duration::MAX)
         })?;
-        for act in acts {
+        for command in commands {
             client.set(&key_of("a"), "theirs", Some(LEASE))?;
-            let asked = client.calls("set")?;
+            let attempts = client.calls("set")?;
             let acquiring = tenure.spawn(tenure.locks().lock("a").lease(LEASE).acquire());
-            asks(&mut client, asked)?;
-            client.ok(act)?;
+            wait_for_attempts(&mut client, attempts)?;
+            client.ok(command)?;
             let lock = tenure.wait(acquiring)???;
             tenure.release(lock)?;
         }
@@ -129,31 +130,31 @@ fn s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
     Ok(())
 }
 
-/// A connection that is lost while somebody waits, and the name freed before it is back, or after.
+/// The connection of a waiter is killed. The lock becomes free either before or after the client reconnects.
 #[test]
 fn s9_no_notification_is_missed_during_a_reconnect() -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        let tenure = Tenure::start(&server.url(), |config| {
+        let tenure = TestClient::start(&server.url(), |config| {
             config.max_poll_interval(Duration::MAX)
         })?;
         for before in [true, false] {
             client.set(&key_of("a"), "theirs", Some(LEASE))?;
-            let asked = client.calls("set")?;
+            let attempts = client.calls("set")?;
             let acquiring = tenure.spawn(tenure.locks().lock("a").lease(LEASE).acquire());
-            asks(&mut client, asked)?;
-            let asked = client.calls("set")?;
+            wait_for_attempts(&mut client, attempts)?;
+            let attempts = client.calls("set")?;
             let kill = ["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"];
             if before {
-                // In one step: nobody reconnects in between.
+                // Use a transaction, so that the client cannot reconnect in between.
                 client.ok(&["MULTI"])?;
                 client.ok(&kill)?;
                 client.ok(&["DEL", "lock:a"])?;
                 client.ok(&["EXEC"])?;
             } else {
                 client.ok(&kill)?;
-                asks(&mut client, asked)?;
+                wait_for_attempts(&mut client, attempts)?;
                 client.ok(&["DEL", "lock:a"])?;
             }
             let lock = tenure.wait(acquiring)???;
@@ -163,31 +164,30 @@ fn s9_no_notification_is_missed_during_a_reconnect() -> Outcome {
     Ok(())
 }
 
-/// Long before any renewal, and by a look or two.
 #[test]
 fn holder_learns_of_a_deleted_or_replaced_key_without_a_renewal() -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        let tenure = Tenure::connect(&server.url(), "me")?;
-        let acts: [(&[&str], Cause); 4] = [
+        let tenure = TestClient::connect(&server.url(), "me")?;
+        let commands: [(&[&str], Cause); 4] = [
             (&["DEL", "lock:a"], Cause::Gone),
             (&["SET", "lock:a", "theirs"], Cause::Replaced),
             (&["FLUSHALL"], Cause::Gone),
             (&["PEXPIRE", "lock:a", "1"], Cause::Gone),
         ];
-        for (act, cause) in acts {
+        for (command, cause) in commands {
             let lock = tenure.hold("a", LEASE)?;
-            let mut watch = Watch::start(&server)?;
-            client.ok(act)?;
+            let mut command_log = CommandLog::start(&server)?;
+            client.ok(command)?;
             let lost = tenure.lost(&lock.held(), LONG)?;
-            assert_eq!(lost.cause, cause, "{act:?}");
-            // The look that finds it, the helper key that would say who forced it, and the key again. On a busy machine the first
-            // look at a young hold may come before that, and another one when it is told of a new TTL.
-            let most = if act[0] == "PEXPIRE" { 5 } else { 4 };
-            let sent = watch.all()?;
-            let looks = sent.iter().filter(|seen| seen.name() == "GET").count();
-            assert!((1..=most).contains(&looks), "{sent:?}");
+            assert_eq!(lost.cause, cause, "{command:?}");
+            // The client reads the key, the record of a forced release, and the key again. On a busy machine, the read that starts
+            // notifications may be counted too. A changed TTL causes one more read.
+            let max_reads = if command[0] == "PEXPIRE" { 5 } else { 4 };
+            let sent = command_log.all()?;
+            let reads = sent.iter().filter(|seen| seen.name() == "GET").count();
+            assert!((1..=max_reads).contains(&reads), "{sent:?}");
             drop(lock);
             client.ok(&["DEL", "lock:a"])?;
         }
@@ -195,7 +195,6 @@ fn holder_learns_of_a_deleted_or_replaced_key_without_a_renewal() -> Outcome {
     Ok(())
 }
 
-/// A user that may not ask to be told waits all the same, and whoever watches the client hears of it once.
 #[test]
 fn s9_client_without_the_right_to_notifications_polls_and_reports_it_once() -> Outcome {
     for kind in ServerKind::selected() {
@@ -212,39 +211,38 @@ fn s9_client_without_the_right_to_notifications_polls_and_reports_it_once() -> O
             "-client|tracking",
         ])?;
         let url = format!("redis://plain:word@127.0.0.1:{}/", server.port());
-        let tenure = Tenure::connect(&url, "me")?;
-        let recorder = tenure.told();
+        let tenure = TestClient::connect(&url, "me")?;
+        let recorder = tenure.events();
         client.set(&key_of("a"), "theirs", Some(LEASE))?;
-        let asked = client.calls("set")?;
+        let attempts = client.calls("set")?;
         let acquiring = tenure.spawn(tenure.locks().lock("a").lease(LEASE).acquire());
-        // It asks again and again.
-        asks(&mut client, asked + 3)?;
+        // The waiter polls.
+        wait_for_attempts(&mut client, attempts + 3)?;
         client.ok(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"])?;
-        let asked = client.calls("set")?;
-        asks(&mut client, asked + 3)?;
+        let attempts = client.calls("set")?;
+        wait_for_attempts(&mut client, attempts + 3)?;
         client.del(&key_of("a"))?;
         let lock = tenure.wait(acquiring)???;
         tenure.release(lock)?;
-        let unwatched = recorder.count(|told| matches!(told, Observed::NoNotifications(_)));
-        assert_eq!(unwatched, 1, "{:?}", recorder.all());
+        let reports = recorder.count(|event| matches!(event, Observed::NoNotifications(_)));
+        assert_eq!(reports, 1, "{:?}", recorder.all());
     }
     Ok(())
 }
 
-/// 500 waiters in 5 processes, while the name is held for 10 s and renewed meanwhile: next to no commands, no time of the
-/// processor, and then each has its turn.
+/// The lock is held and renewed for 10 s. The waiters use almost no commands and CPU time, and each one gets the lock afterwards.
 #[test]
 fn s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
     const HELD: Duration = Duration::from_secs(10);
     let kind = ServerKind::selected()[0];
     let server = Server::start(kind, &[])?;
     let mut client = server.client()?;
-    let tenure = Tenure::connect(&server.url(), "holder")?;
+    let tenure = TestClient::connect(&server.url(), "holder")?;
     let lock = tenure.hold("a", Duration::from_secs(30))?;
     let mut waiters = Vec::new();
     for _ in 0..5 {
         let mut waiter = Waiter::start(&server.url())?;
-        assert_eq!(waiter.hear()?, "connected");
+        assert_eq!(waiter.read_line()?, "connected");
         waiters.push(waiter);
     }
     let count = |client: &mut Client| -> Result<u64, Failure> {
@@ -253,21 +251,20 @@ fn s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
     };
     let spent = |waiters: &[Waiter]| waiters.iter().map(Waiter::processor_time).sum::<Duration>();
     let (commands, time) = (count(&mut client)?, spent(&waiters));
-    waiters.iter_mut().try_for_each(Waiter::go)?;
-    // This is not for anybody to get ready: it is how long the name is held.
+    waiters.iter_mut().try_for_each(Waiter::start_waiting)?;
     thread::sleep(HELD);
     let sent = count(&mut client)? - commands;
     let busy = spent(&waiters).saturating_sub(time);
-    println!("{kind}: {sent} commands in {HELD:?}, {busy:?} of the processor in all five");
-    assert!(lock.is_held() && tenure.told().renewals() > 0);
-    // The renewals of the holder, and this question, among them.
+    println!("{kind}: {sent} commands in {HELD:?}, {busy:?} of CPU time in all five processes");
+    assert!(lock.is_held() && tenure.events().renewals() > 0);
+    // This includes the holder's renewals and the test's own `INFO`.
     assert!(sent <= 100, "{sent} commands");
     assert!(sent >= 10, "nobody waited");
-    // Starting 500 tasks included.
+    // This includes the time to start 500 tasks.
     assert!(busy < HELD / 10, "{busy:?}");
     tenure.release(lock)?;
     for waiter in &mut waiters {
-        assert_eq!(waiter.hear()?, "done");
+        assert_eq!(waiter.read_line()?, "done");
     }
     Ok(())
 }
@@ -295,20 +292,20 @@ impl Waiter {
         })
     }
 
-    fn go(&mut self) -> Outcome {
+    fn start_waiting(&mut self) -> Outcome {
         Ok(writeln!(self.input, "go")?)
     }
 
-    fn hear(&mut self) -> Result<String, Failure> {
+    fn read_line(&mut self) -> Result<String, Failure> {
         let mut line = String::new();
         self.output.read_line(&mut line)?;
         Ok(line.trim().to_owned())
     }
 
-    /// What it has had of the processor.
+    /// Returns the CPU time that the process has used.
     fn processor_time(&self) -> Duration {
         let path = format!("/proc/{}/schedstat", self.process.id());
-        let stat = std::fs::read_to_string(path).expect("Linux tells");
+        let stat = std::fs::read_to_string(path).expect("/proc is readable");
         let nanos = stat.split(' ').next().and_then(|field| field.parse().ok());
         Duration::from_nanos(nanos.expect("a number"))
     }

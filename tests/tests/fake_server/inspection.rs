@@ -1,4 +1,4 @@
-//! What clients ask about a server and the keys of others: `SCAN`, `CONFIG GET`, `INFO`, `TIME`.
+//! Compares the commands that inspect a server: `SCAN`, `CONFIG GET`, `INFO` and `TIME`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,9 +6,8 @@ use tenure_core::rng::Rng;
 use tenure_sim::FakeServer;
 use tenure_tests::{Failure, Server};
 
-use crate::{Author, Pair, Reply, each, words};
+use crate::{Generator, Reply, ServerPair, on_each_server, words};
 
-/// Both say the same where the order is the same.
 #[test]
 fn simulated_server_refuses_the_same_invalid_commands() -> Result<(), Failure> {
     let commands: &[&[&str]] = &[
@@ -46,8 +45,8 @@ fn simulated_server_refuses_the_same_invalid_commands() -> Result<(), Failure> {
         &["CLIENT", "TRACKING"],
         &["RESET"],
     ];
-    each(|server, dialect| {
-        let mut pair = Pair::new(server, dialect)?;
+    on_each_server(|server, server_model| {
+        let mut pair = ServerPair::new(server, server_model)?;
         for protocol in ["2", "3"] {
             pair.compare(&words(&["HELLO", protocol]))?;
             pair.compare(&words(&["SET", "text", "one"]))?;
@@ -62,24 +61,24 @@ fn simulated_server_refuses_the_same_invalid_commands() -> Result<(), Failure> {
     })
 }
 
-impl Author {
+impl Generator {
     fn pattern(&mut self) -> Vec<u8> {
         let bits = [
             "a", "b", "c", "*", "?", "[", "]", "[ab]", "[^a]", "[a-c]", "[c-a]", "\\", "\\*", "^",
             "-",
         ];
-        let many = 1 + self.below(6);
-        (0..many).flat_map(|_| self.pick(&bits)).collect()
+        let count = 1 + self.below(6);
+        (0..count).flat_map(|_| self.pick(&bits)).collect()
     }
 
     fn name(&mut self) -> Vec<u8> {
-        let many = 1 + self.below(5);
+        let count = 1 + self.below(5);
         let letters = ["a", "b", "c", "*", "[", "]", "\\", "-", "^"];
-        (0..many).flat_map(|_| self.pick(&letters)).collect()
+        (0..count).flat_map(|_| self.pick(&letters)).collect()
     }
 }
 
-/// Every key that a scan gives from its first page to its last.
+/// Returns the keys from all pages of a scan.
 fn scan(
     mut execute: impl FnMut(&[Vec<u8>]) -> Result<Reply, Failure>,
     options: &[Vec<u8>],
@@ -89,10 +88,10 @@ fn scan(
         let mut command = vec![b"SCAN".to_vec(), cursor];
         command.extend_from_slice(options);
         let page = match execute(&command)? {
-            Reply::Many('*', page) => page,
+            Reply::Aggregate('*', page) => page,
             other => return Err(format!("no page: {other:?}").into()),
         };
-        let [Reply::Bulk(next), Reply::Many('*', keys)] = &page[..] else {
+        let [Reply::Bulk(next), Reply::Aggregate('*', keys)] = &page[..] else {
             return Err(format!("no page: {page:?}").into());
         };
         for key in keys {
@@ -110,28 +109,34 @@ fn scan(
 
 #[test]
 fn simulated_scan_finds_the_same_keys() -> Result<(), Failure> {
-    each(|server, dialect| {
-        let mut author = Author(Rng::new(3));
-        let mut pair = Pair::new(server, dialect)?;
+    on_each_server(|server, server_model| {
+        let mut generator = Generator(Rng::new(3));
+        let mut pair = ServerPair::new(server, server_model)?;
         for _ in 0..120 {
-            let command = match author.below(2) {
-                0 => vec![b"SET".to_vec(), author.name(), b"one".to_vec()],
-                _ => vec![b"RPUSH".to_vec(), author.name(), b"one".to_vec()],
+            let command = match generator.below(2) {
+                0 => vec![b"SET".to_vec(), generator.name(), b"one".to_vec()],
+                _ => vec![b"RPUSH".to_vec(), generator.name(), b"one".to_vec()],
             };
-            // One that is a string already is no list; both say so.
+            // `RPUSH` on an existing string fails on both servers.
             pair.compare(&command)?;
         }
         let mut matched = 0;
         for _ in 0..300 {
             let mut options = Vec::new();
-            if author.below(8) > 0 {
-                options.extend([b"MATCH".to_vec(), author.pattern()]);
+            if generator.below(8) > 0 {
+                options.extend([b"MATCH".to_vec(), generator.pattern()]);
             }
-            if author.below(2) == 0 {
-                options.extend([b"COUNT".to_vec(), author.pick(&["3", "20", "50", "1000"])]);
+            if generator.below(2) == 0 {
+                options.extend([
+                    b"COUNT".to_vec(),
+                    generator.pick(&["3", "20", "50", "1000"]),
+                ]);
             }
-            if author.below(3) == 0 {
-                options.extend([b"TYPE".to_vec(), author.pick(&["string", "list", "hash"])]);
+            if generator.below(3) == 0 {
+                options.extend([
+                    b"TYPE".to_vec(),
+                    generator.pick(&["string", "list", "hash"]),
+                ]);
             }
             let real = scan(|command| pair.real.execute(command), &options)?;
             let fake = &mut pair.fake;
@@ -139,20 +144,20 @@ fn simulated_scan_finds_the_same_keys() -> Result<(), Failure> {
                 |command| Reply::read(&mut fake.execute(command).as_slice()),
                 &options,
             )?;
-            let options = crate::show(&options);
+            let options = crate::command_text(&options);
             if real != fake {
                 return Err(format!("{options}: {real:?}, and {fake:?} simulated").into());
             }
             matched += real.len();
         }
-        assert!(matched > 1_000, "patterns that match nothing show nothing");
+        assert!(matched > 1_000, "the patterns matched too few keys");
         Ok(420)
     })
 }
 
 /// The pairs of a map, which is an array in RESP2.
 fn pairs(reply: Reply) -> BTreeMap<String, String> {
-    let Reply::Many(_, words) = reply else {
+    let Reply::Aggregate(_, words) = reply else {
         panic!("no map: {reply:?}");
     };
     let text = |word: &Reply| match word {
@@ -163,8 +168,8 @@ fn pairs(reply: Reply) -> BTreeMap<String, String> {
     pairs.map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
-/// The lines of an INFO.
-fn lines(reply: Reply) -> BTreeMap<String, String> {
+/// Parses the reply to `INFO`.
+fn info_fields(reply: Reply) -> BTreeMap<String, String> {
     let Reply::Bulk(text) = reply else {
         panic!("no text: {reply:?}");
     };
@@ -177,9 +182,9 @@ fn lines(reply: Reply) -> BTreeMap<String, String> {
 
 #[test]
 fn simulated_settings_and_info_match_a_real_server() -> Result<(), Failure> {
-    each(|server, dialect| {
+    on_each_server(|server, server_model| {
         for protocol in ["2", "3"] {
-            let mut pair = Pair::new(server, dialect)?;
+            let mut pair = ServerPair::new(server, server_model)?;
             pair.compare(&words(&["HELLO", protocol]))?;
             for (policy, save) in [("allkeys-lru", "60 1"), ("noeviction", "")] {
                 for (name, value) in [("maxmemory-policy", policy), ("save", save)] {
@@ -188,21 +193,21 @@ fn simulated_settings_and_info_match_a_real_server() -> Result<(), Failure> {
                 }
                 let command = words(&["CONFIG", "GET", "SAVE", "append[o]nly", "maxmemory-policy"]);
                 let real = pair.real.execute(&command)?;
-                let fake = told(&mut pair.fake, &command)?;
+                let fake = execute_simulated(&mut pair.fake, &command)?;
                 assert_eq!(std::mem::discriminant(&real), std::mem::discriminant(&fake));
                 assert_eq!(pairs(real), pairs(fake));
-                facts(server, &mut pair)?;
+                compare_info_and_time(server, &mut pair)?;
             }
         }
         Ok(8)
     })
 }
 
-fn told(fake: &mut FakeServer, command: &[Vec<u8>]) -> Result<Reply, Failure> {
+fn execute_simulated(fake: &mut FakeServer, command: &[Vec<u8>]) -> Result<Reply, Failure> {
     Reply::read(&mut fake.execute(command).as_slice())
 }
 
-fn facts(server: &Server, pair: &mut Pair) -> Result<(), Failure> {
+fn compare_info_and_time(server: &Server, pair: &mut ServerPair) -> Result<(), Failure> {
     for sections in [
         &[][..],
         &["server"],
@@ -212,24 +217,27 @@ fn facts(server: &Server, pair: &mut Pair) -> Result<(), Failure> {
         let mut command = vec!["INFO"];
         command.extend(sections);
         let command = words(&command);
-        let real = lines(pair.real.execute(&command)?);
-        let fake = lines(told(&mut pair.fake, &command)?);
+        let real = info_fields(pair.real.execute(&command)?);
+        let fake = info_fields(execute_simulated(&mut pair.fake, &command)?);
         assert!(!fake.is_empty());
         for (name, value) in fake {
-            let theirs = real.get(&name).cloned();
+            let real_value = real.get(&name).cloned();
             match name.as_str() {
-                // Each has its own.
+                // These values differ between any two servers.
                 "run_id" | "uptime_in_seconds" => {
-                    let theirs = theirs.unwrap_or_default();
-                    assert_eq!(theirs.is_empty(), value.is_empty(), "{name}");
+                    let real_value = real_value.unwrap_or_default();
+                    assert_eq!(real_value.is_empty(), value.is_empty(), "{name}");
                 }
-                _ => assert_eq!(theirs, Some(value), "{name} of {}", server.kind()),
+                _ => assert_eq!(real_value, Some(value), "{name} of {}", server.kind()),
             }
         }
     }
     let time = words(&["TIME"]);
-    for reply in [pair.real.execute(&time)?, told(&mut pair.fake, &time)?] {
-        let Reply::Many('*', parts) = reply else {
+    for reply in [
+        pair.real.execute(&time)?,
+        execute_simulated(&mut pair.fake, &time)?,
+    ] {
+        let Reply::Aggregate('*', parts) = reply else {
             panic!("no time: {reply:?}");
         };
         assert_eq!(parts.len(), 2);

@@ -1,6 +1,6 @@
-//! Real servers in a state in which they refuse: what the errors of the table of outcomes need.
+//! Puts real servers into states in which they refuse commands.
 //!
-//! None of it depends on what the server holds. All of it works on every kind of server.
+//! These faults work on every kind of server, and with any data.
 
 use std::time::Duration;
 
@@ -8,44 +8,46 @@ use crate::client::Closer;
 use crate::server::free_port;
 use crate::{Client, Failure, Server, ServerKind, eventually};
 
-/// A state to be entered and left on a running server.
+/// A fault that can be switched on and off on a running server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
-    /// `OOM` for what needs memory: above `maxmemory` with nothing to evict.
+pub enum ServerFault {
+    /// Commands that need memory get `OOM`. The server is above `maxmemory` and cannot evict.
     OutOfMemory,
-    /// `READONLY` for writes: a replica of a primary that is not there, serving what it has.
+    /// Writes get `READONLY`. The server is a replica of an unreachable primary, and serves stale data.
     ReadOnly,
-    /// `MASTERDOWN` for nearly everything: the same, not serving what it has.
+    /// Most commands get `MASTERDOWN`. The server is a replica of an unreachable primary, and does not serve stale data.
     PrimaryDown,
-    /// `NOREPLICAS` for writes: one replica is asked for and there is none.
+    /// Writes get `NOREPLICAS`. The server requires one replica and has none.
     NoReplicas,
 }
 
-impl Trouble {
-    /// Puts the server into it.
+impl ServerFault {
+    /// Starts the fault.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// If the server refuses.
     pub fn enter(self, server: &Server) -> Result<(), Failure> {
         let mut client = server.client()?;
         match self {
             Self::OutOfMemory => client.config_set("maxmemory", "1"),
             Self::NoReplicas => client.config_set("min-replicas-to-write", "1"),
             Self::ReadOnly | Self::PrimaryDown => {
-                // A replica that may not be written says READONLY before it looks for its primary.
-                let answer = if self == Self::ReadOnly { "yes" } else { "no" };
-                client.config_set("replica-serve-stale-data", answer)?;
-                client.config_set("replica-read-only", answer)?;
-                let nobody = free_port()?.to_string();
-                client.ok(&["REPLICAOF", "127.0.0.1", &nobody]).map(drop)
+                // A read-only replica replies `READONLY` before it checks the link to its primary.
+                let setting = if self == Self::ReadOnly { "yes" } else { "no" };
+                client.config_set("replica-serve-stale-data", setting)?;
+                client.config_set("replica-read-only", setting)?;
+                let unused_port = free_port()?.to_string();
+                client
+                    .ok(&["REPLICAOF", "127.0.0.1", &unused_port])
+                    .map(drop)
             }
         }
     }
 
-    /// Takes it out again, with all its keys.
+    /// Ends the fault. The server keeps its keys.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// If the server refuses.
     pub fn leave(self, server: &Server) -> Result<(), Failure> {
         let mut client = server.client()?;
         match self {
@@ -56,7 +58,7 @@ impl Trouble {
     }
 }
 
-/// `BUSY` for nearly everything, from now until this is dropped: a script that does not end.
+/// An endless script. Most commands get `BUSY` until this value is dropped.
 #[derive(Debug)]
 pub struct Busy {
     closer: Closer,
@@ -64,10 +66,10 @@ pub struct Busy {
 }
 
 impl Busy {
-    /// Starts the script and waits until the server says so.
+    /// Starts the script and waits until the server replies `BUSY`.
     ///
     /// # Errors
-    /// When it does not come to it.
+    /// If the server does not reach this state.
     pub fn start(server: &Server) -> Result<Self, Failure> {
         let mut killer = server.client()?;
         killer.config_set("busy-reply-threshold", "1")?;
@@ -75,11 +77,11 @@ impl Busy {
         script.send(&["EVAL", "while true do end", "0"])?;
         let closer = script.closer()?;
         let busy = Self { closer, killer };
-        let mut looker = server.client()?;
-        let is_busy = || matches!(looker.cmd(&["GET", "x"]), Ok(reply) if reply.is_error("BUSY"));
+        let mut client = server.client()?;
+        let is_busy = || matches!(client.cmd(&["GET", "x"]), Ok(reply) if reply.is_error("BUSY"));
         match eventually(Duration::from_secs(10), is_busy) {
             true => Ok(busy),
-            false => Err("the server does not say BUSY".into()),
+            false => Err("the server does not reply BUSY".into()),
         }
     }
 }
@@ -91,16 +93,17 @@ impl Drop for Busy {
     }
 }
 
-/// `LOADING` for nearly everything: restarts a server with all its keys and a slow load that takes about this
-/// long. Returns while it loads. TTLs run on; a key that has none left is not loaded.
+/// Restarts a server so that loading its data takes about `duration`. Returns while most commands get `LOADING`.
+///
+/// TTLs keep running, and expired keys are not loaded.
 ///
 /// # Errors
-/// When it does not come to it.
-pub fn load_slowly(server: &mut Server, about: Duration) -> Result<(), Failure> {
+/// If the server does not reach this state.
+pub fn load_slowly(server: &mut Server, duration: Duration) -> Result<(), Failure> {
     let mut client = server.client()?;
-    // Uncompressed, and each key larger than the interval at which a loading server answers anybody.
+    // The loading server replies to clients once per 1,024 bytes. Without compression, each key is larger than that.
     client.config_set("rdbcompression", "no")?;
-    let keys = (about.as_millis() / 2).max(10).to_string();
+    let keys = (duration.as_millis() / 2).max(10).to_string();
     client.ok(&["DEBUG", "POPULATE", &keys, "ballast", "1100"])?;
     client.ok(&["SAVE"])?;
     let slowly = [
@@ -118,25 +121,26 @@ pub fn load_slowly(server: &mut Server, about: Duration) -> Result<(), Failure> 
     }
 }
 
-/// `MOVED` for every key: a cluster node that owns no slot and knows one that owns them all, at an address
-/// where nobody is. It does not know `HELLO`, by which a client would see what it is.
+/// Starts a cluster node that replies `MOVED` for every key. All slots belong to another node, which does not exist.
+///
+/// `HELLO` is disabled, so a client does not see that the server belongs to a cluster.
 ///
 /// # Errors
-/// When it does not come to it.
+/// If the server does not reach this state.
 pub fn moved_away(kind: ServerKind) -> Result<Server, Failure> {
-    let nobody = free_port()?;
+    let unused_port = free_port()?;
     let (me, other) = ("1".repeat(40), "2".repeat(40));
     let nodes = format!(
         "{me} 127.0.0.1:0@0 myself,master - 0 0 1 connected\n\
-         {other} 127.0.0.1:{nobody}@{} master - 0 0 2 connected 0-16383\n\
+         {other} 127.0.0.1:{unused_port}@{} master - 0 0 2 connected 0-16383\n\
          vars currentEpoch 2 lastVoteEpoch 0\n",
-        nobody + 10_000
+        unused_port + 10_000
     );
-    // Nobody notices within this time that the other one is not there.
-    let patient = ["--cluster-node-timeout", "600000"];
+    // The node must not notice during the test that the other node is missing.
+    let long_node_timeout = ["--cluster-node-timeout", "600000"];
     let server = Server::setup(kind)
         .arguments(&["--cluster-enabled", "yes", "--cluster-config-file", "nodes"])
-        .arguments(&patient)
+        .arguments(&long_node_timeout)
         .arguments(&["--rename-command", "HELLO", ""])
         .file("nodes", &nodes)
         .start()?;
@@ -144,6 +148,6 @@ pub fn moved_away(kind: ServerKind) -> Result<Server, Failure> {
     let moved = || matches!(client.cmd(&["GET", "x"]), Ok(reply) if reply.is_error("MOVED"));
     match eventually(Duration::from_secs(10), moved) {
         true => Ok(server),
-        false => Err("the server does not say MOVED".into()),
+        false => Err("the server does not reply MOVED".into()),
     }
 }

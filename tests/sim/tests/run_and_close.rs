@@ -1,4 +1,4 @@
-//! How work under a lock, and a client, end when the process pauses or the server dies.
+//! Tests of `run` and `close_within` when the process is paused or the server dies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -74,7 +74,7 @@ fn run_returns_its_result_when_the_lock_is_lost_at_the_very_end() {
     let ran = sim.block_on(async move {
         let locks = client.connect(&server).await.unwrap();
         let work = async |_| {
-            // Only the answer to the release can tell.
+            // The client learns of this only from the reply to the release.
             server.delete("lock:job");
             42
         };
@@ -88,7 +88,7 @@ fn run_returns_its_result_when_the_lock_is_lost_at_the_very_end() {
 
 #[test]
 fn close_within_does_not_wait_for_a_dead_server() {
-    // A lock that a replica has confirmed has a connection of its own.
+    // Locks that need replicas use a separate connection.
     for (is_dead, confirmed) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut sim = Sim::new(1);
         let world = sim.world();

@@ -1,5 +1,6 @@
-//! Processes that share a file. This program plays them itself, started again; a test at a time, since threads and files are
-//! counted, and the process is forked.
+//! Tests of processes that share a SQLite file. The child processes run this same program.
+//!
+//! The tests run one at a time, because they count threads and files, and fork the process.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -19,23 +20,21 @@ type Test = fn() -> Outcome;
 
 const LONG: Duration = Duration::from_secs(30);
 const LEASE: Duration = Duration::from_secs(2);
-/// How long the processes are at it.
-const SPAN: Duration = Duration::from_secs(10);
+/// How long the processes compete for locks.
+const CONTENTION_TIME: Duration = Duration::from_secs(10);
 const PROCESSES: usize = 8;
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().collect();
-    let played = match &words[..] {
-        [_, how, place, names] if how == "contend" => contend(Path::new(place), names),
-        [_, how, place, name] if how == "hold" => hold(Path::new(place), name),
-        [_, how, place, name] if how == "end" => end(Path::new(place), name),
-        [_, how, place, name] if how == "end-of-tasks" => {
-            end_of_tasks(Path::new(place), name, false)
-        }
-        [_, how, place, name] if how == "after-tasks" => end_of_tasks(Path::new(place), name, true),
+    let result = match &words[..] {
+        [_, mode, dir, names] if mode == "contend" => contend(Path::new(dir), names),
+        [_, mode, dir, name] if mode == "hold" => hold(Path::new(dir), name),
+        [_, mode, dir, name] if mode == "end" => end(Path::new(dir), name),
+        [_, mode, dir, name] if mode == "end-of-tasks" => end_of_tasks(Path::new(dir), name, false),
+        [_, mode, dir, name] if mode == "after-tasks" => end_of_tasks(Path::new(dir), name, true),
         _ => return tests(),
     };
-    match played {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("{why}");
@@ -54,7 +53,10 @@ fn tests() -> ExitCode {
         }),
         ("what_a_killed_process_held_is_free_at_its_ttl", killed),
         ("a_lock_is_released_at_the_end_of_main", ends_of_main),
-        ("a_thread_needs_no_other_for_its_locks", by_itself),
+        (
+            "a_thread_needs_no_other_for_its_locks",
+            caller_needs_no_other_thread,
+        ),
         ("nothing_is_left", nothing_is_left),
         ("a_forked_process_has_nothing", forked),
     ];
@@ -62,35 +64,35 @@ fn tests() -> ExitCode {
         Trial::test(name, move || {
             test().map_err(|why| Failed::from(why.to_string()))
         })
-        // Threads are counted in a place that Linux has.
+        // Counting threads needs `/proc`.
         .with_ignored_flag(!cfg!(target_os = "linux"))
     });
     libtest_mimic::run(&arguments, trials.into()).exit_code()
 }
 
-fn config(place: &Path) -> Config {
+fn config(dir: &Path) -> Config {
     let defaults = LockOptions::new().lease(LEASE).wait(LONG);
-    Config::in_file(place.join("locks.db")).defaults_for_locks(defaults)
+    Config::in_file(dir.join("locks.db")).defaults_for_locks(defaults)
 }
 
-fn connect(place: &Path) -> Result<Locks, Error> {
-    let locks = tenure_blocking::open_with(&config(place), tenure_sqlite::open)?;
+fn connect(dir: &Path) -> Result<Locks, Error> {
+    let locks = tenure_blocking::open_with(&config(dir), tenure_sqlite::open)?;
     locks.ready()?;
     Ok(locks)
 }
 
-/// Another process of this program. It ends when this one does, since it reads what that says.
-fn start(how: &str, place: &Path, word: &str) -> io::Result<Child> {
+/// Starts this program as a child. Its input is a pipe, so a child that waits for input ends with this process.
+fn start(mode: &str, dir: &Path, argument: &str) -> io::Result<Child> {
     Command::new(std::env::current_exe()?)
-        .args([how.as_ref(), place.as_os_str(), word.as_ref()])
+        .args([mode.as_ref(), dir.as_os_str(), argument.as_ref()])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
 }
 
-/// Waits for the end of a child, which has to be a good one. Gives what it said.
-fn end_of(child: Child) -> Result<String, Failure> {
+/// Waits for a child and returns its output. Fails if the child has failed.
+fn wait_for_success(child: Child) -> Result<String, Failure> {
     let output = child.wait_with_output()?;
     match output.status.success() {
         true => Ok(String::from_utf8(output.stdout)?),
@@ -98,20 +100,20 @@ fn end_of(child: Child) -> Result<String, Failure> {
     }
 }
 
-/// Sees to it that nobody else is where it is, without any of the locks' doing.
+/// A marker file that detects a second holder, independently of the library.
 struct Witness(PathBuf);
 
 impl Witness {
-    fn enter(place: &Path, name: &str) -> Result<Witness, Failure> {
-        let path = place.join(format!("{name}.taken"));
+    fn enter(dir: &Path, name: &str) -> Result<Witness, Failure> {
+        let path = dir.join(format!("{name}.taken"));
         match OpenOptions::new().write(true).create_new(true).open(&path) {
             Ok(_) => Ok(Witness(path)),
-            Err(error) => Err(format!("two hold {name}: {error}").into()),
+            Err(error) => Err(format!("{name} has two holders: {error}").into()),
         }
     }
 
-    /// Each fence is higher than the one before it.
-    fn note(&self, fence: u64) -> Outcome {
+    /// Fails unless the fence is higher than the previous one.
+    fn record_fence(&self, fence: u64) -> Outcome {
         let path = self.0.with_extension("fence");
         let last = fs::read_to_string(&path).unwrap_or_default();
         if last.parse().is_ok_and(|last: u64| fence <= last) {
@@ -125,21 +127,21 @@ impl Witness {
     }
 }
 
-/// Takes locks and gives them back for a while; says how many.
-fn contend(place: &Path, names: &str) -> Outcome {
+/// Acquires and releases locks for a while, and prints their number.
+fn contend(dir: &Path, names: &str) -> Outcome {
     let names: usize = names.parse()?;
-    let locks = connect(place)?;
+    let locks = connect(dir)?;
     let began = Instant::now();
     let mut taken = 0_usize;
-    while began.elapsed() < SPAN {
+    while began.elapsed() < CONTENTION_TIME {
         let name = format!("name-{}", (taken * 7 + std::process::id() as usize) % names);
         let request = locks.lock(&name);
         let lock = match taken % 3 {
             0 => request.fenced().fair().acquire()?,
             _ => request.fenced().acquire()?,
         };
-        let witness = Witness::enter(place, &name)?;
-        witness.note(lock.fence().ok_or("no fence")?)?;
+        let witness = Witness::enter(dir, &name)?;
+        witness.record_fence(lock.fence().ok_or("no fence")?)?;
         lock.check()?;
         witness.leave()?;
         if !lock.release()?.confirmed {
@@ -154,15 +156,15 @@ fn contend(place: &Path, names: &str) -> Outcome {
 
 fn processes(names: usize) -> Outcome {
     let folder = Folder::new()?;
-    // All at once make the file, too.
+    // The processes also race to create the file.
     let children: Result<Vec<_>, _> = (0..PROCESSES)
         .map(|_| start("contend", folder.path(), &names.to_string()))
         .collect();
     let mut taken = 0;
     for child in children? {
-        let said = end_of(child)?;
-        let count: usize = said.trim().parse()?;
-        assert!(count > 0, "one had nothing");
+        let output = wait_for_success(child)?;
+        let count: usize = output.trim().parse()?;
+        assert!(count > 0, "a process never got a lock");
         taken += count;
     }
     assert!(taken > PROCESSES * 4, "{taken}");
@@ -175,17 +177,17 @@ fn processes(names: usize) -> Outcome {
     Ok(())
 }
 
-/// Says that it holds, and goes on until it is told anything, or nothing more.
-fn say_and_listen() -> io::Result<()> {
+/// Prints `held`, and waits for a line or the end of the input.
+fn report_held_and_wait() -> io::Result<()> {
     println!("held");
     io::stdout().flush()?;
     io::stdin().read_line(&mut String::new()).map(drop)
 }
 
-fn hold(place: &Path, name: &str) -> Outcome {
-    let locks = connect(place)?;
+fn hold(dir: &Path, name: &str) -> Outcome {
+    let locks = connect(dir)?;
     let lock = locks.acquire(name)?;
-    say_and_listen()?;
+    report_held_and_wait()?;
     Ok(lock.check()?)
 }
 
@@ -200,7 +202,7 @@ fn wait_for_held(child: &mut Child) -> Outcome {
             if let Some(errors) = &mut child.stderr {
                 errors.read_to_string(&mut why)?;
             }
-            Err(format!("it said `{other}` {why}").into())
+            Err(format!("unexpected output `{other}` {why}").into())
         }
     }
 }
@@ -214,29 +216,29 @@ fn killed() -> Outcome {
     child.wait()?;
     let began = Instant::now();
     let inspection = locks.inspect("a")?.ok_or("it is free at once")?;
-    let remaining = inspection.remaining.ok_or("it does not end")?;
+    let remaining = inspection.remaining.ok_or("the lock does not expire")?;
     assert!(remaining <= LEASE);
     let lock = locks.acquire("a")?;
-    // Whole milliseconds, and a moment between the two questions.
+    // The 5 ms allow for rounding to whole milliseconds.
     assert!(began.elapsed() + Duration::from_millis(5) >= remaining);
     lock.check()?;
     Ok(())
 }
 
 /// The guard is dropped as the last statement of `main`.
-fn end(place: &Path, name: &str) -> Outcome {
-    let locks = connect(place)?;
+fn end(dir: &Path, name: &str) -> Outcome {
+    let locks = connect(dir)?;
     let _lock = locks.acquire(name)?;
     Ok(())
 }
 
-/// As `#[tokio::main]` does it; or when the runtime has ended.
-fn end_of_tasks(place: &Path, name: &str, after: bool) -> Outcome {
+/// Drops the guard at the end of the main future, as with `#[tokio::main]`, or `after` the runtime has ended.
+fn end_of_tasks(dir: &Path, name: &str, after: bool) -> Outcome {
     let runtime = Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
-    let config = config(place);
+    let config = config(dir);
     let held = runtime.block_on(async {
         let locks = tenure_tokio::open_with(&config, tenure_sqlite::open)?;
         let lock = locks.acquire(name).await?;
@@ -250,18 +252,18 @@ fn end_of_tasks(place: &Path, name: &str, after: bool) -> Outcome {
 fn ends_of_main() -> Outcome {
     let folder = Folder::new()?;
     let locks = connect(folder.path())?;
-    for how in ["end", "end-of-tasks", "after-tasks"] {
+    for mode in ["end", "end-of-tasks", "after-tasks"] {
         for _ in 0..5 {
-            end_of(start(how, folder.path(), "a")?)?;
+            wait_for_success(start(mode, folder.path(), "a")?)?;
             let left = locks.inspect("a")?;
-            assert!(left.is_none(), "{how}: {left:?}");
+            assert!(left.is_none(), "{mode}: {left:?}");
         }
     }
     Ok(())
 }
 
-/// How often the threads of this name gave the processor up by themselves.
-fn switches(of: &str) -> io::Result<u64> {
+/// Returns the total number of voluntary context switches of the threads with this name.
+fn context_switches(thread_name: &str) -> io::Result<u64> {
     let mut count = 0;
     for task in fs::read_dir("/proc/self/task")? {
         let status = fs::read_to_string(task?.path().join("status")).unwrap_or_default();
@@ -269,20 +271,22 @@ fn switches(of: &str) -> io::Result<u64> {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
             line.map(str::trim)
         };
-        if field("Name:") == Some(of) {
-            let switches = field("voluntary_ctxt_switches:");
-            count += switches.and_then(|it| it.parse().ok()).unwrap_or(0);
+        if field("Name:") == Some(thread_name) {
+            let context_switches = field("voluntary_ctxt_switches:");
+            count += context_switches.and_then(|it| it.parse().ok()).unwrap_or(0);
         }
     }
     Ok(count)
 }
 
-/// Neither the store's thread nor the driver's has anything to do with it.
-fn by_itself() -> Outcome {
+/// A blocking caller executes its own commands, without waking the store thread or the driver.
+fn caller_needs_no_other_thread() -> Outcome {
     const PAIRS: u64 = 1_000;
     let folder = Folder::new()?;
     let locks = connect(folder.path())?;
-    let ours = || Ok::<_, io::Error>(switches("tenure-store")? + switches("tenure-driver")?);
+    let ours = || {
+        Ok::<_, io::Error>(context_switches("tenure-store")? + context_switches("tenure-driver")?)
+    };
     let before = ours()?;
     for _ in 0..PAIRS {
         assert!(locks.acquire("a")?.release()?.confirmed);
@@ -295,26 +299,26 @@ fn by_itself() -> Outcome {
 fn threads() -> io::Result<usize> {
     let mut count = 0;
     for task in fs::read_dir("/proc/self/task")? {
-        // A thread may end while its folder is looked at.
+        // The thread may have ended in the meantime.
         let name = fs::read_to_string(task?.path().join("comm")).unwrap_or_default();
         count += usize::from(name.starts_with("tenure"));
     }
     Ok(count)
 }
 
-/// What of the files of this process is in that folder.
-fn files(folder: &Path) -> io::Result<usize> {
+/// Returns how many files in `folder` this process has open.
+fn open_files(folder: &Path) -> io::Result<usize> {
     let mut count = 0;
     for file in fs::read_dir("/proc/self/fd")? {
-        let leads_to = fs::read_link(file?.path()).unwrap_or_default();
-        count += usize::from(leads_to.starts_with(folder));
+        let target = fs::read_link(file?.path()).unwrap_or_default();
+        count += usize::from(target.starts_with(folder));
     }
     Ok(count)
 }
 
 fn is_clean(folder: &Path) -> bool {
     eventually(LONG, || {
-        threads().is_ok_and(|it| it == 0) && files(folder).is_ok_and(|it| it == 0)
+        threads().is_ok_and(|it| it == 0) && open_files(folder).is_ok_and(|it| it == 0)
     })
 }
 
@@ -323,11 +327,11 @@ fn nothing_is_left() -> Outcome {
     for close in [true, false] {
         let locks = connect(folder.path())?;
         let lock = locks.acquire("a")?;
-        assert!(threads()? > 0 && files(folder.path())? > 0);
+        assert!(threads()? > 0 && open_files(folder.path())? > 0);
         drop(lock);
         if close {
             locks.close();
-            // Though the handle lives on.
+            // The handle still exists.
             assert!(is_clean(folder.path()), "after close");
         }
         drop(locks);
@@ -356,7 +360,7 @@ fn nothing_is_left() -> Outcome {
         assert!(locks.inspect("a")?.is_none());
     }
     assert!(is_clean(folder.path()));
-    // The last one to leave has put everything into the file itself.
+    // The last connection has moved the write-ahead log into the database file.
     assert!(!folder.path().join("locks.db-wal").exists());
     Ok(())
 }
@@ -367,31 +371,30 @@ fn forked() -> Outcome {
     let lock = locks.acquire("a")?;
     match fork().map_err(|error| format!("no fork: {error}"))? {
         Fork::Child => {
-            let alone = !lock.is_held()
+            let is_disabled = !lock.is_held()
                 && matches!(locks.try_acquire("b"), Err(Error::Forked { .. }))
                 && matches!(locks.inspect("a"), Err(Error::Forked { .. }));
             drop(lock);
             locks.close();
             drop(locks);
-            // SQLite cannot open it anew here; another file it can.
-            let anew = connect(folder.path());
-            let refused =
-                matches!(anew, Err(Error::Misconfigured(why)) if why.to_string().contains("fork"));
+            // A forked process cannot open the same file again, but it can open another file.
+            let reopened = connect(folder.path());
+            let refused = matches!(reopened, Err(Error::Misconfigured(why)) if why.to_string().contains("fork"));
             let other = folder.path().join("other");
             let other = connect(&other).and_then(|locks| locks.try_acquire("a"));
             let refused = refused && other.is_ok_and(|attempt| attempt.acquired().is_some());
             std::mem::forget(folder);
-            std::process::exit(if alone && refused { 0 } else { 1 });
+            std::process::exit(if is_disabled && refused { 0 } else { 1 });
         }
         Fork::Parent(child) => {
-            let status = waitpid(child).map_err(|error| format!("not waited: {error}"))?;
+            let status = waitpid(child).map_err(|error| format!("waitpid failed: {error}"))?;
             assert_eq!(status, 0);
         }
     }
     lock.check()?;
     lock.renew_now()?;
     assert!(lock.release()?.confirmed);
-    // And the file is as it should be.
+    // The file is not damaged.
     let mut header = [0; 15];
     File::open(folder.path().join("locks.db"))?.read_exact(&mut header)?;
     assert_eq!(&header, b"SQLite format 3");

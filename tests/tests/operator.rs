@@ -1,12 +1,12 @@
-//! What an operator asks of a real server, and does to it; and what a server says of itself.
+//! Tests of `inspect`, `list`, `force_release` and the server checks, on real servers.
 
 use std::time::Duration;
 
 use tenure_client::{
-    Cause, ConnectionFault, Error, Failure as Why, Reason, UnsuitableServer, Warning,
+    Cause, ConnectionFault, Error, Failure as ClientFailure, Reason, UnsuitableServer, Warning,
 };
 use tenure_tests::{
-    Client, Cut, Failure, Observed, Proxy, Server, ServerKind, Side, Tenure, eventually, key_of,
+    Client, Cut, Failure, Observed, Proxy, Server, ServerKind, Side, TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -14,37 +14,36 @@ type Outcome = Result<(), Failure>;
 const MINUTE: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(5);
 
-/// A server of each kind.
-fn each(show: impl Fn(&Server, &mut Client) -> Outcome) -> Outcome {
+fn on_each_server(test: impl Fn(&Server, &mut Client) -> Outcome) -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        show(&server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
     }
     Ok(())
 }
 
 #[test]
 fn inspect_describes_locks_and_foreign_keys() -> Outcome {
-    each(|server, client| {
+    on_each_server(|server, client| {
         let (holder, other) = (
-            Tenure::connect(&server.url(), "the holder 1")?,
-            Tenure::connect(&server.url(), "other")?,
+            TestClient::connect(&server.url(), "the holder 1")?,
+            TestClient::connect(&server.url(), "other")?,
         );
         let inspect = |name: &str| other.wait(other.locks().inspect(name));
         assert_eq!(inspect("a")??, None);
         let lock = holder.hold("a", MINUTE)?;
-        let found = inspect("a")??.ok_or("nobody")?;
+        let found = inspect("a")??.ok_or("no holder")?;
         assert_eq!(found.label.as_deref(), Some("the%20holder%201"));
         let ago = found.since.ok_or("no time")?.elapsed()?;
         assert!(ago < SOON, "{ago:?}");
-        let left = found.remaining.ok_or("no end")?;
+        let left = found.remaining.ok_or("no expiry")?;
         assert!(left > MINUTE - SOON && left <= MINUTE, "{left:?}");
         assert_eq!(found.warnings, []);
-        // What lies under a key may be of any size, and any type.
+        // A foreign key can have any size and any type.
         for (value, ttl) in [("", Some(MINUTE)), (&*"secret ".repeat(300_000), None)] {
             client.set(&key_of("b"), value, ttl)?;
-            let found = inspect("b")??.ok_or("nobody")?;
+            let found = inspect("b")??.ok_or("no holder")?;
             assert_eq!((&found.label, found.since), (&None, None));
             assert_eq!(found.remaining.is_some(), ttl.is_some());
             assert!(found.warnings.starts_with(&[Warning::ForeignValue]));
@@ -55,12 +54,12 @@ fn inspect_describes_locks_and_foreign_keys() -> Outcome {
             assert!(!found.to_string().contains("secret"));
         }
         client.ok(&["RPUSH", &key_of("c"), "secret"])?;
-        let found = inspect("c")??.ok_or("nobody")?;
+        let found = inspect("c")??.ok_or("no holder")?;
         assert_eq!(found.warnings, [Warning::NotAString, Warning::NeverExpires]);
         assert_eq!(
             other
-                .told()
-                .count(|told| matches!(told, Observed::Disconnected(_))),
+                .events()
+                .count(|event| matches!(event, Observed::Disconnected(_))),
             0
         );
         holder.release(lock)
@@ -69,13 +68,13 @@ fn inspect_describes_locks_and_foreign_keys() -> Outcome {
 
 #[test]
 fn list_finds_all_locks_among_thousands_of_keys() -> Outcome {
-    each(|server, client| {
-        let tenure = Tenure::connect(&server.url(), "me")?;
-        let mut wanted: Vec<String> = (0..700).map(|at| format!("order:{at}")).collect();
-        // The longest and the oddest.
-        wanted.push(format!("order:{}", "{".repeat(1_018)));
-        wanted.push("order:[a]*?\\^-".to_owned());
-        let locks: Result<Vec<_>, _> = wanted
+    on_each_server(|server, client| {
+        let tenure = TestClient::connect(&server.url(), "me")?;
+        let mut expected: Vec<String> = (0..700).map(|at| format!("order:{at}")).collect();
+        // The longest name, and one with glob characters.
+        expected.push(format!("order:{}", "{".repeat(1_018)));
+        expected.push("order:[a]*?\\^-".to_owned());
+        let locks: Result<Vec<_>, _> = expected
             .iter()
             .map(|name| tenure.hold(name, MINUTE))
             .collect();
@@ -86,14 +85,14 @@ fn list_finds_all_locks_among_thousands_of_keys() -> Outcome {
         client.set("lock:{lock:order:1}:forced", "x", None)?;
         client.set("lock:order:%zz", "no name has this key", None)?;
         client.set("lock:other", "x", None)?;
-        wanted.push("order:foreign".to_owned());
-        wanted.sort();
+        expected.push("order:foreign".to_owned());
+        expected.sort();
         let listed = tenure.wait(tenure.locks().list("order:"))??;
         let names = listed.names.iter();
         let names: Vec<_> = names
             .map(|(name, _)| String::from_utf8_lossy(name))
             .collect();
-        assert_eq!(names, wanted);
+        assert_eq!(names, expected);
         assert!(!listed.more);
         let by_me = |label: Option<&str>| label == Some("me");
         let mine = listed
@@ -108,8 +107,8 @@ fn list_finds_all_locks_among_thousands_of_keys() -> Outcome {
         assert_eq!(tenure.wait(tenure.locks().list("nobody's"))??.names, []);
         assert_eq!(
             tenure
-                .told()
-                .count(|told| matches!(told, Observed::Disconnected(_))),
+                .events()
+                .count(|event| matches!(event, Observed::Disconnected(_))),
             0
         );
         drop(locks?);
@@ -119,19 +118,19 @@ fn list_finds_all_locks_among_thousands_of_keys() -> Outcome {
 
 #[test]
 fn s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
-    each(|server, client| {
+    on_each_server(|server, client| {
         let (a, b) = (
-            Tenure::connect(&server.url(), "a")?,
-            Tenure::connect(&server.url(), "b")?,
+            TestClient::connect(&server.url(), "a")?,
+            TestClient::connect(&server.url(), "b")?,
         );
-        let operator = Tenure::connect(&server.url(), "the operator")?;
+        let operator = TestClient::connect(&server.url(), "the operator")?;
         let lock = a.hold("n", MINUTE * 5)?;
         let waiting = b.spawn(b.locks().lock("n").lease(MINUTE * 5).acquire());
         if !eventually(SOON, || client.calls("set").is_ok_and(|calls| calls >= 2)) {
-            return Err("nobody asks".into());
+            return Err("the waiter made no attempt".into());
         }
         let force = || operator.wait(operator.locks().force_release("n"));
-        let removed = force()??.ok_or("there was nothing")?;
+        let removed = force()??.ok_or("nothing was removed")?;
         assert_eq!(removed.label.as_deref(), Some("a"));
         assert_eq!(removed.warning, None);
         // No renewal and no attempt is due for a minute.
@@ -139,14 +138,16 @@ fn s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
         assert_eq!(lost.cause, Cause::Forced);
         assert_eq!(lost.by.as_deref(), Some("the%20operator"));
         let next = b.wait_at_most(SOON, waiting)???;
-        let helper = format!("lock:{{{}}}:forced", key_of("n"));
-        let left = client.pttl(&helper)?.ok_or("no helper key")?;
+        let forced_key = format!("lock:{{{}}}:forced", key_of("n"));
+        let left = client
+            .pttl(&forced_key)?
+            .ok_or("the forced release left no record")?;
         assert!(left > MINUTE * 4 && left <= MINUTE * 5, "{left:?}");
-        // Its own hold, and twice: by its SHA.
+        // The operator frees its own lock. This second call of the script uses `EVALSHA`.
         let mine = operator.hold("m", MINUTE)?;
         let removed = operator.wait(operator.locks().force_release("m"))??;
         assert_eq!(
-            removed.ok_or("there was nothing")?.label.as_deref(),
+            removed.ok_or("nothing was removed")?.label.as_deref(),
             Some("the%20operator")
         );
         assert_eq!(operator.lost(&mine, SOON)?.cause, Cause::Forced);
@@ -154,29 +155,28 @@ fn s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
         client.ok(&["SCRIPT", "FLUSH"])?;
         b.release(next)?;
         assert_eq!(force()??, None);
-        // What is none of this library's goes as well, and leaves no note.
-        client.ok(&["DEL", &helper])?;
+        // A foreign key is also deleted, but no record of the forced release is written.
+        client.ok(&["DEL", &forced_key])?;
         client.set(&key_of("n"), &"x".repeat(2_000_000), None)?;
-        let removed = force()??.ok_or("there was nothing")?;
+        let removed = force()??.ok_or("nothing was removed")?;
         assert_eq!(
             (removed.label, removed.warning),
             (None, Some(Warning::ForeignValue))
         );
         client.ok(&["RPUSH", &key_of("n"), "x"])?;
-        let removed = force()??.ok_or("there was nothing")?;
+        let removed = force()??.ok_or("nothing was removed")?;
         assert_eq!(removed.warning, Some(Warning::NotAString));
-        assert!(!client.exists(&key_of("n"))? && !client.exists(&helper)?);
+        assert!(!client.exists(&key_of("n"))? && !client.exists(&forced_key)?);
         Ok(())
     })
 }
 
-/// Without wake-ups it is told at the next renewal.
 #[test]
 fn s8_holder_learns_of_a_force_release_by_its_next_renewal() -> Outcome {
-    each(|server, _| {
-        let a = Tenure::start(&server.url(), |config| config.label("a").polling_only())?;
+    on_each_server(|server, _| {
+        let a = TestClient::start(&server.url(), |config| config.label("a").polling_only())?;
         let lock = a.hold("n", Duration::from_secs(1))?;
-        let operator = Tenure::connect(&server.url(), "b")?;
+        let operator = TestClient::connect(&server.url(), "b")?;
         let removed = operator.wait(operator.locks().force_release("n"))??;
         assert!(removed.is_some());
         let lost = a.lost(&lock, SOON)?;
@@ -187,8 +187,8 @@ fn s8_holder_learns_of_a_force_release_by_its_next_renewal() -> Outcome {
 
 #[test]
 fn force_release_works_while_the_server_is_out_of_memory() -> Outcome {
-    each(|server, client| {
-        let tenure = Tenure::connect(&server.url(), "me")?;
+    on_each_server(|server, client| {
+        let tenure = TestClient::connect(&server.url(), "me")?;
         let lock = tenure.hold("n", MINUTE)?;
         client.config_set("maxmemory", "1")?;
         assert!(tenure.wait(tenure.locks().force_release("n"))??.is_some());
@@ -199,10 +199,10 @@ fn force_release_works_while_the_server_is_out_of_memory() -> Outcome {
 
 #[test]
 fn s5_unanswered_force_release_reports_an_unknown_outcome() -> Outcome {
-    each(|server, client| {
+    on_each_server(|server, client| {
         let proxy = Proxy::start(server.addr())?;
-        let holder = Tenure::connect(&server.url(), "holder")?;
-        let tenure = Tenure::connect(&proxy.url(), "me")?;
+        let holder = TestClient::connect(&server.url(), "holder")?;
+        let tenure = TestClient::connect(&proxy.url(), "me")?;
         let lock = holder.hold("n", MINUTE)?;
         proxy.hold(Side::ToClient);
         let forcing = tenure.spawn(tenure.locks().force_release("n"));
@@ -216,7 +216,7 @@ fn s5_unanswered_force_release_reports_an_unknown_outcome() -> Outcome {
             other => return Err(format!("{other:?}").into()),
         }
         assert_eq!(holder.lost(&lock, SOON)?.cause, Cause::Forced);
-        // It was sent once.
+        // The forced release is not sent again.
         let scripts = client.calls("eval")? + client.calls("evalsha")?;
         let again = holder.hold("n", MINUTE)?;
         tenure.wait(tenure.locks().ready())??;
@@ -228,22 +228,23 @@ fn s5_unanswered_force_release_reports_an_unknown_outcome() -> Outcome {
 
 #[test]
 fn server_settings_that_endanger_locks_are_reported() -> Outcome {
-    each(|server, client| {
+    on_each_server(|server, client| {
         client.config_set("maxmemory", "1gb")?;
         client.config_set("maxmemory-policy", "allkeys-lru")?;
-        let risk = |part: &'static str| move |told: &Observed| matches!(told, Observed::Risk(text) if text.contains(part));
-        let tenure = Tenure::connect(&server.url(), "me")?;
-        tenure.told().wait_for(1, SOON, risk("allkeys-lru"))?;
-        tenure.told().wait_for(1, SOON, risk("appendonly"))?;
-        // Bounded and not evicting, and on disk.
+        let risk = |part: &'static str| move |event: &Observed| matches!(event, Observed::Risk(text) if text.contains(part));
+        let tenure = TestClient::connect(&server.url(), "me")?;
+        tenure.events().wait_for(1, SOON, risk("allkeys-lru"))?;
+        tenure.events().wait_for(1, SOON, risk("appendonly"))?;
+        // A server with a memory limit is safe if it does not evict and has persistence.
         client.config_set("maxmemory-policy", "noeviction")?;
         client.config_set("appendonly", "yes")?;
-        let fine = Tenure::connect(&server.url(), "me")?;
+        let fine = TestClient::connect(&server.url(), "me")?;
         let lock = fine.hold("n", MINUTE)?;
         fine.wait(fine.locks().inspect("n"))??;
         fine.release(lock)?;
         assert_eq!(
-            fine.told().count(|told| matches!(told, Observed::Risk(_))),
+            fine.events()
+                .count(|event| matches!(event, Observed::Risk(_))),
             0
         );
         Ok(())
@@ -256,20 +257,21 @@ fn operator_commands_work_over_resp2() -> Outcome {
         let evicts = ["--maxmemory", "1gb", "--maxmemory-policy", "volatile-ttl"];
         let no_hello = ["--rename-command", "HELLO", ""];
         let server = Server::start(kind, &[&no_hello[..], &evicts].concat())?;
-        let tenure = Tenure::connect(&server.url(), "me")?;
-        let evicts =
-            |told: &Observed| matches!(told, Observed::Risk(text) if text.contains("volatile-ttl"));
-        tenure.told().wait_for(1, SOON, evicts)?;
+        let tenure = TestClient::connect(&server.url(), "me")?;
+        let evicts = |event: &Observed| matches!(event, Observed::Risk(text) if text.contains("volatile-ttl"));
+        tenure.events().wait_for(1, SOON, evicts)?;
         let lock = tenure.hold("n", MINUTE)?;
-        let found = tenure.wait(tenure.locks().inspect("n"))??.ok_or("nobody")?;
+        let found = tenure
+            .wait(tenure.locks().inspect("n"))??
+            .ok_or("no holder")?;
         assert_eq!(found.label.as_deref(), Some("me"));
         assert_eq!(tenure.wait(tenure.locks().inspect("free"))??, None);
         assert_eq!(tenure.wait(tenure.locks().list(""))??.names.len(), 1);
         let force = || tenure.wait(tenure.locks().force_release("n"));
-        assert_eq!(force()??.ok_or("nobody")?.label.as_deref(), Some("me"));
+        assert_eq!(force()??.ok_or("no holder")?.label.as_deref(), Some("me"));
         assert_eq!(force()??, None);
         assert_eq!(tenure.lost(&lock, SOON)?.cause, Cause::Forced);
-        let strict = Tenure::start(&server.url(), |config| config.strict_server())?;
+        let strict = TestClient::start(&server.url(), |config| config.strict_server())?;
         let refused = strict.wait(strict.locks().acquire("n"))?.map(drop);
         assert!(
             matches!(refused, Err(Error::Misconfigured(_))),
@@ -281,8 +283,8 @@ fn operator_commands_work_over_resp2() -> Outcome {
 
 #[test]
 fn strict_client_refuses_a_server_that_may_evict_locks() -> Outcome {
-    each(|server, client| {
-        let strict = |url: &str| Tenure::start(url, |config| config.strict_server());
+    on_each_server(|server, client| {
+        let strict = |url: &str| TestClient::start(url, |config| config.strict_server());
         client.config_set("maxmemory", "1gb")?;
         client.config_set("maxmemory-policy", "allkeys-lfu")?;
         let tenure = strict(&server.url())?;
@@ -310,7 +312,7 @@ fn strict_client_refuses_a_server_that_may_evict_locks() -> Outcome {
             Err(Error::Misconfigured(Reason::Failure { failure, .. })) => {
                 assert_eq!(
                     failure,
-                    Why::Connection(ConnectionFault::UnsuitableServer(
+                    ClientFailure::Connection(ConnectionFault::UnsuitableServer(
                         UnsuitableServer::EvictionUnknown
                     ))
                 );
@@ -318,7 +320,7 @@ fn strict_client_refuses_a_server_that_may_evict_locks() -> Outcome {
             other => return Err(format!("{other:?}").into()),
         }
         assert_eq!(client.calls("set")?, 0);
-        // It is looked at anew with each connection.
+        // Each new connection checks the server again.
         let lock = tenure.wait(tenure.locks().lock("n").lease(MINUTE).acquire())?;
         tenure.release(lock?)?;
         let lock = strict(&server.url())?;
@@ -329,27 +331,27 @@ fn strict_client_refuses_a_server_that_may_evict_locks() -> Outcome {
 
 #[test]
 fn store_info_describes_the_server() -> Outcome {
-    each(|server, client| {
+    on_each_server(|server, client| {
         let replica = Server::start(
             server.kind(),
             &["--replicaof", "127.0.0.1", &server.port().to_string()],
         )?;
         let (tenure, of_replica) = (
-            Tenure::connect(&server.url(), "me")?,
-            Tenure::start(&replica.url(), |config| config)?,
+            TestClient::connect(&server.url(), "me")?,
+            TestClient::start(&replica.url(), |config| config)?,
         );
         let store_info = || tenure.wait(tenure.locks().store_info());
-        let said = store_info()??;
+        let info = store_info()??;
         assert_eq!(
-            (&*said.refused, said.fact("role")),
+            (&*info.refused, info.fact("role")),
             (&[][..], Some("master"))
         );
-        let apart = said
+        let clock_difference = info
             .clock
             .ok_or("no clock")?
             .elapsed()
             .unwrap_or_else(|error| error.duration());
-        assert!(apart < SOON, "{apart:?}");
+        assert!(clock_difference < SOON, "{clock_difference:?}");
         for name in [
             "redis_version",
             "uptime_in_seconds",
@@ -357,13 +359,13 @@ fn store_info_describes_the_server() -> Outcome {
             "aof_enabled",
             "connected_slaves",
         ] {
-            assert!(said.fact(name).is_some(), "{name}: {said:?}");
+            assert!(info.fact(name).is_some(), "{name}: {info:?}");
         }
-        assert_eq!(said.fact("no such fact"), None);
+        assert_eq!(info.fact("no such fact"), None);
         client.config_set("maxmemory-policy", "allkeys-lru")?;
         assert_eq!(store_info()??.fact("maxmemory_policy"), Some("allkeys-lru"));
-        let said = of_replica.wait(of_replica.locks().store_info())??;
-        assert_eq!(said.fact("role"), Some("slave"));
+        let info = of_replica.wait(of_replica.locks().store_info())??;
+        assert_eq!(info.fact("role"), Some("slave"));
         Ok(())
     })
 }

@@ -1,4 +1,4 @@
-//! Holding a lock: renewals, fixed leases, the longest hold, work under it.
+//! Held locks: renewals, fixed leases, the maximum hold time, and `run`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tenure_client::{Cause, Error, RunError};
 
 use super::scenarios;
-use crate::test_client::Tried;
+use crate::test_client::TestAttempt;
 use crate::test_context::LEASE;
 use crate::{Outcome, TestContext};
 
@@ -28,13 +28,13 @@ scenarios! {
 async fn lock_is_renewed_until_it_is_released(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.options()).await?;
     for _ in 0..4 {
         test.sleep(LEASE / 2).await;
         guard.held().check()?;
         assert!(matches!(
-            b.attempt(&name, test.options()).await?,
-            Tried::Held(_)
+            b.try_acquire(&name, test.options()).await?,
+            TestAttempt::Held(_)
         ));
     }
     assert!(guard.release().await?.confirmed);
@@ -44,13 +44,13 @@ async fn lock_is_renewed_until_it_is_released(test: TestContext) -> Outcome {
 async fn s3_a_renewal_keeps_the_key_and_its_value(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
-    let first = test.look(&name)?.ok_or("there is no key")?.0;
+    let guard = client.acquire_free(&name, test.options()).await?;
+    let first = test.read_key(&name)?.ok_or("there is no key")?.0;
     for renewals in 1..=3 {
         test.until("a renewal", || client.count("renewed n") >= renewals)
             .await?;
-        let (value, left) = test.look(&name)?.ok_or("there is no key")?;
-        assert_eq!(value, first);
+        let (token, left) = test.read_key(&name)?.ok_or("there is no key")?;
+        assert_eq!(token, first);
         assert!(left.is_some_and(|left| left <= LEASE), "{left:?}");
     }
     assert!(guard.release().await?.confirmed);
@@ -60,9 +60,11 @@ async fn s3_a_renewal_keeps_the_key_and_its_value(test: TestContext) -> Outcome 
 async fn renew_now_extends_the_lease(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    // Not renewed by itself for as long as this takes.
+    // Long enough that no automatic renewal is due during the test.
     let lease = LEASE * 40;
-    let guard = client.take(&name, test.options().lease(lease)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(lease))
+        .await?;
     test.sleep(LEASE).await;
     let before = guard.held().remaining();
     guard.renew_now().await?;
@@ -79,16 +81,16 @@ async fn unrenewed_lock_reports_its_loss_before_the_lease_ends(test: TestContext
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let began = test.now();
-    // The time between the two is a fifth of it.
+    // A longer lease leaves more time between the report of the loss and the expiry.
     let lease = LEASE * 2;
     let options = test.options().lease(lease).no_renew();
-    let guard = a.take(&name, options).await?;
+    let guard = a.acquire_free(&name, options).await?;
     let lost = test.lost(&guard).await?;
     let took = test.now() - began;
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
     assert!(
         took < lease,
-        "told {took:?} after the grant, when the key could be gone"
+        "the loss was reported {took:?} after the grant, when the key may have expired"
     );
     assert!(!guard.held().is_held());
     assert_eq!(guard.held().check(), Err(Error::Lost(lost)));
@@ -108,19 +110,23 @@ async fn lock_ends_at_its_maximum_hold_time(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let began = test.now();
-    let longest = LEASE * 2;
-    let guard = client.take(&name, test.options().max_hold(longest)).await?;
+    let max_hold = LEASE * 2;
+    let guard = client
+        .acquire_free(&name, test.options().max_hold(max_hold))
+        .await?;
     let lost = test.lost(&guard).await?;
     let took = test.now() - began;
     assert_eq!(lost.cause, Cause::MaxHold);
-    assert!(took > LEASE && took < longest + LEASE, "{took:?}");
+    assert!(took > LEASE && took < max_hold + LEASE, "{took:?}");
     Ok(())
 }
 
 async fn s1_remaining_time_only_decreases_and_stays_below_the_lease(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().no_renew()).await?;
+    let guard = client
+        .acquire_free(&name, test.options().no_renew())
+        .await?;
     let mut last = LEASE * 9 / 10;
     while let Ok(()) = guard.held().check() {
         let remaining = guard.held().remaining();
@@ -135,7 +141,7 @@ async fn s1_remaining_time_only_decreases_and_stays_below_the_lease(test: TestCo
 async fn all_handles_of_a_lock_report_its_release(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let (one, two) = (guard.held(), guard.held().clone());
     assert!(one.is_held() && two.is_held());
     assert!(guard.release().await?.confirmed);
@@ -147,8 +153,10 @@ async fn all_handles_of_a_lock_report_its_release(test: TestContext) -> Outcome 
 async fn guard_can_be_dropped_on_another_thread(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options().lease(LEASE * 40)).await?;
-    // On a thread that knows nothing of the runtime.
+    let guard = client
+        .acquire_free(&name, test.options().lease(LEASE * 40))
+        .await?;
+    // This thread does not belong to the runtime.
     std::thread::spawn(move || drop(guard))
         .join()
         .map_err(|_| "it panicked")?;
@@ -177,7 +185,7 @@ async fn run_returns_the_result_and_releases_the_lock(test: TestContext) -> Outc
     assert_eq!(client.run(&name, test.options(), work).await, Ok(42));
     assert!(
         client
-            .take(&name, test.options())
+            .acquire_free(&name, test.options())
             .await?
             .release()
             .await?
@@ -208,7 +216,7 @@ async fn run_releases_the_lock_when_the_work_panics(test: TestContext) -> Outcom
     })
     .await;
     assert!(panicked, "the panic was swallowed");
-    // So does a guard that is dropped by a panic.
+    // A guard that is dropped during a panic also releases its lock.
     let guard = client.acquire(&name, options()).await?;
     let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(move || {
         let _guard = guard;
@@ -242,7 +250,7 @@ async fn run_reports_a_lock_that_is_lost_during_the_work(test: TestContext) -> O
     let (result, deleted) = tokio::join!(client.run(&name, test.options(), work), deleting);
     deleted?;
     match result {
-        // Tasks are cancelled, threads are not.
+        // Async work is interrupted. Blocking work runs to its end.
         Err(RunError::Interrupted(lost) | RunError::FinishedAfterLoss { lost, .. })
             if lost.cause == Cause::Gone =>
         {
@@ -255,18 +263,18 @@ async fn run_reports_a_lock_that_is_lost_during_the_work(test: TestContext) -> O
 async fn events_are_reported_in_order(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     test.until("a renewal", || client.count("renewed n") > 0)
         .await?;
     assert!(guard.release().await?.confirmed);
-    drop(client.take(&name, test.options()).await?);
+    drop(client.acquire_free(&name, test.options()).await?);
     test.until("the drop", || client.count("dropped n") > 0)
         .await?;
-    let mut told = client.told();
-    told.retain(|told| told.ends_with(" n"));
-    told.dedup();
+    let mut events = client.events();
+    events.retain(|event| event.ends_with(" n"));
+    events.dedup();
     assert_eq!(
-        told,
+        events,
         [
             "acquired n",
             "renewed n",

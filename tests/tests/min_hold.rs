@@ -1,10 +1,10 @@
-//! The shortest hold on real servers: what is let go of before stays taken for the rest, in one step.
+//! Tests of the minimum hold time on real servers: a lock that is released early stays taken until this time ends.
 
 use std::time::Duration;
 
 use tenure_client::fence::{FencedWrite, WriteResult};
 use tenure_client::{Request, Wait};
-use tenure_tests::{Client, Failure, Reply, Server, ServerKind, Tenure, eventually, key_of};
+use tenure_tests::{Client, Failure, Reply, Server, ServerKind, TestClient, eventually, key_of};
 
 type Outcome = Result<(), Failure>;
 
@@ -12,34 +12,34 @@ const LEASE: Duration = Duration::from_secs(10);
 const HOUR: Duration = Duration::from_secs(3_600);
 const SOON: Duration = Duration::from_secs(5);
 
-fn each(show: impl Fn(&Server, &Tenure, &mut Client) -> Outcome) -> Outcome {
+fn on_each_server(test: impl Fn(&Server, &TestClient, &mut Client) -> Outcome) -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
-        let tenure = Tenure::connect(&server.url(), "me")?;
+        let tenure = TestClient::connect(&server.url(), "me")?;
         let mut client = server.client()?;
-        show(&server, &tenure, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&server, &tenure, &mut client).map_err(|why| format!("{kind}: {why}"))?;
     }
     Ok(())
 }
 
-fn hourly(tenure: &Tenure) -> Request {
+fn hourly(tenure: &TestClient) -> Request {
     tenure.locks().lock("a").lease(LEASE).min_hold(HOUR)
 }
 
-fn is_cooling(client: &mut Client) -> Result<bool, Failure> {
-    let value = client.get(&key_of("a"))?.ok_or("no key")?;
+fn has_placeholder(client: &mut Client) -> Result<bool, Failure> {
+    let token = client.get(&key_of("a"))?.ok_or("no key")?;
     let left = client.pttl(&key_of("a"))?.ok_or("it does not expire")?;
     assert!(
         left > HOUR - Duration::from_secs(60) && left <= HOUR,
         "{left:?}"
     );
-    Ok(value.starts_with(b"tn1:c:"))
+    Ok(token.starts_with(b"tn1:c:"))
 }
 
 #[test]
 fn s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends() -> Outcome {
-    each(|server, tenure, client| {
-        let other = Tenure::connect(&server.url(), "other")?;
+    on_each_server(|server, tenure, client| {
+        let other = TestClient::connect(&server.url(), "other")?;
         for released in [true, false] {
             let lock = tenure.wait(hourly(tenure).acquire())??;
             match released {
@@ -47,24 +47,26 @@ fn s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends() ->
                 false => drop(lock),
             }
             let key = key_of("a");
-            let cools = || {
+            let is_replaced = || {
                 client
                     .get(&key)
-                    .is_ok_and(|value| value.is_some_and(|value| value.starts_with(b"tn1:c:")))
+                    .is_ok_and(|token| token.is_some_and(|token| token.starts_with(b"tn1:c:")))
             };
-            if !eventually(SOON, cools) {
-                return Err("it does not cool".into());
+            if !eventually(SOON, is_replaced) {
+                return Err("no placeholder was written".into());
             }
-            assert!(is_cooling(client)?);
+            assert!(has_placeholder(client)?);
             let attempt = other.wait(other.locks().try_acquire("a"))??;
             let holder = attempt.holder().ok_or("granted")?;
             assert!(holder.released_early && holder.label.as_deref() == Some("me"));
             assert!(holder.remaining > Some(LEASE));
-            let inspection = other.wait(other.locks().inspect("a"))??.ok_or("nobody")?;
+            let inspection = other
+                .wait(other.locks().inspect("a"))??
+                .ok_or("no holder")?;
             assert!(
                 inspection.released_early && inspection.to_string().starts_with("last held by me")
             );
-            // An operator may end it.
+            // A forced release also deletes a placeholder.
             let removed = other.wait(other.locks().force_release("a"))??;
             assert!(removed.is_some());
         }
@@ -74,8 +76,8 @@ fn s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends() ->
 
 #[test]
 fn s6_waiter_gets_a_released_lock_after_its_minimum_hold_time() -> Outcome {
-    each(|server, tenure, _| {
-        let other = Tenure::connect(&server.url(), "other")?;
+    on_each_server(|server, tenure, _| {
+        let other = TestClient::connect(&server.url(), "other")?;
         let period = Duration::from_millis(300);
         let lock = tenure.wait(
             tenure
@@ -94,11 +96,11 @@ fn s6_waiter_gets_a_released_lock_after_its_minimum_hold_time() -> Outcome {
 
 #[test]
 fn s6_server_out_of_memory_keeps_the_token_for_the_minimum_hold_time() -> Outcome {
-    each(|_, tenure, client| {
+    on_each_server(|_, tenure, client| {
         let lock = tenure.wait(hourly(tenure).acquire())??;
         client.config_set("maxmemory", "1")?;
         tenure.release(lock)?;
-        assert!(!is_cooling(client)?);
+        assert!(!has_placeholder(client)?);
         client.config_set("maxmemory", "0")?;
         Ok(())
     })
@@ -106,11 +108,11 @@ fn s6_server_out_of_memory_keeps_the_token_for_the_minimum_hold_time() -> Outcom
 
 #[test]
 fn fenced_write_is_refused_after_release_during_the_minimum_hold_time() -> Outcome {
-    each(|_, tenure, client| {
+    on_each_server(|_, tenure, client| {
         let lock = tenure.wait(hourly(tenure).fenced().acquire())??;
         let fence = lock.fence().ok_or("no fence")?;
         tenure.release(lock)?;
-        assert!(is_cooling(client)?);
+        assert!(has_placeholder(client)?);
         let write = FencedWrite::new("lock:", b"a", fence, b"{lock:a}:data", b"too late")?;
         let mut words: Vec<&[u8]> = vec![b"EVAL", write.text.as_bytes(), b"3"];
         words.extend(write.keys.iter().map(Vec::as_slice));
@@ -125,7 +127,7 @@ fn fenced_write_is_refused_after_release_during_the_minimum_hold_time() -> Outco
 
 #[test]
 fn s6_lock_released_after_its_minimum_hold_time_leaves_no_key() -> Outcome {
-    each(|_, tenure, client| {
+    on_each_server(|_, tenure, client| {
         let short = tenure.locks().lock("a").lease(LEASE);
         let lock = tenure.wait(short.min_hold(Duration::from_millis(1)).acquire())??;
         std::thread::sleep(Duration::from_millis(2));

@@ -1,4 +1,4 @@
-//! Leaving: dropped guards and futures, abandoned locks, closed clients.
+//! Dropped guards and futures, abandoned locks, and closed clients.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tenure_client::{Cause, Error, Wait};
 
 use super::scenarios;
-use crate::test_client::Tried;
+use crate::test_client::TestAttempt;
 use crate::test_context::{LEASE, SOON};
 use crate::{Outcome, TestContext};
 
@@ -31,11 +31,13 @@ scenarios! {
 async fn dropping_the_guard_releases_the_lock(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options().lease(LEASE * 40)).await?;
+    let guard = a
+        .acquire_free(&name, test.options().lease(LEASE * 40))
+        .await?;
     let held = guard.held();
     drop(guard);
     assert!(!held.is_held());
-    // It waits for less than the lease.
+    // The wait is shorter than the lease, so an expiry cannot explain success.
     let guard = b.acquire(&name, test.options()).await?;
     assert!(guard.release().await?.confirmed);
     Ok(())
@@ -44,15 +46,19 @@ async fn dropping_the_guard_releases_the_lock(test: TestContext) -> Outcome {
 async fn s6_dropping_the_guard_deletes_the_key(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    drop(client.take(&name, test.options().lease(LEASE * 40)).await?);
-    test.free(&name).await
+    drop(
+        client
+            .acquire_free(&name, test.options().lease(LEASE * 40))
+            .await?,
+    );
+    test.wait_until_free(&name).await
 }
 
 async fn abandoned_lock_stays_taken_until_its_lease_ends(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let began = test.now();
-    let guard = a.take(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.options()).await?;
     let held = guard.held();
     guard.abandon();
     assert!(!held.is_held());
@@ -60,7 +66,7 @@ async fn abandoned_lock_stays_taken_until_its_lease_ends(test: TestContext) -> O
     let took = test.now() - began;
     assert!(
         took >= LEASE * 9 / 10,
-        "it was had {took:?} after the grant"
+        "the lock was free only {took:?} after the grant"
     );
     assert!(guard.release().await?.confirmed);
     Ok(())
@@ -73,7 +79,7 @@ async fn request_is_not_sent_before_its_future_is_polled(test: TestContext) -> O
     let unpolled = locks.lock(&name).lease(LEASE).acquire();
     assert!(
         client
-            .take(&name, test.options())
+            .acquire_free(&name, test.options())
             .await?
             .release()
             .await?
@@ -94,7 +100,7 @@ async fn s6_cancelled_request_does_not_block_the_lock(test: TestContext) -> Outc
         let mut acquiring = request.acquire();
         let _ = poll_once(&mut acquiring);
         if number % 2 == 0 {
-            // It is granted, and not polled again.
+            // The lock is granted, but the future is not polled again.
             let acquired = format!("acquired {number}");
             test.until(&acquired, || client.count(&acquired) > 0)
                 .await?;
@@ -120,18 +126,18 @@ async fn s6_cancelled_request_leaves_no_key_behind(test: TestContext) -> Outcome
         drop(acquiring);
         names.push(name);
     }
-    // What comes after on the same connection comes after.
+    // Commands on one connection are executed in order, so this waits for all earlier attempts.
     let last = test.name("last");
     assert!(
         client
-            .take(&last, test.options())
+            .acquire_free(&last, test.options())
             .await?
             .release()
             .await?
             .confirmed
     );
     for name in names {
-        test.free(&name).await?;
+        test.wait_until_free(&name).await?;
     }
     Ok(())
 }
@@ -139,7 +145,7 @@ async fn s6_cancelled_request_leaves_no_key_behind(test: TestContext) -> Outcome
 async fn cancelled_request_leaves_the_queue(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let locks = client.locks();
     let mut first = locks.lock(&name).lease(LEASE).acquire();
     assert!(poll_once(&mut first).is_pending());
@@ -148,7 +154,7 @@ async fn cancelled_request_leaves_the_queue(test: TestContext) -> Outcome {
     let leaving = async {
         test.sleep(SOON).await;
         drop(first);
-        test.until("its end", || client.count("cancelled n") == 1)
+        test.until("the cancellation", || client.count("cancelled n") == 1)
             .await?;
         guard.held().check()?;
         assert_eq!(test.token(&name), token);
@@ -180,7 +186,7 @@ async fn release_completes_after_its_future_is_dropped(test: TestContext) -> Out
 async fn closing_a_client_ends_its_locks_and_refuses_new_requests(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let closing = client.close();
     let losing = async {
         let lost = test.lost(&guard).await?;
@@ -191,11 +197,11 @@ async fn closing_a_client_ends_its_locks_and_refuses_new_requests(test: TestCont
     };
     let ((), lost) = tokio::join!(closing, losing);
     lost?;
-    let refused = client.attempt(&name, test.options()).await;
+    let refused = client.try_acquire(&name, test.options()).await;
     assert!(matches!(refused, Err(Error::Closed)), "{refused:?}");
     let refused = client.acquire(&name, test.options()).await;
     assert!(matches!(refused, Err(Error::Closed)), "{refused:?}");
-    // Again is no more than once.
+    // Closing again has no effect.
     client.close().await;
     Ok(())
 }
@@ -203,8 +209,8 @@ async fn closing_a_client_ends_its_locks_and_refuses_new_requests(test: TestCont
 async fn closing_a_client_ends_its_waiting_requests(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
-    // The name stays taken until the waiter has its answer: it has no other way out.
+    let guard = client.acquire_free(&name, test.options()).await?;
+    // The lock stays taken until the request ends, so only `close` can end it.
     let waiting = async {
         let waited = client.acquire(&name, test.options()).await;
         drop(guard);
@@ -224,14 +230,17 @@ async fn closing_a_client_waits_for_pending_releases(test: TestContext) -> Outco
     let mut names = Vec::new();
     for number in 0..10 {
         let name = test.name(&number.to_string());
-        drop(a.take(&name, test.options().lease(LEASE * 40)).await?);
+        drop(
+            a.acquire_free(&name, test.options().lease(LEASE * 40))
+                .await?,
+        );
         names.push(name);
     }
     a.close().await;
     drop(a);
     if test.has_keys() {
         for name in names {
-            assert_eq!(test.look(&name)?, None);
+            assert_eq!(test.read_key(&name)?, None);
         }
     }
     Ok(())
@@ -240,7 +249,7 @@ async fn closing_a_client_waits_for_pending_releases(test: TestContext) -> Outco
 async fn dropping_one_of_several_client_handles_keeps_the_lock(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     drop(client.locks());
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
@@ -251,13 +260,13 @@ async fn dropping_one_of_several_client_handles_keeps_the_lock(test: TestContext
 async fn the_guard_keeps_its_client_alive(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.take(&name, test.options()).await?;
-    let _connection = a.leave();
+    let guard = a.acquire_free(&name, test.options()).await?;
+    let _connection = a.into_link();
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
     assert!(matches!(
-        b.attempt(&name, test.options()).await?,
-        Tried::Held(_)
+        b.try_acquire(&name, test.options()).await?,
+        TestAttempt::Held(_)
     ));
     assert!(guard.release().await?.confirmed);
     assert!(
@@ -278,11 +287,10 @@ async fn s6_request_that_timed_out_takes_no_lock_later(test: TestContext) -> Out
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     test.delete(&name)?;
     test.sleep(LEASE).await;
-    assert_eq!(test.look(&name)?, None);
+    assert_eq!(test.read_key(&name)?, None);
     Ok(())
 }
 
-/// As a task does that is then never polled again.
 fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
 }

@@ -1,4 +1,4 @@
-//! Losing a lock, and being told so.
+//! Lost locks, and how their holders learn of the loss.
 
 use std::time::Duration;
 
@@ -20,20 +20,20 @@ scenarios! {
     renew_now_reports_a_lost_lock: [Keys];
 }
 
-/// Checks that the holder of the lock `n` learns once that it is lost, and why, and that it can neither use nor release the lock then.
-async fn is_lost(
+/// Checks that the loss of the lock `n` is reported once, with the expected cause and label. Using or releasing the lock must then fail.
+async fn assert_lost(
     test: &TestContext,
     client: &TestClient,
     guard: Guard,
-    why: (Cause, Option<&str>),
+    expected: (Cause, Option<&str>),
 ) -> Outcome {
     let lost = test.lost(&guard).await?;
-    assert_eq!((lost.cause, lost.by.as_deref()), why);
+    assert_eq!((lost.cause, lost.by.as_deref()), expected);
     let held = guard.held();
     assert!(!held.is_held());
     assert_eq!(held.remaining(), Duration::ZERO);
     assert_eq!(held.check(), Err(Error::Lost(lost.clone())));
-    // Longer than from one renewal to the next.
+    // Longer than the renewal interval.
     test.sleep(LEASE / 2).await;
     assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
     let ends = ["lost n", "released n", "dropped n"].map(|event| client.count(event));
@@ -44,21 +44,21 @@ async fn is_lost(
 async fn s8_deleted_key_is_reported_to_the_holder(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     test.delete(&name)?;
-    is_lost(&test, &client, guard, (Cause::Gone, None)).await?;
-    assert_eq!(test.look(&name)?, None);
+    assert_lost(&test, &client, guard, (Cause::Gone, None)).await?;
+    assert_eq!(test.read_key(&name)?, None);
     Ok(())
 }
 
 async fn s8_replaced_key_is_reported_to_the_holder_and_not_deleted(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     test.put(&name, "somebody else's", Some(LEASE * 20))?;
-    is_lost(&test, &client, guard, (Cause::Replaced, None)).await?;
-    let (value, left) = test.look(&name)?.ok_or("it was deleted")?;
-    assert_eq!(value, b"somebody else's");
+    assert_lost(&test, &client, guard, (Cause::Replaced, None)).await?;
+    let (token, left) = test.read_key(&name)?.ok_or("it was deleted")?;
+    assert_eq!(token, b"somebody else's");
     assert!(left.is_some_and(|left| left > LEASE * 10), "{left:?}");
     test.delete(&name)
 }
@@ -66,12 +66,12 @@ async fn s8_replaced_key_is_reported_to_the_holder_and_not_deleted(test: TestCon
 async fn key_that_becomes_a_list_is_reported_to_the_holder(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     test.make_list(&name)?;
-    is_lost(&test, &client, guard, (Cause::Replaced, None)).await?;
+    assert_lost(&test, &client, guard, (Cause::Replaced, None)).await?;
     // The holder may release the lock before it has learned of the loss.
     test.delete(&name)?;
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     test.make_list(&name)?;
     let released = guard.release().await;
     assert!(matches!(released, Err(Error::Lost(_))), "{released:?}");
@@ -82,14 +82,14 @@ async fn key_that_becomes_a_list_is_reported_to_the_holder(test: TestContext) ->
 }
 
 async fn s8_loss_names_the_client_that_took_the_lock(test: TestContext) -> Outcome {
-    // It is deleted for a moment before it is taken, of which the loser is not to hear.
-    let a = test.party_with("a", |config| config.polling_only())?;
+    // With notifications, the holder could notice the deletion before the other client takes the lock.
+    let a = test.client_with("a", |config| config.polling_only())?;
     let b = test.client("b").await?;
     let name = test.name("n");
-    let guard = a.take(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.options()).await?;
     test.delete(&name)?;
-    let other = b.take(&name, test.options()).await?;
-    is_lost(&test, &a, guard, (Cause::Replaced, Some("b"))).await?;
+    let other = b.acquire_free(&name, test.options()).await?;
+    assert_lost(&test, &a, guard, (Cause::Replaced, Some("b"))).await?;
     other.held().check()?;
     assert!(other.release().await?.confirmed);
     Ok(())
@@ -100,7 +100,7 @@ async fn s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once(
 ) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     let held = guard.held();
     let (one, two, three) = (held.lost(), held.lost(), guard.held());
     test.delete(&name)?;
@@ -108,7 +108,7 @@ async fn s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once(
     let (one, two, three) = test
         .within(LONG, all)
         .await
-        .ok_or("not everybody was told")?;
+        .ok_or("not every future completed")?;
     assert_eq!((&one, &two), (&three, &three));
     drop(guard);
     test.sleep(LEASE / 2).await;
@@ -119,9 +119,8 @@ async fn s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once(
 async fn s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    // Not yet noticed, and noticed.
     for noticed in [false, true] {
-        let guard = client.take(&name, test.options()).await?;
+        let guard = client.acquire_free(&name, test.options()).await?;
         test.delete(&name)?;
         if noticed {
             test.lost(&guard).await?;
@@ -131,7 +130,7 @@ async fn s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Outcome
             other => return Err(format!("{noticed}: {other:?}").into()),
         }
     }
-    let guard = client.take(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.options()).await?;
     test.put(&name, "somebody else's", Some(LEASE * 20))?;
     let released = guard.release().await;
     assert!(matches!(released, Err(Error::Lost(_))), "{released:?}");
@@ -142,15 +141,15 @@ async fn s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Outcome
 async fn s4_lost_lock_is_not_renewed(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.take(&name, test.options()).await?;
-    let (value, _) = test.look(&name)?.ok_or("there is no key")?;
+    let guard = client.acquire_free(&name, test.options()).await?;
+    let (token, _) = test.read_key(&name)?.ok_or("there is no key")?;
     test.delete(&name)?;
     test.lost(&guard).await?;
-    // Even if the very same value comes back, from a replica say, it is not kept alive.
-    test.put(&name, std::str::from_utf8(&value)?, Some(LEASE))?;
+    // The key is not renewed even if the same token comes back, for example from a replica.
+    test.put(&name, std::str::from_utf8(&token)?, Some(LEASE))?;
     let renewals = client.count("renewed n");
     test.sleep(LEASE * 3 / 2).await;
-    assert_eq!(test.look(&name)?, None);
+    assert_eq!(test.read_key(&name)?, None);
     assert_eq!(client.count("renewed n"), renewals);
     assert!(!guard.held().is_held());
     Ok(())
@@ -159,10 +158,10 @@ async fn s4_lost_lock_is_not_renewed(test: TestContext) -> Outcome {
 async fn lock_can_be_acquired_again_after_it_was_lost(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let lost = client.take(&name, test.options()).await?;
+    let lost = client.acquire_free(&name, test.options()).await?;
     test.delete(&name)?;
     test.lost(&lost).await?;
-    // While the guard of the lost one still lives.
+    // The guard of the lost lock still exists.
     let guard = client.acquire(&name, test.options()).await?;
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
@@ -177,11 +176,13 @@ async fn renew_now_reports_a_lost_lock(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let lease = LEASE * 40;
-    let guard = client.take(&name, test.options().lease(lease)).await?;
+    let guard = client
+        .acquire_free(&name, test.options().lease(lease))
+        .await?;
     test.delete(&name)?;
     // Long before a renewal is due.
     let renewed = test.within(lease / 10, guard.renew_now()).await;
-    match renewed.ok_or("it was not told")? {
+    match renewed.ok_or("renew_now did not complete")? {
         Err(Error::Lost(lost)) if lost.cause == Cause::Gone => Ok(()),
         other => Err(format!("{other:?}").into()),
     }

@@ -1,5 +1,6 @@
-//! Whoever waits or holds is told by the server, on the whole client: its driver, its callers as tasks and as threads. Nobody
-//! here asks again by himself where it does not say so: a wake-up that is missed is waited for in vain.
+//! Tests that notifications reach waiters and holders, with callers on tasks and on threads.
+//!
+//! Most clients here do not poll, so a missed notification makes the test fail.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -9,17 +10,16 @@ use tenure_client::{Cause, Config, Event, Lock, LockOptions, Locks, Lost, Observ
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, Threads, World};
 
 const MS: Duration = Duration::from_millis(1);
-/// The way there and back on the usual link, at the longest.
+/// The longest round trip on the default link.
 const TRIP: Duration = Duration::from_micros(1_600);
-/// The push, the attempt and its answer.
-const WOKEN: Duration = Duration::from_micros(2_400);
-/// The same where the push crosses with an attempt: its answer, a look for how long the name is taken, a moment of jitter.
+/// The time for a push, an attempt and its reply.
+const WAKE_UP_TIME: Duration = Duration::from_micros(2_400);
+/// The time for a wake-up if the push arrives while an attempt is in flight. This adds its reply, a read of the TTL, and jitter.
 const SOON: Duration = Duration::from_micros(10_000);
-/// Nothing is renewed, and nothing expires, while a scenario lasts.
-const AGE: Duration = Duration::from_secs(3_000);
+/// Long enough that no lock is renewed or expires during a test.
+const LONG_LEASE: Duration = Duration::from_secs(3_000);
 const LONG: Duration = Duration::from_secs(100);
 
-/// A server, and what is needed to make clients.
 #[derive(Clone)]
 struct TestContext {
     world: World,
@@ -34,23 +34,26 @@ struct TestClient {
     machine: Client,
     locks: Locks,
     threads: Option<Threads>,
-    unwatched: Arc<NoNotifications>,
+    no_notifications: Arc<NoNotifications>,
 }
 
-/// What a client was told of not being told.
+/// Records the reasons of `Event::NoNotifications`.
 #[derive(Default)]
 struct NoNotifications(Mutex<Vec<String>>);
 
 impl Observer for NoNotifications {
     fn event(&self, event: &Event<'_>) {
-        if let Event::NoNotifications(why) = event {
-            self.0.lock().unwrap().push(why.to_string());
+        if let Event::NoNotifications(reason) = event {
+            self.0.lock().unwrap().push(reason.to_string());
         }
     }
 }
 
-/// Plays a scene on every kind of server for some seeds, with callers that are tasks and with threads.
-fn each<F: Future<Output = ()> + Send + 'static>(seeds: u64, act: impl Fn(TestContext) -> F) {
+/// Runs a test for each seed and server model, once with callers on tasks and once on threads.
+fn simulate<F: Future<Output = ()> + Send + 'static>(
+    seeds: u64,
+    run_test: impl Fn(TestContext) -> F,
+) {
     for seed in 0..seeds {
         for server_model in ServerModel::ALL {
             for threads in [false, true] {
@@ -62,24 +65,24 @@ fn each<F: Future<Output = ()> + Send + 'static>(seeds: u64, act: impl Fn(TestCo
                     server,
                     threads,
                 };
-                sim.block_on(act(test));
+                sim.block_on(run_test(test));
             }
         }
     }
 }
 
 impl TestContext {
-    /// A client that is told and does not ask.
-    async fn party(&self) -> TestClient {
-        self.party_with(|config| config.max_poll_interval(Duration::MAX))
+    /// Connects a client that relies on notifications and does not poll.
+    async fn client(&self) -> TestClient {
+        self.client_with(|config| config.max_poll_interval(Duration::MAX))
             .await
     }
 
-    async fn party_with(&self, change: impl FnOnce(Config) -> Config) -> TestClient {
+    async fn client_with(&self, change: impl FnOnce(Config) -> Config) -> TestClient {
         let machine = self.world.client();
-        let unwatched = Arc::new(NoNotifications::default());
+        let no_notifications = Arc::new(NoNotifications::default());
         let config = Config::from_url("redis://db").unwrap();
-        let config = change(config.observe(unwatched.clone()));
+        let config = change(config.observe(no_notifications.clone()));
         let (locks, threads) = match self.threads {
             false => (machine.connect_config(&config).await.unwrap(), None),
             true => {
@@ -93,23 +96,23 @@ impl TestContext {
             machine,
             locks,
             threads,
-            unwatched,
+            no_notifications,
         }
     }
 
-    /// Starts a waiter, which waits for its answer by itself.
-    fn wait(&self, party: &TestClient, name: &str) -> Waiter {
-        let answer: Waiter = Waiter::default();
-        let (party, slot, name) = (party.clone(), answer.clone(), name.to_owned());
-        party.machine.clone().spawn(async move {
-            let lock = party.acquire(&name).await;
-            *slot.0.lock().unwrap() = Some((party.test.world.now(), lock));
+    /// Spawns a task that waits for the lock.
+    fn wait(&self, client: &TestClient, name: &str) -> Waiter {
+        let waiter: Waiter = Waiter::default();
+        let (client, slot, name) = (client.clone(), waiter.clone(), name.to_owned());
+        client.machine.clone().spawn(async move {
+            let lock = client.acquire(&name).await;
+            *slot.0.lock().unwrap() = Some((client.test.world.now(), lock));
         });
-        answer
+        waiter
     }
 }
 
-/// When a waiter was granted its name, and the guard.
+/// The time of the grant and the guard, once the waiter has the lock.
 #[derive(Clone, Default)]
 struct Waiter(Arc<Mutex<Option<(Duration, Lock)>>>);
 
@@ -118,15 +121,15 @@ impl Waiter {
         self.0.lock().unwrap().as_ref().map(|(at, _)| *at)
     }
 
-    /// Had so soon after this.
-    fn was_woken(&self, freed: Duration, most: Duration) {
+    /// Checks that the waiter got the lock at most `max_delay` after `freed`.
+    fn assert_woken(&self, freed: Duration, max_delay: Duration) {
         let took = self.at().expect("a missed wake-up") - freed;
-        assert!(took <= most, "woken after {took:?}");
+        assert!(took <= max_delay, "woken after {took:?}");
     }
 }
 
 impl TestClient {
-    async fn ask<F: Future>(&self, future: F) -> F::Output {
+    async fn call<F: Future>(&self, future: F) -> F::Output {
         match &self.threads {
             Some(threads) => threads.prompt().ask(future).await,
             None => future.await,
@@ -134,27 +137,27 @@ impl TestClient {
     }
 
     async fn acquire(&self, name: &str) -> Lock {
-        self.acquire_for(name, AGE).await
+        self.acquire_for(name, LONG_LEASE).await
     }
 
     async fn acquire_for(&self, name: &str, lease: Duration) -> Lock {
         let options = LockOptions::new().lease(lease).wait(LONG);
         let request = self.locks.lock(name).options(options);
-        self.ask(request.acquire())
+        self.call(request.acquire())
             .await
-            .expect("the name, in the end")
+            .expect("the lock is granted")
     }
 
     async fn release(&self, lock: Lock) {
-        assert!(self.ask(lock.release()).await.expect("held").confirmed);
+        assert!(self.call(lock.release()).await.expect("held").confirmed);
     }
 
-    fn was_unwatched(&self) -> Vec<String> {
-        self.unwatched.0.lock().unwrap().clone()
+    fn polling_reasons(&self) -> Vec<String> {
+        self.no_notifications.0.lock().unwrap().clone()
     }
 
-    /// How the loss is told, and how long after this.
-    async fn loses(&self, lock: &Lock, since: Duration) -> (Cause, Duration) {
+    /// Waits until the lock is lost. Returns the cause, and the time that has passed after `since`.
+    async fn wait_for_loss(&self, lock: &Lock, since: Duration) -> (Cause, Duration) {
         let Lost { cause, .. } = lock.lost().await;
         (cause, self.test.world.now().saturating_sub(since))
     }
@@ -163,30 +166,30 @@ impl TestClient {
 #[test]
 fn s9_release_at_any_moment_of_the_first_attempt_wakes_the_waiter() {
     for at in 0..40 {
-        each(1, move |test| async move {
-            let (holder, party) = (test.party().await, test.party().await);
+        simulate(1, move |test| async move {
+            let (holder, client) = (test.client().await, test.client().await);
             let lock = holder.acquire("a").await;
             test.world.sleep(20 * MS).await;
-            let asked = test.world.now();
-            let waiter = test.wait(&party, "a");
-            // It takes three ways to arm it, and a fourth to know how long the name is taken.
+            let requested_at = test.world.now();
+            let waiter = test.wait(&client, "a");
+            // The delays cover the time that the waiter needs to start notifications and to read the TTL.
             test.world.sleep(at * 100 * MS / 1_000).await;
             let freed = test.world.now();
             holder.release(lock).await;
             test.world.sleep(50 * MS).await;
-            waiter.was_woken(freed.max(asked), SOON);
-            assert!(party.was_unwatched().is_empty());
+            waiter.assert_woken(freed.max(requested_at), SOON);
+            assert!(client.polling_reasons().is_empty());
         });
     }
 }
 
 #[test]
 fn s9_waiter_is_woken_by_release_drop_deletion_and_flush() {
-    each(6, |test| async move {
-        let (holder, party) = (test.party().await, test.party().await);
+    simulate(6, |test| async move {
+        let (holder, client) = (test.client().await, test.client().await);
         for how in 0..4 {
             let lock = holder.acquire("a").await;
-            let waiter = test.wait(&party, "a");
+            let waiter = test.wait(&client, "a");
             test.world.sleep(3 * LONG / 100).await;
             assert_eq!(waiter.at(), None);
             let freed = test.world.now();
@@ -197,7 +200,7 @@ fn s9_waiter_is_woken_by_release_drop_deletion_and_flush() {
                 _ => test.server.flush(),
             }
             test.world.sleep(20 * MS).await;
-            waiter.was_woken(freed, WOKEN + TRIP / 2);
+            waiter.assert_woken(freed, WAKE_UP_TIME + TRIP / 2);
             drop(waiter);
             test.world.sleep(20 * MS).await;
         }
@@ -206,18 +209,18 @@ fn s9_waiter_is_woken_by_release_drop_deletion_and_flush() {
 
 #[test]
 fn s9_waiter_gets_the_lock_of_a_dead_holder_when_its_lease_ends() {
-    each(6, |test| async move {
-        let (holder, party) = (test.party().await, test.party().await);
+    simulate(6, |test| async move {
+        let (holder, client) = (test.client().await, test.client().await);
         let lock = holder.acquire_for("a", 400 * MS).await;
-        let waiter = test.wait(&party, "a");
-        // It is renewed for a while, which wakes as well.
+        let waiter = test.wait(&client, "a");
+        // The holder renews the lock for a while. Each renewal also notifies the waiter.
         test.world.sleep(2_000 * MS).await;
         holder.machine.kill();
         assert_eq!(waiter.at(), None);
         let (_, left) = test.server.text("lock:a").unwrap();
         let expires = test.world.now() + left.unwrap();
         test.world.sleep(1_000 * MS).await;
-        waiter.was_woken(expires, SOON);
+        waiter.assert_woken(expires, SOON);
         drop(lock);
     });
 }
@@ -226,108 +229,116 @@ fn s9_waiter_gets_the_lock_of_a_dead_holder_when_its_lease_ends() {
 #[test]
 fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
     for force_release in [false, true] {
-        each(6, move |test| async move {
-            let (holder, party) = (test.party().await, test.party().await);
+        simulate(6, move |test| async move {
+            let (holder, client) = (test.client().await, test.client().await);
             let lease = 400 * MS;
             let options = LockOptions::new().lease(lease).no_renew().shared();
             let request = holder.locks.lock("a").options(options);
-            holder.ask(request.acquire()).await.unwrap().abandon();
+            holder.call(request.acquire()).await.unwrap().abandon();
             let acquired = test.world.now();
-            let waiter = test.wait(&party, "a");
+            let waiter = test.wait(&client, "a");
             test.world.sleep(lease + MS).await;
             let was_free = match force_release {
-                true => party.ask(party.locks.force_release("a")).await.unwrap() == None,
-                false => party.ask(party.locks.inspect("a")).await.unwrap().is_none(),
+                true => client.call(client.locks.force_release("a")).await.unwrap() == None,
+                false => client
+                    .call(client.locks.inspect("a"))
+                    .await
+                    .unwrap()
+                    .is_none(),
             };
             assert!(was_free || waiter.at().is_some());
             test.world.sleep(50 * MS).await;
-            waiter.was_woken(acquired + lease + MS, SOON);
+            waiter.assert_woken(acquired + lease + MS, SOON);
         });
     }
 }
 
 #[test]
 fn s9_waiter_is_woken_although_its_connection_was_cut() {
-    each(6, |test| async move {
-        let (holder, party) = (test.party().await, test.party().await);
-        // Freed while it is down, and a while after it is up again.
+    simulate(6, |test| async move {
+        let (holder, client) = (test.client().await, test.client().await);
+        // The lock is released first while the connection is down, and then after the client has reconnected.
         for later in [Duration::ZERO, 100 * MS] {
             let lock = holder.acquire("a").await;
-            let waiter = test.wait(&party, "a");
+            let waiter = test.wait(&client, "a");
             test.world.sleep(50 * MS).await;
-            party.machine.cut(&test.server);
+            client.machine.cut(&test.server);
             test.world.sleep(later).await;
             let freed = test.world.now();
             holder.release(lock).await;
             test.world.sleep(200 * MS).await;
-            // The end is seen, the next try to connect comes within 20 ms, and the handshake takes two trips.
-            let connects = if later.is_zero() {
+            // The client reconnects within 20 ms after it notices the cut. The handshake takes two round trips.
+            let reconnect_time = if later.is_zero() {
                 20 * MS
             } else {
                 Duration::ZERO
             };
-            waiter.was_woken(freed, SOON + connects);
+            waiter.assert_woken(freed, SOON + reconnect_time);
             drop(waiter);
             test.world.sleep(50 * MS).await;
         }
-        assert!(party.was_unwatched().is_empty());
+        assert!(client.polling_reasons().is_empty());
     });
 }
 
 #[test]
 fn s9_missed_notification_is_found_by_polling_within_max_poll_interval() {
-    each(2, |test| async move {
-        let (holder, party) = (test.party().await, test.party_with(|config| config).await);
+    simulate(2, |test| async move {
+        let (holder, client) = (test.client().await, test.client_with(|config| config).await);
         let lock = holder.acquire("a").await;
-        let waiter = test.wait(&party, "a");
+        let waiter = test.wait(&client, "a");
         test.world.sleep(50 * MS).await;
         test.server.lose_tracking();
         let freed = test.world.now();
         holder.release(lock).await;
         test.world.sleep(11_000 * MS).await;
-        waiter.was_woken(freed, 10_000 * MS + SOON);
-        let why = party.was_unwatched();
-        assert_eq!(why.len(), 1, "{why:?}");
-        assert!(why[0].contains("proxy"), "{why:?}");
+        waiter.assert_woken(freed, 10_000 * MS + SOON);
+        let reasons = client.polling_reasons();
+        assert_eq!(reasons.len(), 1, "{reasons:?}");
+        assert!(reasons[0].contains("proxy"), "{reasons:?}");
         drop(waiter);
         test.world.sleep(20 * MS).await;
 
         let lock = holder.acquire("a").await;
-        let waiter = test.wait(&party, "a");
+        let waiter = test.wait(&client, "a");
         test.world.sleep(5_000 * MS).await;
         let freed = test.world.now();
         holder.release(lock).await;
         test.world.sleep(1_000 * MS).await;
-        waiter.was_woken(freed, 400 * MS + SOON);
-        assert_eq!(party.was_unwatched().len(), 1);
+        waiter.assert_woken(freed, 400 * MS + SOON);
+        assert_eq!(client.polling_reasons().len(), 1);
     });
 }
 
 #[test]
 fn s9_waiter_polls_while_the_server_refuses_notifications() {
-    each(4, |test| async move {
-        let holder = test.party().await;
+    simulate(4, |test| async move {
+        let holder = test.client().await;
         test.server.refuse_tracking(true);
-        let party = test.party().await;
-        for told in [false, false, true] {
+        let client = test.client().await;
+        for has_notifications in [false, false, true] {
             let lock = holder.acquire("a").await;
-            let waiter = test.wait(&party, "a");
+            let waiter = test.wait(&client, "a");
             test.world.sleep(2_000 * MS).await;
             let freed = test.world.now();
             holder.release(lock).await;
             test.world.sleep(1_000 * MS).await;
-            let most = if told { WOKEN + TRIP } else { 400 * MS + SOON };
-            waiter.was_woken(freed, most);
-            let why = party.was_unwatched();
-            assert_eq!(why.len(), 1, "{why:?}");
-            assert!(why[0].contains("NOPERM"), "{why:?}");
+            let max_delay = if has_notifications {
+                WAKE_UP_TIME + TRIP
+            } else {
+                400 * MS + SOON
+            };
+            waiter.assert_woken(freed, max_delay);
+            let reasons = client.polling_reasons();
+            assert_eq!(reasons.len(), 1, "{reasons:?}");
+            assert!(reasons[0].contains("NOPERM"), "{reasons:?}");
             drop(waiter);
             test.world.sleep(20 * MS).await;
-            // Each new connection asks anew.
+            // Each new connection tries again to enable tracking.
             if test.world.now() > 4_000 * MS {
                 test.server.refuse_tracking(false);
             }
-            party.machine.cut(&test.server);
+            client.machine.cut(&test.server);
             test.world.sleep(100 * MS).await;
         }
     });
@@ -335,10 +346,10 @@ fn s9_waiter_polls_while_the_server_refuses_notifications() {
 
 #[test]
 fn s9_false_notifications_end_neither_a_wait_nor_a_lock() {
-    each(4, |test| async move {
-        let (holder, party) = (test.party().await, test.party().await);
+    simulate(4, |test| async move {
+        let (holder, client) = (test.client().await, test.client().await);
         let lock = holder.acquire("a").await;
-        let waiter = test.wait(&party, "a");
+        let waiter = test.wait(&client, "a");
         test.world.sleep(50 * MS).await;
         for _ in 0..30 {
             test.server.crowd_out_tracking();
@@ -349,40 +360,41 @@ fn s9_false_notifications_end_neither_a_wait_nor_a_lock() {
         let freed = test.world.now();
         holder.release(lock).await;
         test.world.sleep(20 * MS).await;
-        waiter.was_woken(freed, WOKEN + TRIP / 2);
+        waiter.assert_woken(freed, WAKE_UP_TIME + TRIP / 2);
     });
 }
 
 #[test]
 fn s9_client_polls_when_the_server_sends_too_many_false_notifications() {
-    each(4, |test| async move {
-        let (holder, party) = (test.party().await, test.party().await);
+    simulate(4, |test| async move {
+        let (holder, client) = (test.client().await, test.client().await);
         let lock = holder.acquire("a").await;
-        let waiter = test.wait(&party, "a");
+        let waiter = test.wait(&client, "a");
         test.world.sleep(150 * MS).await;
         for _ in 0..1_000 {
             test.server.crowd_out_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
             assert!(lock.is_held() && waiter.at().is_none());
         }
-        let said = [holder.was_unwatched(), party.was_unwatched()];
-        let once =
-            |said: &Vec<String>| said.len() == 1 && said[0].contains("tracking-table-max-keys");
-        assert!(said.iter().all(once), "{said:?}");
+        let reasons = [holder.polling_reasons(), client.polling_reasons()];
+        let once = |reasons: &Vec<String>| {
+            reasons.len() == 1 && reasons[0].contains("tracking-table-max-keys")
+        };
+        assert!(reasons.iter().all(once), "{reasons:?}");
         let freed = test.world.now();
         holder.release(lock).await;
         test.world.sleep(500 * MS).await;
-        waiter.was_woken(freed, 450 * MS);
+        waiter.assert_woken(freed, 450 * MS);
     });
 }
 
 #[test]
 fn s9_fair_waiter_also_reports_too_many_false_notifications() {
-    each(4, |test| async move {
-        let (holder, party) = (test.party().await, test.party().await);
+    simulate(4, |test| async move {
+        let (holder, client) = (test.client().await, test.client().await);
         let _lock = holder.acquire("a").await;
-        let request = party.locks.lock("a").lease(AGE).fair();
-        party
+        let request = client.locks.lock("a").lease(LONG_LEASE).fair();
+        client
             .machine
             .spawn(async move { drop(request.acquire().await) });
         test.world.sleep(150 * MS).await;
@@ -390,24 +402,28 @@ fn s9_fair_waiter_also_reports_too_many_false_notifications() {
             test.server.crowd_out_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
         }
-        assert_eq!(party.was_unwatched().len(), 1);
+        assert_eq!(client.polling_reasons().len(), 1);
     });
 }
 
 #[test]
 fn s9_every_waiter_of_several_processes_gets_its_turn() {
-    each(4, |test| async move {
-        let holder = test.party().await;
+    simulate(4, |test| async move {
+        let holder = test.client().await;
         let lock = holder.acquire("a").await;
         let done = Arc::new(Mutex::new(0));
         for _ in 0..4 {
-            let party = test.party().await;
+            let client = test.client().await;
             for _ in 0..6 {
-                let (party, done) = (party.clone(), Arc::clone(&done));
-                party.machine.clone().spawn(async move {
-                    let lock = party.acquire("a").await;
-                    party.test.world.sleep(party.test.world.up_to(2 * MS)).await;
-                    party.release(lock).await;
+                let (client, done) = (client.clone(), Arc::clone(&done));
+                client.machine.clone().spawn(async move {
+                    let lock = client.acquire("a").await;
+                    client
+                        .test
+                        .world
+                        .sleep(client.test.world.up_to(2 * MS))
+                        .await;
+                    client.release(lock).await;
                     *done.lock().unwrap() += 1;
                 });
             }
@@ -415,9 +431,9 @@ fn s9_every_waiter_of_several_processes_gets_its_turn() {
         test.world.sleep(1_000 * MS).await;
         let commands = test.server.executed_count();
         test.world.sleep(5_000 * MS).await;
-        assert_eq!(test.server.executed_count(), commands, "somebody asks");
+        assert_eq!(test.server.executed_count(), commands, "a waiter polls");
         holder.release(lock).await;
-        // Each turn is held for up to 2 ms, and handed over in less than this.
+        // Each waiter holds the lock for up to 2 ms, and a hand-over takes less than `SOON`.
         test.world.sleep(24 * (2 * MS + SOON)).await;
         assert_eq!(*done.lock().unwrap(), 24);
     });
@@ -425,17 +441,17 @@ fn s9_every_waiter_of_several_processes_gets_its_turn() {
 
 #[test]
 fn holder_learns_of_a_changed_key_immediately_even_during_a_renewal() {
-    each(12, |test| async move {
-        let party = test.party().await;
+    simulate(12, |test| async move {
+        let client = test.client().await;
         for replaced in [false, true] {
-            let lock = Arc::new(party.acquire_for("a", AGE).await);
+            let lock = Arc::new(client.acquire_for("a", LONG_LEASE).await);
             let mut written = test.world.now();
-            // Renewals on their way, too: each ends the watch, which begins again a tenth of a second later.
+            // Sometimes a renewal is in flight. It ends the notifications for the key, and the client restarts them 100 ms later.
             test.world.sleep(test.world.up_to(500 * MS)).await;
             if test.world.chance(500) {
-                let (renewing, lock) = (party.clone(), Arc::clone(&lock));
-                party.machine.spawn(async move {
-                    drop(renewing.ask(lock.renew_now()).await);
+                let (renewing, lock) = (client.clone(), Arc::clone(&lock));
+                client.machine.spawn(async move {
+                    drop(renewing.call(lock.renew_now()).await);
                 });
                 test.world.sleep(test.world.up_to(TRIP)).await;
                 written = test.world.now() + TRIP;
@@ -446,20 +462,24 @@ fn holder_learns_of_a_changed_key_immediately_even_during_a_renewal() {
                 true => test.server.set("lock:a", "somebody", None),
                 false => assert!(test.server.delete("lock:a")),
             }
-            let (cause, took) = party.loses(&lock, since).await;
+            let (cause, took) = client.wait_for_loss(&lock, since).await;
             let expected = if replaced {
                 Cause::Replaced
             } else {
                 Cause::Gone
             };
             assert_eq!(cause, expected);
-            // A renewal that finds it looks why, which is a trip more. Threads may look away from an idle connection.
-            let away = if test.threads {
+            // If a renewal finds the loss, reading the cause takes another round trip. A blocking client may pause reading an idle
+            // connection.
+            let read_pause = if test.threads {
                 50 * MS
             } else {
                 Duration::ZERO
             };
-            assert!(took <= 3 * TRIP + away, "told after {took:?}");
+            assert!(
+                took <= 3 * TRIP + read_pause,
+                "the loss was reported after {took:?}"
+            );
             drop(lock);
             test.server.delete("lock:a");
             test.world.sleep(20 * MS).await;
@@ -469,86 +489,86 @@ fn holder_learns_of_a_changed_key_immediately_even_during_a_renewal() {
 
 #[test]
 fn unrenewed_holder_learns_of_a_deleted_key_after_a_reconnect() {
-    each(6, |test| async move {
-        let party = test.party().await;
-        // Deleted while the connection is down, and later.
+    simulate(6, |test| async move {
+        let client = test.client().await;
+        // The key is deleted first while the connection is down, and then after the client has reconnected.
         for later in [Duration::ZERO, 200 * MS] {
-            let options = LockOptions::new().lease(AGE).no_renew();
-            let request = party.locks.lock("a").options(options);
-            let lock = party.ask(request.acquire()).await.unwrap();
-            // Its first look is over.
+            let options = LockOptions::new().lease(LONG_LEASE).no_renew();
+            let request = client.locks.lock("a").options(options);
+            let lock = client.call(request.acquire()).await.unwrap();
+            // Wait until the holder has started to watch its key.
             test.world.sleep(300 * MS).await;
-            party.machine.cut(&test.server);
+            client.machine.cut(&test.server);
             test.world.sleep(later).await;
             let since = test.world.now();
             assert!(test.server.delete("lock:a"));
-            let (cause, took) = party.loses(&lock, since).await;
+            let (cause, took) = client.wait_for_loss(&lock, since).await;
             assert_eq!(cause, Cause::Gone);
             let late = if test.threads { 50 * MS } else { 20 * MS };
-            assert!(took <= SOON + late, "told after {took:?}");
+            assert!(took <= SOON + late, "the loss was reported after {took:?}");
         }
     });
 }
 
-/// What others of its process do on the same connection, and how much later a waiter may be woken for it.
+/// The behaviour of the other threads that use the waiter's connection.
 #[derive(Clone, Copy)]
-enum Others {
-    /// They take and give back locks of their own now and then, and run at once.
+enum OtherCallers {
+    /// They acquire and release their own locks, and read each reply at once.
     Prompt,
-    /// They may not run for 20 ms though their answer has come.
+    /// They may be suspended for 20 ms after their reply has arrived.
     Slow,
-    /// They ask, and do not run any more: the driver looks after 50 ms.
+    /// They send a request and never run again. The driver resumes reading after 50 ms.
     Idle,
 }
 
 #[test]
 fn s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
     for (others, late) in [
-        (Others::Prompt, Duration::ZERO),
-        (Others::Slow, 40 * MS),
-        (Others::Idle, 50 * MS),
+        (OtherCallers::Prompt, Duration::ZERO),
+        (OtherCallers::Slow, 40 * MS),
+        (OtherCallers::Idle, 50 * MS),
     ] {
-        each(6, move |test| async move {
-            let (Some(threads), party, holder) = ({
-                let party = test.party().await;
-                (party.threads.clone(), party, test.party().await)
+        simulate(6, move |test| async move {
+            let (Some(threads), client, holder) = ({
+                let client = test.client().await;
+                (client.threads.clone(), client, test.client().await)
             }) else {
                 return;
             };
             for turn in 0..10_u32 {
                 let lock = holder.acquire("a").await;
-                let waiter = test.wait(&party, "a");
+                let waiter = test.wait(&client, "a");
                 test.world.sleep(20 * MS).await;
                 let until = test.world.now() + 40 * MS;
-                let asking = (party.clone(), threads.clone());
-                party.machine.spawn(async move {
-                    let (party, threads) = asking;
-                    let world = &party.test.world;
+                let caller = (client.clone(), threads.clone());
+                client.machine.spawn(async move {
+                    let (client, threads) = caller;
+                    let world = &client.test.world;
                     let mut parked = Vec::new();
                     while world.now() < until {
                         let name = format!("own {turn} {}", world.now().as_micros());
-                        let request = party.locks.lock(name.as_str()).lease(AGE);
+                        let request = client.locks.lock(name.as_str()).lease(LONG_LEASE);
                         match others {
-                            Others::Idle => {
+                            OtherCallers::Idle => {
                                 let threads = threads.clone();
-                                let mut asking = Box::pin(async move {
+                                let mut caller = Box::pin(async move {
                                     drop(threads.ask(request.acquire()).await);
                                 });
                                 std::future::poll_fn(|cx| {
-                                    let _ = asking.as_mut().poll(cx);
+                                    let _ = caller.as_mut().poll(cx);
                                     std::task::Poll::Ready(())
                                 })
                                 .await;
-                                parked.push(asking);
+                                parked.push(caller);
                             }
-                            // The answer to a release comes at once as a whole, and then nothing is in flight.
-                            Others::Prompt => {
-                                let lock = party.acquire(&name).await;
-                                party.release(lock).await;
+                            // The reply to a release arrives in one piece. After it, no command is in flight.
+                            OtherCallers::Prompt => {
+                                let lock = client.acquire(&name).await;
+                                client.release(lock).await;
                             }
-                            Others::Slow => drop(threads.ask(request.acquire()).await),
+                            OtherCallers::Slow => drop(threads.ask(request.acquire()).await),
                         }
-                        // At other times nobody but the driver reads.
+                        // During this pause, only the driver reads.
                         world.sleep(world.up_to(20 * MS)).await;
                     }
                     world.sleep(100 * MS).await;
@@ -557,7 +577,7 @@ fn s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
                 let freed = test.world.now();
                 holder.release(lock).await;
                 test.world.sleep(200 * MS).await;
-                waiter.was_woken(freed, WOKEN + TRIP + late);
+                waiter.assert_woken(freed, WAKE_UP_TIME + TRIP + late);
                 drop(waiter);
                 test.world.sleep(20 * MS).await;
             }

@@ -1,6 +1,6 @@
-//! What needs a process for itself: threads and files are counted, and the process is forked, on every runtime.
+//! Tests that need the whole process, because they count its threads and files, or fork it.
 //!
-//! One test after the other, on the main thread: a process that was forked off has only the thread that forked.
+//! They run one at a time on the main thread, because a forked process has only the thread that called `fork`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,7 @@ type Test = fn() -> Outcome;
 
 const LONG: Duration = Duration::from_secs(20);
 const DRIVER: &str = "tenure-driver";
-/// How this program is started again, to end with locks in hand.
+/// The argument that makes this program run `end_of_main` instead of the tests.
 const END_OF_MAIN: &str = "end-of-main";
 
 fn main() -> ExitCode {
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     if let [_, word, runtime, address] = &words[..]
         && word == END_OF_MAIN
     {
-        end_of_main(runtime, address).expect("it takes its locks");
+        end_of_main(runtime, address).expect("the locks are acquired");
         return ExitCode::SUCCESS;
     }
     let mut arguments = Arguments::from_args();
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         Trial::test(name, move || {
             test().map_err(|why| Failed::from(why.to_string()))
         })
-        // Threads are counted in a place that Linux has.
+        // Counting threads needs `/proc`.
         .with_ignored_flag(!cfg!(target_os = "linux"))
     });
     libtest_mimic::run(&arguments, trials.into()).exit_code()
@@ -72,11 +72,11 @@ fn some_server() -> Result<Server, Failure> {
     Server::start(*kinds.first().ok_or("no server")?, &[])
 }
 
-/// How often each thread of ours gave the processor up by itself, by name.
-fn switches(of: &str) -> io::Result<Vec<u64>> {
+/// Returns the number of voluntary context switches of each thread with this name.
+fn context_switches(thread_name: &str) -> io::Result<Vec<u64>> {
     let mut found = Vec::new();
     for task in fs::read_dir("/proc/self/task")? {
-        // A thread may end while its folder is looked at.
+        // The thread may have ended in the meantime.
         let Ok(status) = fs::read_to_string(task?.path().join("status")) else {
             continue;
         };
@@ -85,7 +85,7 @@ fn switches(of: &str) -> io::Result<Vec<u64>> {
             .filter_map(|line| line.split_once(':'))
             .map(|(field, value)| (field, value.trim()))
             .collect();
-        if fields.get("Name") == Some(&of) {
+        if fields.get("Name") == Some(&thread_name) {
             let count = fields.get("voluntary_ctxt_switches").copied();
             found.push(count.and_then(|it| it.parse().ok()).unwrap_or(0));
         }
@@ -94,42 +94,44 @@ fn switches(of: &str) -> io::Result<Vec<u64>> {
 }
 
 fn driver_switches() -> Result<u64, Failure> {
-    match switches(DRIVER)?[..] {
+    match context_switches(DRIVER)?[..] {
         [count] => Ok(count),
         ref other => Err(format!("{} drivers", other.len()).into()),
     }
 }
 
-fn files() -> io::Result<usize> {
+fn open_files() -> io::Result<usize> {
     Ok(fs::read_dir("/proc/self/fd")?.count())
 }
 
-fn pairs(locks: &Locks, count: usize) -> Outcome {
+fn acquire_and_release(locks: &Locks, count: usize) -> Outcome {
     for _ in 0..count {
         assert!(locks.acquire("a")?.release()?.confirmed);
     }
     Ok(())
 }
 
-/// The driver wakes a few times a second, however many pairs there are.
+/// The driver does not wake up for each reply.
 fn callers_read_by_themselves() -> Outcome {
     for kind in ServerKind::selected() {
         let server = Server::start(kind, &[])?;
         let locks = tenure_blocking::connect(&server.url())?;
-        pairs(&locks, 50)?;
+        acquire_and_release(&locks, 50)?;
         let before = driver_switches()?;
-        pairs(&locks, 3_000)?;
+        acquire_and_release(&locks, 3_000)?;
         let woken = driver_switches()? - before;
-        // It looks now and then, more often on a busy machine. A driver that reads is woken some 6,000 times.
+        // The driver wakes up periodically, so the count is higher on a busy machine. If it read every reply, it would wake about 6,000
+        // times.
         assert!(woken <= 4_000, "{woken} times");
         locks.close();
         drop(locks);
-        assert!(eventually(LONG, || switches(DRIVER).is_ok_and(|it| it.is_empty())));
+        assert!(eventually(LONG, || context_switches(DRIVER)
+            .is_ok_and(|it| it.is_empty())));
     }
     Ok(())
 }
 
-/// As soon as more than one request is in flight most of the time, the driver is there to read.
+/// The driver reads the replies while several requests are in flight.
 fn the_driver_reads_for_two() -> Outcome {
     let server = some_server()?;
     let locks = tenure_blocking::connect(&server.url())?;
@@ -146,24 +148,25 @@ fn the_driver_reads_for_two() -> Outcome {
     });
     let woken = driver_switches()? - before;
     assert!(woken >= 100, "{woken} times");
-    // And alone again the last one reads by itself.
-    pairs(&locks, 50)?;
+    // When only one caller is left, it reads its own replies again.
+    acquire_and_release(&locks, 50)?;
     let before = driver_switches()?;
-    pairs(&locks, 1_000)?;
+    acquire_and_release(&locks, 1_000)?;
     let woken = driver_switches()? - before;
-    // As above; a driver that reads is woken some 2,000 times.
+    // If the driver read every reply, it would wake about 2,000 times.
     assert!(woken <= 700, "{woken} times");
     Ok(())
 }
 
-/// Neither a thread nor a file, on the server neither a key nor a connection: after a close, and after the last handle.
+/// A client that is closed or dropped leaves no thread, file, key or connection.
 fn nothing_is_left() -> Outcome {
     let server = some_server()?;
     let mut client = server.client()?;
-    // Whatever is made once and kept is there by now.
+    // Create the resources that are initialised once per process.
     drop(tenure_blocking::connect(&server.url())?);
-    assert!(eventually(LONG, || switches(DRIVER).is_ok_and(|it| it.is_empty())));
-    let before = files()?;
+    assert!(eventually(LONG, || context_switches(DRIVER)
+        .is_ok_and(|it| it.is_empty())));
+    let before = open_files()?;
     let ends: [fn(&Locks, Lock); 4] = [
         |locks, lock| {
             drop(lock);
@@ -178,11 +181,12 @@ fn nothing_is_left() -> Outcome {
     ];
     for end in ends {
         let locks = tenure_blocking::connect(&server.url())?;
-        pairs(&locks, 20)?;
+        acquire_and_release(&locks, 20)?;
         end(&locks, locks.acquire("b")?);
         drop(locks);
-        assert!(eventually(LONG, || switches(DRIVER).is_ok_and(|it| it.is_empty())));
-        assert!(eventually(LONG, || files().is_ok_and(|count| count == before)));
+        assert!(eventually(LONG, || context_switches(DRIVER)
+            .is_ok_and(|it| it.is_empty())));
+        assert!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
         assert!(eventually(LONG, || client
             .keys()
             .is_ok_and(|keys| keys.is_empty())));
@@ -190,18 +194,19 @@ fn nothing_is_left() -> Outcome {
         assert!(eventually(LONG, || connections()
             .is_ok_and(|list| !list.contains("name=tenure"))));
     }
-    // One that never reached a server, and one in memory.
+    // The same applies to a client that never connected, and to a client in memory.
     let config = tenure_blocking::Config::from_url("redis://no-such-host.invalid/")?;
     drop(tenure_blocking::connect_lazily(&config)?);
     drop(tenure_blocking::memory());
-    assert!(eventually(LONG, || switches(DRIVER).is_ok_and(|it| it.is_empty())));
-    assert!(eventually(LONG, || switches("tenure-resolve")
+    assert!(eventually(LONG, || context_switches(DRIVER)
         .is_ok_and(|it| it.is_empty())));
-    assert!(eventually(LONG, || files().is_ok_and(|count| count == before)));
+    assert!(eventually(LONG, || context_switches("tenure-resolve")
+        .is_ok_and(|it| it.is_empty())));
+    assert!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
     Ok(())
 }
 
-/// However many there are, and though the server has read none of it when the process ends.
+/// This must work for many locks, even if the server is busy while the process ends.
 fn locks_are_released_at_the_end_of_main() -> Outcome {
     let kinds = ServerKind::selected();
     let kind = *kinds.last().ok_or("no server")?;
@@ -213,7 +218,7 @@ fn locks_are_released_at_the_end_of_main() -> Outcome {
             .status()?;
         assert!(status.success(), "{runtime}: {status}");
         let mut left = 0;
-        // Their leases last longer.
+        // The leases are longer than this, so the keys cannot have expired.
         let gone = eventually(LONG / 2, || {
             left = client.keys().map_or(usize::MAX, |keys| keys.len());
             left == 0
@@ -223,7 +228,7 @@ fn locks_are_released_at_the_end_of_main() -> Outcome {
     Ok(())
 }
 
-/// Ends with many locks in hand, while the server is busy, and while signals interrupt what blocks.
+/// Ends while many locks are held, the server is busy, and signals interrupt blocking calls.
 fn end_of_main(runtime: &str, address: &str) -> Outcome {
     const LOCKS: usize = 1_100;
     signal_hook::flag::register(SIGUSR1, Arc::default())?;
@@ -263,10 +268,10 @@ fn end_of_main(runtime: &str, address: &str) -> Outcome {
 
 fn a_forked_process_has_nothing() -> Outcome {
     let server = some_server()?;
-    forks(&server, &server.url())
+    check_fork(&server, &server.url())
 }
 
-/// A byte of the copy would break the connection of the other.
+/// Any byte that the child sends would break the parent's TLS session.
 fn a_forked_process_has_nothing_over_tls() -> Outcome {
     let kinds = ServerKind::selected();
     let setup = Server::setup(*kinds.first().ok_or("no server")?);
@@ -275,7 +280,7 @@ fn a_forked_process_has_nothing_over_tls() -> Outcome {
     let server = setup.tls(&pair, &authority, "no").start()?;
     let ca = server.dir().join("ca.pem");
     let url = format!("{}?ca={}", server.url(), ca.display());
-    forks(&server, &url)
+    check_fork(&server, &url)
 }
 
 fn a_forked_process_leaves_locks_on_tokio_alone() -> Outcome {
@@ -288,7 +293,7 @@ fn a_forked_process_leaves_locks_on_tokio_alone() -> Outcome {
         let lock = locks.acquire("a").await?;
         Ok::<_, Error>((locks, lock))
     })?;
-    let mine = connections(&server)?;
+    let connections_before = connections(&server)?;
     match fork()? {
         Fork::Child => exit_after(|| {
             // This runs the driver, too.
@@ -302,8 +307,8 @@ fn a_forked_process_leaves_locks_on_tokio_alone() -> Outcome {
         }),
         Fork::Parent(child) => assert_eq!(waitpid(child)?, 0, "the forked process failed"),
     }
-    runtime.block_on(is_untouched(lock))?;
-    assert_eq!(connections(&server)?, mine);
+    runtime.block_on(assert_still_held(lock))?;
+    assert_eq!(connections(&server)?, connections_before);
     Ok(())
 }
 
@@ -317,7 +322,7 @@ fn a_forked_process_leaves_locks_on_smol_alone() -> Outcome {
         let lock = locks.acquire("a").await?;
         Ok::<_, Error>((locks, lock))
     }))?;
-    let mine = connections(&server)?;
+    let connections_before = connections(&server)?;
     match fork()? {
         Fork::Child => exit_after(|| {
             assert!(!lock.is_held());
@@ -325,25 +330,25 @@ fn a_forked_process_leaves_locks_on_smol_alone() -> Outcome {
         }),
         Fork::Parent(child) => assert_eq!(waitpid(child)?, 0, "the forked process failed"),
     }
-    smol::block_on(executor.run(is_untouched(lock)))?;
-    assert_eq!(connections(&server)?, mine);
+    smol::block_on(executor.run(assert_still_held(lock)))?;
+    assert_eq!(connections(&server)?, connections_before);
     Ok(())
 }
 
-/// The key is still there, and its holder still hears the server.
-async fn is_untouched(lock: tenure_client::Lock) -> Outcome {
+/// Checks that the key still exists, and that the holder still receives replies.
+async fn assert_still_held(lock: tenure_client::Lock) -> Outcome {
     lock.renew_now().await?;
     assert!(lock.release().await?.confirmed);
     Ok(())
 }
 
-/// Ends a forked process without what the test runner would do at its end.
+/// Runs `work` and exits the forked process, without returning to the test runner.
 fn exit_after(work: impl FnOnce()) -> ! {
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
     std::process::exit(i32::from(ended.is_err()))
 }
 
-/// The connections of clients by the ids that the server gives them.
+/// Returns the server's IDs of the library's connections.
 fn connections(server: &Server) -> Result<Vec<String>, Failure> {
     let list = server.client()?.ok(&["CLIENT", "LIST"])?.text();
     let ours = list.lines().filter(|line| line.contains(" name=tenure "));
@@ -352,13 +357,13 @@ fn connections(server: &Server) -> Result<Vec<String>, Failure> {
         .collect())
 }
 
-fn forks(server: &Server, url: &str) -> Outcome {
+fn check_fork(server: &Server, url: &str) -> Outcome {
     let locks = tenure_blocking::connect(url)?;
     let lock = locks.acquire("a")?;
     lock.on_lost(|_| unreachable!("it is not lost"));
     let spare = locks.acquire("spare")?;
     let parent = std::process::id();
-    let mine = connections(server)?;
+    let connections_before = connections(server)?;
     let monitor: Monitor = server.monitor()?;
     monitor.clear();
     match fork()? {
@@ -366,7 +371,7 @@ fn forks(server: &Server, url: &str) -> Outcome {
             let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 in_the_child(parent, url, &locks, lock, spare)
             }));
-            // Without what the test runner would do at its end: that is the parent's.
+            // Only the parent may return to the test runner.
             std::process::exit(match ended {
                 Ok(Ok(())) => 0,
                 Ok(Err(why)) => {
@@ -381,20 +386,20 @@ fn forks(server: &Server, url: &str) -> Outcome {
             assert_eq!(status, 0, "the forked process failed");
         }
     }
-    // Whatever named the key came from the child's own connection.
-    let seen = monitor.about(&key_of("a"));
+    // The child has not released the parent's lock.
+    let seen = monitor.commands_with_key(&key_of("a"));
     let releases = ["DELEX", "DELIFEQ", "EVAL", "EVALSHA"];
     assert!(
         !seen.iter().any(|it| releases.contains(&it.name().as_str())),
         "{seen:?}"
     );
-    // Here nothing has changed: on the same connection.
+    // The parent still has its locks and its connection.
     assert!(lock.is_held());
     lock.renew_now()?;
     assert!(spare.release()?.confirmed);
     assert!(lock.release()?.confirmed);
-    pairs(&locks, 20)?;
-    assert_eq!(connections(server)?, mine);
+    acquire_and_release(&locks, 20)?;
+    assert_eq!(connections(server)?, connections_before);
     locks.close();
     assert!(server.client()?.keys()?.is_empty());
     Ok(())
@@ -414,16 +419,16 @@ fn in_the_child(parent: u32, url: &str, locks: &Locks, lock: Lock, spare: Lock) 
     assert_eq!(lock.remaining(), Duration::ZERO);
     assert_eq!(lock.check().unwrap_err(), forked);
     assert_eq!(lock.renew_now().unwrap_err(), forked);
-    let lost = lock.lost_timeout(LONG).ok_or("it believes in the lock")?;
+    let lost = lock.lost_timeout(LONG).ok_or("the child reports no loss")?;
     assert_eq!(lost.cause, Cause::Closed);
     assert_eq!(lock.wait_lost()?, lost);
     assert_eq!(spare.release().unwrap_err(), forked);
     locks.close();
-    // Anew it works, and the parent's lock is somebody else's.
-    let anew = tenure_blocking::connect(url)?;
-    assert!(anew.try_acquire("a")?.holder().is_some());
-    assert!(anew.acquire("b")?.release()?.confirmed);
-    anew.close();
+    // A new client works in the child, and finds the parent's lock taken.
+    let new_locks = tenure_blocking::connect(url)?;
+    assert!(new_locks.try_acquire("a")?.holder().is_some());
+    assert!(new_locks.acquire("b")?.release()?.confirmed);
+    new_locks.close();
     drop(lock);
     Ok(())
 }
