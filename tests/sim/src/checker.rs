@@ -1,22 +1,23 @@
-//! Watches a history and says which promise was broken.
+//! Checks a history against the rules in `docs/safety.md`.
 //!
-//! It knows nothing of the machine inside the client. It sees what users see - futures, guards, the observer - and what
-//! is on the wire: the commands as they are handed out and as the server executes them. From these it checks the
-//! rules of `docs/safety.md`. What is assumed of the world is a parameter: a fault that breaks an assumption which is
-//! given up excuses what it must, and no more; the same fault with the assumption kept is reported when it does harm.
+//! The checker does not look inside the client. It sees what users see: futures, guards and the events of the observer. It also sees each
+//! command when a client sends it, and when the server executes it.
 //!
-//! Every request goes through [`Checker::ask`], which gives it a lease length that no other request of the history has:
-//! by it the checker finds the request's commands on the wire.
+//! The caller chooses the [`Assumptions`]. If a fault breaks an assumption that is not in this set, the checker excuses the violations that
+//! this fault can cause. If the assumption is in the set, the checker reports these violations.
+//!
+//! Every request must be registered with [`Checker::register`], which gives it a unique lease length. The checker uses this length to
+//! recognise the commands of the request.
 
-mod ask;
 mod fair;
 mod fences;
 mod holds;
 mod ledger;
 mod min_hold;
+mod notifications;
 mod outages;
+mod request;
 mod traffic;
-mod waking;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -24,37 +25,37 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::machine::{Client, ServerHandle};
-use crate::tap::Seen;
+use crate::tap::TapEvent;
 use crate::world::World;
-pub use ask::{Ask, Guard, Mark};
 use holds::Hold;
 pub(crate) use ledger::Ledger;
+pub use request::{CheckedRequest, Guard, HoldMarker};
 use tenure_client::{Event, NoNotifications, Observer, Wait};
 use tenure_core::config::Sharing;
 use tenure_core::time::Tick;
 pub(crate) use wire::secret;
 
-/// What is told within this time counts as told at once.
-const AT_ONCE: Duration = Duration::from_millis(1);
-/// A single try is answered within this time at the latest.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// A delay up to this length counts as immediate.
+const IMMEDIATE: Duration = Duration::from_millis(1);
+/// The longest time that a request with [`Wait::Now`] may take.
+const MAX_TRY_TIME: Duration = Duration::from_secs(10);
 
-/// What is assumed of the world: the rows of the table in `docs/safety.md`.
+/// An assumption about the environment, from the table in `docs/safety.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Assumption {
     /// The server's clock does not step forward.
     A1,
     /// Clock rates differ by less than the margin.
     A2,
-    /// The server forgets nothing.
+    /// The server keeps every write that it has confirmed.
     A3,
-    /// The client's clock counts every pause.
+    /// The client's clock also runs while the process is paused.
     A4,
-    /// One process, one memory. Only the machine alone can be copied here: see [`core_level`](crate::core_level).
+    /// No second copy of the process runs. Only [`core_level`](crate::core_level) can clone a process.
     A5,
-    /// Nobody else writes the key.
+    /// No other program writes the key.
     A6,
-    /// Commands of a dead connection execute soon or never.
+    /// The server executes the commands of a broken connection soon, or never.
     A7,
 }
 
@@ -63,63 +64,63 @@ pub enum Assumption {
 pub struct Assumptions(u8);
 
 impl Assumptions {
-    /// All of them.
+    /// All assumptions.
     pub const ALL: Assumptions = Assumptions(0x7f);
 
-    /// Without this one.
+    /// Returns this set without `assumption`.
     #[must_use]
     pub const fn without(self, assumption: Assumption) -> Assumptions {
         Assumptions(self.0 & !(1 << assumption as u8))
     }
 
-    /// Whether this one is made.
+    /// Returns whether this set contains `assumption`.
     pub const fn has(self, assumption: Assumption) -> bool {
         self.0 & (1 << assumption as u8) != 0
     }
 }
 
-/// What a fault reaches.
+/// The locks that a fault affects.
 #[derive(Clone)]
 pub enum Scope<'a> {
     /// Every key of the server.
     Server,
     /// One lock.
     Name(&'a str),
-    /// The holds of one client.
+    /// The locks that one client holds.
     Client(&'a Client),
 }
 
-/// What a request wants.
+/// The options of a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Want {
-    /// About this lease; the checker makes it unique.
+pub struct RequestSpec {
+    /// The lease length. The checker rounds it down to milliseconds, and then increases it until it is unique.
     pub lease: Duration,
-    /// How long to wait; [`Wait::Now`] is a single try.
+    /// How long to wait. With [`Wait::Now`], the request makes only one attempt.
     pub wait: Wait,
-    /// Whether it is renewed.
+    /// Whether the lock is renewed.
     pub renew: bool,
-    /// The longest hold, at least one lease and a second.
+    /// The maximum hold time. The checker raises it to at least the lease plus 1 s.
     pub max_hold: Option<Duration>,
-    /// Whether it is to have a fence.
+    /// Whether the request asks for a fence.
     pub fenced: bool,
-    /// Whether it is first come, first served, and for how long its places are kept.
+    /// The waiter lease of a fair request. `None` if the request is not fair.
     pub fair: Option<Duration>,
-    /// Whether every renewal writes a new value.
+    /// Whether every renewal writes a new token.
     pub rotate: bool,
-    /// The shortest hold; zero for none.
+    /// The minimum hold time, or zero.
     pub min_hold: Duration,
-    /// How many may wait at most, of a fair one.
+    /// The maximum length of the queue, for a fair request.
     pub max_waiters: Option<u32>,
     /// How many replicas have to confirm each write, and within what time.
     pub replicas: Option<(u8, Duration)>,
-    /// How many may hold the lock at the same time.
+    /// How many holders the lock may have at the same time.
     pub sharing: Sharing,
 }
 
-impl Want {
-    /// A single try.
-    pub fn a_try(lease: Duration) -> Want {
-        Want {
+impl RequestSpec {
+    /// Returns the options of a request that does not wait.
+    pub fn try_once(lease: Duration) -> RequestSpec {
+        RequestSpec {
             lease,
             wait: Wait::Now,
             renew: true,
@@ -134,11 +135,11 @@ impl Want {
         }
     }
 
-    /// A request that waits.
-    pub fn wait(lease: Duration, wait: impl Into<Wait>) -> Want {
-        Want {
+    /// Returns the options of a request that waits.
+    pub fn wait(lease: Duration, wait: impl Into<Wait>) -> RequestSpec {
+        RequestSpec {
             wait: wait.into(),
-            ..Want::a_try(lease)
+            ..RequestSpec::try_once(lease)
         }
     }
 }
@@ -155,47 +156,47 @@ struct State {
     ledger: Ledger,
     clients: BTreeMap<usize, Client>,
     holds: Vec<Hold>,
-    /// Requests and holds of a client for a name that have no end yet, as its observer counts.
-    open: BTreeMap<(usize, Vec<u8>), Open>,
-    /// Nothing else goes wrong, if there are any.
+    /// The counts of requests and held locks, by client and name.
+    event_counts: BTreeMap<(usize, Vec<u8>), EventCounts>,
+    /// Set by [`Checker::check_outages`].
     outages: Option<outages::Outages>,
-    /// Nothing goes wrong that could delay or lose what a server tells, but what is said here.
-    waking: Option<waking::Waking>,
-    /// The server may refuse who a client is.
-    may_deny: bool,
+    /// Set by [`Checker::check_notifications`].
+    notifications: Option<notifications::Notifications>,
+    /// The server may reject the credentials of a client.
+    denied_is_allowed: bool,
     grants: u64,
     losses: u64,
-    seen: Vec<Seen>,
+    tap_events: Vec<TapEvent>,
 }
 
 #[derive(Default)]
-struct Open {
-    begun: u64,
-    /// Answered with `Closed`, or refused as misconfigured: the observer need not be told.
-    unseen: u64,
+struct EventCounts {
+    started: u64,
+    /// Requests that failed with `Closed` or `Misconfigured`. The observer may get no event for them.
+    maybe_unreported: u64,
     ended: u64,
     holds: i64,
     /// True time of the last grant.
-    granted: Option<Tick>,
-    /// True time at which that hold ended.
+    granted_at: Option<Tick>,
+    /// True time at which the last granted lock ended.
     ended_at: Option<Tick>,
 }
 
 impl Checker {
-    /// A checker for everything that `server` and its clients do from now on.
+    /// Creates a checker for everything that `server` and its clients do from now on.
     pub fn new(world: &World, server: &ServerHandle, assumed: Assumptions) -> Checker {
         world.tap();
         let state = State {
             ledger: Ledger::new(assumed, server.drift_ppm()),
             clients: BTreeMap::new(),
             holds: Vec::new(),
-            open: BTreeMap::new(),
+            event_counts: BTreeMap::new(),
             outages: None,
-            waking: None,
-            may_deny: false,
+            notifications: None,
+            denied_is_allowed: false,
             grants: 0,
             losses: 0,
-            seen: Vec::new(),
+            tap_events: Vec::new(),
         };
         Checker {
             world: world.clone(),
@@ -204,176 +205,184 @@ impl Checker {
         }
     }
 
-    /// The observer that a client must be given.
+    /// Returns the observer that must be added to the `Config` of `client`.
     pub fn observer(&self, client: &Client) -> Arc<dyn Observer> {
         self.lock().clients.insert(client.id(), client.clone());
-        Arc::new(Watching {
+        Arc::new(ClientObserver {
             checker: self.clone(),
             client: client.clone(),
         })
     }
 
-    /// A request of a client. Use its [`options`](Ask::options), and tell it what comes of it.
-    pub fn ask(&self, client: &Client, name: &str, want: Want) -> Ask {
-        let (id, ..) = self.lock().ledger.enter(client.id(), name, want);
-        Ask {
+    /// Registers a request. Make the request with the [`options`](CheckedRequest::options) of the returned value, and report the outcome to
+    /// that value.
+    pub fn register(&self, client: &Client, name: &str, spec: RequestSpec) -> CheckedRequest {
+        let (id, ..) = self.lock().ledger.register(client.id(), name, spec);
+        CheckedRequest {
             checker: self.clone(),
             id,
-            answered: false,
+            has_ended: false,
         }
     }
 
-    /// A fault broke an assumption just now.
-    pub fn broke(&self, assumption: Assumption, scope: Scope<'_>) {
-        self.take_in();
+    /// Records that a fault has just broken an assumption.
+    pub fn assumption_broken(&self, assumption: Assumption, scope: Scope<'_>) {
+        self.process_tap();
         let (name, client) = match scope {
             Scope::Server => (None, None),
             Scope::Name(name) => (Some(name), None),
             Scope::Client(client) => (None, Some(client.id())),
         };
         let now = self.world.true_time();
-        self.lock().ledger.broke(assumption, name, client, now);
+        self.lock()
+            .ledger
+            .assumption_broken(assumption, name, client, now);
     }
 
-    /// A replica was promoted just now, with what it had received: what nobody has waited for may be gone.
+    /// Records that a replica was just promoted. Writes that did not wait for replicas may be lost.
     pub fn promoted(&self) {
-        self.take_in();
+        self.process_tap();
         let now = self.world.true_time();
         self.lock().ledger.promoted(now);
     }
 
-    /// The server's clock was set forward to where it was before it was set back.
-    pub fn clock_is_right(&self) {
-        self.take_in();
-        self.lock().ledger.clock_is_right();
+    /// Records that the server's clock was set forward to undo earlier steps back.
+    pub fn clock_restored(&self) {
+        self.process_tap();
+        self.lock().ledger.clock_restored();
     }
 
-    /// From now on a request may fail because the server does not let a client in.
-    pub fn may_deny(&self) {
-        self.lock().may_deny = true;
+    /// Allows requests to fail with `Error::Denied` from now on.
+    pub fn allow_denied(&self) {
+        self.lock().denied_is_allowed = true;
     }
 
-    /// Looks at everything, now. To be called at random instants.
+    /// Checks the current state of all holders and waiters. Call this at random times.
     pub fn probe(&self) {
-        self.take_in();
+        self.process_tap();
         let mut guard = self.lock();
         let state = &mut *guard;
-        // What a hold keeps alive may end with it, and ends call back: dropped without the lock.
-        let gone = holds::probe(state, &self.world, &self.server);
-        waking::judge(state, self.world.true_time());
+        // Dropping a `Held` can call the observer, which locks the state. So these values are dropped after the mutex guard.
+        let ended_locks = holds::probe(state, &self.world, &self.server);
+        notifications::check(state, self.world.true_time());
         drop(guard);
-        drop(gone);
+        drop(ended_locks);
     }
 
-    /// What was found to be broken.
+    /// Returns the violations found so far.
     pub fn violations(&self) -> Vec<String> {
-        self.take_in();
+        self.process_tap();
         self.lock().ledger.violations.clone()
     }
 
-    /// Something that a history found out by itself.
-    pub fn violation(&self, text: String) {
+    /// Records a violation that the caller has found.
+    pub fn report_violation(&self, text: String) {
         let now = self.world.true_time();
-        self.world.note(|| format!("VIOLATION {text}"));
+        self.world.log(|| format!("VIOLATION {text}"));
         let text = format!("{now:?} {text}");
         self.lock().ledger.violations.push(text);
     }
 
-    /// Whether all of these are assumed.
+    /// Returns whether the checker makes all of these assumptions.
     pub fn assumes(&self, assumptions: &[Assumption]) -> bool {
         let assumed = self.lock().ledger.assumed;
         assumptions.iter().all(|one| assumed.has(*one))
     }
 
-    /// Whether a value was left by a hold that asked for a shortest one.
-    pub fn may_cool(&self, value: &str) -> bool {
-        self.lock().ledger.may_cool(value.as_bytes())
+    /// Returns whether `token` may stay on the server because of a minimum hold time.
+    pub fn may_stay_taken(&self, token: &str) -> bool {
+        self.lock().ledger.may_stay_taken(token.as_bytes())
     }
 
-    /// How many requests were made.
+    /// Returns the number of registered requests.
     pub fn requests(&self) -> u64 {
         self.lock().ledger.requests.len() as u64
     }
 
-    /// How many holds were left to their TTL.
+    /// Returns the number of abandoned locks.
     pub fn abandoned(&self) -> usize {
         let state = self.lock();
         let requests = state.ledger.requests.values();
-        requests.filter(|one| one.silent.is_some()).count()
+        requests.filter(|one| one.abandoned_stamp.is_some()).count()
     }
 
-    /// Grants and losses so far.
+    /// Returns the numbers of grants and of losses so far.
     pub fn grants_and_losses(&self) -> (u64, u64) {
         let state = self.lock();
         (state.grants, state.losses)
     }
 
-    /// How often a fair request had its turn, and how often one that is not fair came in between.
-    pub fn turns_and_overtakings(&self) -> (u64, u64) {
-        self.lock().ledger.turns_and_overtakings()
+    /// Returns how many fair requests were granted, and how many other requests overtook a queue.
+    pub fn fair_grants_and_overtakes(&self) -> (u64, u64) {
+        self.lock().ledger.fair_grants_and_overtakes()
     }
 
-    /// How many writes all replicas have confirmed that had to, and how many they have not.
-    pub fn confirmed_and_not(&self) -> (u64, u64) {
-        self.lock().ledger.confirmed_and_not()
+    /// Returns how many writes the required replicas have confirmed, and how many they have not.
+    pub fn confirmed_and_unconfirmed(&self) -> (u64, u64) {
+        self.lock().ledger.confirmed_and_unconfirmed()
     }
 
-    /// Every task is over and every guard is gone: requests and holds must have had exactly one end. Lets go of all it holds.
+    /// Checks that every request and every lock has ended exactly once, and drops the checker's handles to the locks. Call this after all
+    /// tasks have ended and all guards were dropped.
     pub fn finish(&self) {
         self.probe();
         let mut state = self.lock();
         let holds = std::mem::take(&mut state.holds);
-        let mut found = Vec::new();
-        for ((client, name), open) in &state.open {
+        let mut violations = Vec::new();
+        for ((client, name), event_counts) in &state.event_counts {
             if state.clients[client].is_killed() {
                 continue;
             }
             let name = name.escape_ascii();
-            if open.ended > open.begun || open.ended + open.unseen < open.begun {
-                found.push(format!(
-                    "S8 client {client} asked {} times for {name} and was told {} ends",
-                    open.begun, open.ended
+            if event_counts.ended > event_counts.started
+                || event_counts.ended + event_counts.maybe_unreported < event_counts.started
+            {
+                violations.push(format!(
+                    "S8 client {client} made {} requests for {name}, but {} outcomes were reported",
+                    event_counts.started, event_counts.ended
                 ));
             }
-            if open.holds != 0 {
-                found.push(format!(
-                    "S8 client {client} has {} holds of {name} without an end",
-                    open.holds
+            if event_counts.holds != 0 {
+                violations.push(format!(
+                    "S8 client {client} never reported the end of {} locks on {name}",
+                    event_counts.holds
                 ));
             }
         }
         drop(state);
         drop(holds);
-        found.into_iter().for_each(|text| self.violation(text));
+        violations
+            .into_iter()
+            .for_each(|text| self.report_violation(text));
     }
 
-    /// What the tap saw since the last time.
-    fn take_in(&self) {
+    /// Processes the events that the tap has recorded since the last call.
+    fn process_tap(&self) {
         let mut guard = self.lock();
         let state = &mut *guard;
-        let mut seen = std::mem::take(&mut state.seen);
-        self.world.tapped(&mut seen);
+        let mut tap_events = std::mem::take(&mut state.tap_events);
+        self.world.drain_tap(&mut tap_events);
         if self.world.counts().partial_writes > 0 {
-            state.ledger.in_parts();
+            state.ledger.allow_partial_writes();
         }
         let now = self.world.true_time();
-        for seen in seen.drain(..) {
-            match seen {
-                Seen::HandedOut(command) => state.ledger.sent(&command),
-                Seen::Executed(command, reply, at) => {
+        for tap_events in tap_events.drain(..) {
+            match tap_events {
+                TapEvent::Sent(command) => state.ledger.sent(&command),
+                TapEvent::Executed(command, reply, at) => {
                     state.ledger.executed(&command, &reply, now, at);
-                    if let Some(waking) = &mut state.waking {
-                        waking.executed(&command, &reply, at);
+                    if let Some(notifications) = &mut state.notifications {
+                        notifications.executed(&command, &reply, at);
                     }
                 }
-                Seen::Left(left, at) => {
-                    if let Some(waking) = &mut state.waking {
-                        waking.left(left, at);
+                TapEvent::Removal(removal, at) => {
+                    if let Some(notifications) = &mut state.notifications {
+                        notifications.removed(removal, at);
                     }
                 }
             }
         }
-        state.seen = seen;
+        state.tap_events = tap_events;
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -381,22 +390,22 @@ impl Checker {
     }
 }
 
-/// What one client is told.
-struct Watching {
+/// Passes the events of one client to the checker.
+struct ClientObserver {
     checker: Checker,
     client: Client,
 }
 
-impl Observer for Watching {
+impl Observer for ClientObserver {
     fn event(&self, event: &Event<'_>) {
         if self.client.is_killed() {
             return;
         }
         self.checker
             .world
-            .note(|| format!("client {} is told {event:?}", self.client.id()));
+            .log(|| format!("client {} reports {event:?}", self.client.id()));
         if let Event::NoNotifications(why) = event {
-            self.checker.unwatched(&self.client, why);
+            self.checker.handle_no_notifications(&self.client, why);
         }
         let (ends, holds) = match event {
             Event::Acquired { .. } => (1, 1),
@@ -408,24 +417,24 @@ impl Observer for Watching {
             _ => return,
         };
         let Some(lock) = event.lock() else { return };
-        let place = (self.client.id(), lock.name().to_vec());
+        let client_and_name = (self.client.id(), lock.name().to_vec());
         let now = self.checker.world.true_time();
-        let below = {
+        let ended_twice = {
             let mut state = self.checker.lock();
             state.losses += u64::from(matches!(event, Event::Lost { .. }));
-            let open = state.open.entry(place).or_default();
-            open.ended += ends;
+            let event_counts = state.event_counts.entry(client_and_name).or_default();
+            event_counts.ended += ends;
             if holds > 0 {
-                (open.granted, open.ended_at) = (Some(now), None);
+                (event_counts.granted_at, event_counts.ended_at) = (Some(now), None);
             } else if holds < 0 {
-                open.ended_at = Some(now);
+                event_counts.ended_at = Some(now);
             }
-            open.holds += holds;
-            open.holds < 0
+            event_counts.holds += holds;
+            event_counts.holds < 0
         };
-        if below {
-            self.checker.violation(format!(
-                "S8 client {} was told a second end: {event:?}",
+        if ended_twice {
+            self.checker.report_violation(format!(
+                "S8 client {} reported the end of a lock twice: {event:?}",
                 self.client.id()
             ));
         }

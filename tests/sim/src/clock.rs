@@ -1,22 +1,22 @@
-//! Clocks that run at their own rate, jump, and stand still.
+//! Clocks that can drift, jump and stop.
 
 use std::time::Duration;
 
 use tenure_core::time::Tick;
 
-/// A clock over the world's true time.
+/// The clock of one machine, derived from true time.
 #[derive(Clone, Debug)]
 pub(crate) struct Clock {
     /// True time and local time of the last change, in microseconds.
     anchor: (u64, u64),
-    /// Parts per million that it runs fast, or slow.
+    /// How many parts per million the clock runs fast. Negative if it runs slow.
     drift_ppm: i64,
     /// True time at which it was stopped.
     stopped: Option<u64>,
 }
 
 impl Clock {
-    /// Starts at `local` at true time `now`.
+    /// Creates a clock that shows `local` at true time `now`.
     pub(crate) fn new(now: Tick, local: Duration, drift_ppm: i64) -> Clock {
         Clock {
             anchor: (now.as_micros(), local.as_micros() as u64),
@@ -25,24 +25,23 @@ impl Clock {
         }
     }
 
-    /// What it shows at true time `now`.
+    /// Returns the local time in microseconds at true time `now`.
     pub(crate) fn read(&self, now: Tick) -> u64 {
         let now = self.stopped.unwrap_or(now.as_micros());
         let passed = now.saturating_sub(self.anchor.0);
         let drift = match (passed as i64).checked_mul(self.drift_ppm) {
-            // Years, for any drift that is met: much faster than with twice as many bits.
+            // The product almost always fits in 64 bits, which is much faster than 128 bits.
             Some(product) => product / 1_000_000,
             None => (i128::from(passed) * i128::from(self.drift_ppm) / 1_000_000) as i64,
         };
         self.anchor.1 + passed.saturating_add_signed(drift)
     }
 
-    /// How many parts per million it runs fast.
     pub(crate) fn drift_ppm(&self) -> i64 {
         self.drift_ppm
     }
 
-    /// The true time at which it will show `local`, at its present rate; not before `now`.
+    /// Returns the true time at which the clock will show `local`, or `now` if that time has passed.
     pub(crate) fn when(&self, now: Tick, local: u64) -> Tick {
         let ahead = local.saturating_sub(self.read(now));
         let rate = (1_000_000 + self.drift_ppm).max(1) as u64;
@@ -53,13 +52,13 @@ impl Clock {
         now + Duration::from_micros(passed)
     }
 
-    /// Jumps forward, or back but never below zero.
+    /// Sets the clock forward or back, but not below zero.
     pub(crate) fn step(&mut self, now: Tick, micros: i64) {
         let local = self.read(now);
         self.anchor = (now.as_micros(), local.saturating_add_signed(micros));
     }
 
-    /// Stands still until it is started again: a virtual machine that is paused.
+    /// Stops the clock until `start` is called, as in a paused virtual machine.
     pub(crate) fn stop(&mut self, now: Tick) {
         self.stopped.get_or_insert(now.as_micros());
     }

@@ -1,8 +1,8 @@
-//! Random histories of the machine alone: `RedisClient` against a server in the same thread, without futures, tasks or a network.
+//! Random histories that test `RedisClient` directly against a simulated server, without futures, tasks or a network.
 //!
-//! An order of magnitude faster than a history of whole clients, and closer to the edge: bytes are given and taken in any
-//! portion, at any time, and nothing is ever polled before it must be. What goes over the wire is checked by the same
-//! rules; and here a process can be copied with all it remembers.
+//! These histories run about ten times as fast as those of complete clients, and reach more edge cases. Bytes are sent and received in
+//! chunks of any size and at any time, and the state machine is polled late. The commands are checked against the same rules. Only this
+//! level can clone a process with its memory.
 
 mod faults;
 mod machine;
@@ -19,160 +19,159 @@ use tenure_core::redis::Output;
 use tenure_core::rng::Rng;
 use tenure_core::time::Tick;
 
-use crate::checker::{Assumption, Assumptions, Ledger, Want, secret};
+use crate::checker::{Assumption, Assumptions, Ledger, RequestSpec, secret};
 use crate::clock::Clock;
 use crate::encode::{encode, encode_push};
-use crate::history::{Fault, LEAST_EVENTS, Report, sharing, waiter_lease};
+use crate::history::{Fault, MIN_EVENTS, Report, sharing, waiter_lease};
 use crate::keys::ServerModel;
 use crate::server::Server;
-use crate::tap::Written;
+use crate::tap::CommandStream;
 use crate::tracking::Push;
 use machine::Machine;
 
 pub use faults::FAULTS;
 
-/// One history in so many has ten times as many steps.
-const LONG: u64 = 100;
-/// In one of so many some of the requests are for locks that several can hold.
-const SHARED: u64 = 3;
+/// One in this many histories has ten times as many steps.
+const LONG_ONE_IN: u64 = 100;
+/// One in this many histories has requests for shared locks.
+const SHARED_ONE_IN: u64 = 3;
 const NAMES: [&str; 2] = ["a", "b"];
-/// Leases are between these, in milliseconds.
-const LEASES: (u64, u64) = (50, 2_050);
+/// The range of lease lengths, in milliseconds.
+const LEASE_RANGE_MS: (u64, u64) = (50, 2_050);
 
-struct Play {
+struct History {
     rng: Rng,
     now: Tick,
     server: Server,
     nodes: Vec<Node>,
-    /// What was written on dead connections and is still under way.
-    zombies: Vec<(Written, usize)>,
-    /// Values that both of two copies of a process know to be theirs.
-    shared: BTreeSet<Vec<u8>>,
+    /// Commands of aborted connections that can still arrive, and the node that sent them.
+    late_commands: Vec<(CommandStream, usize)>,
+    /// Tokens that existed when their process was cloned, so both clones know them.
+    cloned_tokens: BTreeSet<Vec<u8>>,
     ledger: Ledger,
     assumed: Assumptions,
-    calm: bool,
-    /// Some requests are for locks that several can hold.
-    shares: bool,
-    /// Orders what leaves and what callers do.
+    is_healed: bool,
+    has_shared_locks: bool,
+    /// A counter that orders commands and the actions of callers.
     stamp: u64,
     connections: usize,
     /// How far the server's clock was stepped back, in milliseconds.
-    behind: i64,
+    clock_behind_ms: i64,
     report: Report,
     recording: bool,
-    /// Room for what a transport has taken.
-    taken: Vec<u8>,
+    /// A reusable buffer for the bytes that are being sent.
+    send_buffer: Vec<u8>,
 }
 
 struct Node {
-    /// By which its requests are known; copies of a process share it.
+    /// The client ID in the ledger. Clones of a process have the same ID.
     client: usize,
     machine: Machine,
     clock: Clock,
     connection: Option<Connection>,
-    dialling: bool,
-    leases: BTreeMap<u64, Live>,
+    is_connecting: bool,
+    leases: BTreeMap<u64, ActiveLease>,
 }
 
 struct Connection {
     number: usize,
-    /// What the machine has written.
-    up: Written,
+    /// The commands that the node has sent.
+    up: CommandStream,
     down: VecDeque<u8>,
     resp3: bool,
 }
 
 #[derive(Clone)]
-struct Live {
+struct ActiveLease {
     id: LeaseId,
-    /// As the ledger knows it.
+    /// The request ID in the ledger.
     request: u64,
-    stage: Phase,
+    phase: Phase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    Asked,
+    Requested,
     Held,
     Releasing,
-    /// Told its end; the guard lives.
+    /// The loss was reported, but the guard still exists.
     Lost,
 }
 
-/// Runs the history of a seed on the machine alone. With `record` it writes down what happens.
+/// Runs the core-level history of `seed`. If `record` is set, the report contains a trace.
 pub fn run(seed: u64, record: bool) -> Report {
     let mut rng = Rng::new(seed ^ 0xc0de_1e7e_1000);
     let server_model = ServerModel::ALL[(rng.next_u64() % ServerModel::ALL.len() as u64) as usize];
     let start = Tick::from_micros(0);
     let epoch = Duration::from_secs(1_700_000_000);
     let assumed = faults::draw_assumptions(&mut rng);
-    // What the margin allows, or far more.
-    let most: i64 = match assumed.has(Assumption::A2) {
+    // The drift is either within the margin, or can be far beyond it.
+    let max: i64 = match assumed.has(Assumption::A2) {
         true => 40_000,
         false => 400_000,
     };
     let nodes = 2 + rng.next_u64() % 2;
     let nodes = (0..nodes as usize).map(|client| {
         let names = Names::new("lock:", &format!("c{client}")).expect("a good label");
-        let drift = (rng.next_u64() % (2 * most as u64 + 1)) as i64 - most;
+        let drift = (rng.next_u64() % (2 * max as u64 + 1)) as i64 - max;
         Node {
             client,
             machine: Machine::new(names, rng.next_u64(), !assumed.has(Assumption::A5)),
             clock: Clock::new(start, Duration::ZERO, drift),
             connection: None,
-            dialling: false,
+            is_connecting: false,
             leases: BTreeMap::new(),
         }
     });
-    let mut play = Play {
+    let mut history = History {
         nodes: nodes.collect(),
         now: start,
         server: Server::new(server_model, Clock::new(start, epoch, 0)),
-        zombies: Vec::new(),
-        shared: BTreeSet::new(),
+        late_commands: Vec::new(),
+        cloned_tokens: BTreeSet::new(),
         ledger: Ledger::new(assumed, 0),
         assumed,
-        calm: false,
-        shares: seed.is_multiple_of(SHARED),
+        is_healed: false,
+        has_shared_locks: seed.is_multiple_of(SHARED_ONE_IN),
         stamp: 0,
         connections: 0,
-        behind: 0,
+        clock_behind_ms: 0,
         report: Report::default(),
         recording: record,
-        taken: Vec::new(),
+        send_buffer: Vec::new(),
         rng,
     };
-    play.ledger.in_parts();
+    history.ledger.allow_partial_writes();
     if !assumed.has(Assumption::A2) {
-        play.met(Fault::Drift);
+        history.record_fault(Fault::Drift);
     }
-    play.play();
-    play.report
+    history.run();
+    history.report
 }
 
-impl Play {
-    fn play(&mut self) {
+impl History {
+    fn run(&mut self) {
         self.report.clients = self.nodes.len();
-        let steps = LEAST_EVENTS + self.below(40);
-        let steps = steps * if self.below(LONG) == 0 { 10 } else { 1 };
+        let steps = MIN_EVENTS + self.below(40);
+        let steps = steps * if self.below(LONG_ONE_IN) == 0 { 10 } else { 1 };
         while self.report.events < steps || self.report.faults.is_empty() {
             self.step();
-            if self.is_broken() {
+            if self.has_violations() {
                 return;
             }
         }
-        self.wind_up();
-        self.is_broken();
+        self.shut_down();
+        self.has_violations();
     }
 
     fn step(&mut self) {
         self.report.events += 1;
         let node = self.below(self.nodes.len() as u64) as usize;
         match self.below(100) {
-            0..=24 => self.pass_up_to(3),
-            25..=29 => self.pass_up_to(300),
+            0..=24 => self.advance_up_to(3),
+            25..=29 => self.advance_up_to(300),
             30..=34 => {
-                // Exactly to the deadline.
+                // Advance exactly to the next deadline, but by at most 1 s.
                 let clock = &self.nodes[node].clock;
                 let due = self.nodes[node].machine.redis().deadline();
                 if let Some(due) = due.at(self.local(node)) {
@@ -182,9 +181,9 @@ impl Play {
             }
             35..=59 => self.drive(node),
             60..=74 => self.serve(node),
-            75..=84 => self.ask(node),
-            85..=94 => self.use_one(node),
-            _ => self.faults(node),
+            75..=84 => self.start_request(node),
+            85..=94 => self.use_random_lease(node),
+            _ => self.inject_fault(node),
         }
         if self.report.events.is_multiple_of(4) {
             self.check();
@@ -195,46 +194,46 @@ impl Play {
         self.rng.next_u64() % bound
     }
 
-    fn pass(&mut self, span: Duration) {
-        self.now = self.now + span;
+    fn advance(&mut self, duration: Duration) {
+        self.now = self.now + duration;
     }
 
-    fn pass_up_to(&mut self, millis: u64) {
+    fn advance_up_to(&mut self, millis: u64) {
         let micros = self.below(millis * 1_000);
-        self.pass(Duration::from_micros(micros));
+        self.advance(Duration::from_micros(micros));
     }
 
     fn local(&self, node: usize) -> Tick {
         Tick::from_micros(self.nodes[node].clock.read(self.now))
     }
 
-    /// A stamp later than that of every command that has begun to leave.
+    /// Returns a stamp that is higher than that of every command sent so far, even in part.
     fn stamp(&mut self) -> u64 {
         self.stamp += 1 << 16;
         self.stamp
     }
 
-    /// A turn of the driver: some of what has arrived, what is due, some of what is to be sent.
+    /// Runs the driver once: connects, receives some bytes, handles timeouts, and sends some bytes.
     fn drive(&mut self, node: usize) {
         let now = self.local(node);
-        let calm = self.calm;
-        if std::mem::take(&mut self.nodes[node].dialling) {
-            if calm || self.below(5) > 0 {
+        let is_healed = self.is_healed;
+        if std::mem::take(&mut self.nodes[node].is_connecting) {
+            if is_healed || self.below(5) > 0 {
                 self.connections += 1;
                 let this = &mut self.nodes[node];
                 this.connection = Some(Connection {
                     number: self.connections,
-                    up: Written::default(),
+                    up: CommandStream::default(),
                     down: VecDeque::new(),
                     resp3: false,
                 });
                 this.machine.connected(now);
             } else {
-                self.met(Fault::Refuse);
-                self.nodes[node].machine.dial_failed(now);
+                self.record_fault(Fault::Refuse);
+                self.nodes[node].machine.connect_failed(now);
             }
         }
-        let whole = calm || self.below(2) == 0;
+        let whole = is_healed || self.below(2) == 0;
         let part = 1 + self.below(200) as usize;
         let this = &mut self.nodes[node];
         if let Some(connection) = &mut this.connection {
@@ -247,43 +246,47 @@ impl Play {
         self.flush(node, whole, true);
     }
 
-    /// Does what the machine says. Once it was given the time nothing is due any more when it says that it is idle.
-    fn flush(&mut self, node: usize, whole: bool, timely: bool) {
+    /// Handles the outputs of the state machine. If timeouts were just handled, checks that an idle machine has no overdue deadline.
+    fn flush(&mut self, node: usize, whole: bool, timeouts_handled: bool) {
         let now = self.local(node);
         let part = 1 + self.below(100) as usize;
         loop {
             if self.nodes[node].machine.redis().needs_random() {
                 let halves = [self.rng.next_u64(), self.rng.next_u64()];
                 let fresh = u128::from(halves[0]) << 64 | u128::from(halves[1]);
-                // Now and then the system has none.
+                // Sometimes the system fails to provide random bytes.
                 let fresh = (self.below(10) > 0).then_some(fresh.to_le_bytes());
                 self.nodes[node].machine.provide_random(fresh);
             }
             match self.nodes[node].machine.poll(now) {
-                Output::Lease(event) => self.told(node, event.id, &event.kind),
+                Output::Lease(event) => self.handle_event(node, event.id, &event.kind),
                 Output::Query(_) => {}
-                Output::Connection(event) => self.note(|| format!("node {node} link {event:?}")),
+                Output::Connection(event) => {
+                    self.log(|| format!("node {node} connection {event:?}"))
+                }
                 Output::Disconnect => self.abort(node),
-                Output::Connect => self.nodes[node].dialling = true,
+                Output::Connect => self.nodes[node].is_connecting = true,
                 Output::Transmit(bytes) => {
                     let n = if whole {
                         bytes.len()
                     } else {
                         bytes.len().min(part)
                     };
-                    let mut taken = std::mem::take(&mut self.taken);
-                    taken.clear();
-                    taken.extend_from_slice(&bytes[..n]);
-                    self.hand_out(node, &taken);
-                    self.taken = taken;
+                    let mut send_buffer = std::mem::take(&mut self.send_buffer);
+                    send_buffer.clear();
+                    send_buffer.extend_from_slice(&bytes[..n]);
+                    self.record_sent(node, &send_buffer);
+                    self.send_buffer = send_buffer;
                     if !whole {
                         return;
                     }
                 }
                 Output::Idle => {
                     let deadline = self.nodes[node].machine.redis().deadline();
-                    if timely && deadline.is_due(now) {
-                        self.say(format!("idle at {now:?} with a deadline of {deadline:?}"));
+                    if timeouts_handled && deadline.is_due(now) {
+                        self.report_violation(format!(
+                            "idle at {now:?} with a deadline of {deadline:?}"
+                        ));
                     }
                     return;
                 }
@@ -291,23 +294,23 @@ impl Play {
         }
     }
 
-    /// Bytes leave: they are cut into commands for the server and the rules.
-    fn hand_out(&mut self, node: usize, bytes: &[u8]) {
-        let (now, by_client, stamp) = (self.now, self.local(node), self.stamp());
-        self.note(|| format!("node {node} writes {}", bytes.escape_ascii()));
+    /// Sends bytes, and splits them into commands for the server and the ledger.
+    fn record_sent(&mut self, node: usize, bytes: &[u8]) {
+        let (now, client_time, stamp) = (self.now, self.local(node), self.stamp());
+        self.log(|| format!("node {node} writes {}", bytes.escape_ascii()));
         let this = &mut self.nodes[node];
         let Some(connection) = &mut this.connection else {
-            this.machine.disconnected(by_client);
+            this.machine.disconnected(client_time);
             return;
         };
         let from = (this.client, connection.number);
         let ledger = &mut self.ledger;
         let up = &mut connection.up;
-        up.write(from, bytes, (stamp, now, by_client), |command| {
+        up.write(from, bytes, (stamp, now, client_time), |command| {
             ledger.sent(command);
         });
         up.arrived += bytes.len() as u64;
-        this.machine.transmitted(by_client, bytes.len());
+        this.machine.transmitted(client_time, bytes.len());
     }
 
     fn abort(&mut self, node: usize) {
@@ -315,33 +318,33 @@ impl Play {
             return;
         };
         self.server.keys.tracking.turn_off(connection.number);
-        if !self.calm && self.below(2) == 0 {
-            self.zombies.push((connection.up, node));
+        if !self.is_healed && self.below(2) == 0 {
+            self.late_commands.push((connection.up, node));
         }
     }
 
-    fn told(&mut self, node: usize, id: LeaseId, kind: &EventKind) {
+    fn handle_event(&mut self, node: usize, id: LeaseId, kind: &EventKind) {
         let (now, stamp) = (self.local(node), self.stamp());
-        self.note(|| format!("node {node} lease {} is told {kind:?}", id.to_bits()));
-        let Some(live) = self.nodes[node].leases.get_mut(&id.to_bits()) else {
-            // Dropped before it was told.
+        self.log(|| format!("node {node} lease {} reports {kind:?}", id.to_bits()));
+        let Some(active) = self.nodes[node].leases.get_mut(&id.to_bits()) else {
+            // The caller has already dropped the request.
             return;
         };
-        let (request, stage) = (live.request, live.stage);
-        let fits = match (kind, stage) {
-            (EventKind::Acquired { fence, .. }, Phase::Asked) => {
-                live.stage = Phase::Held;
+        let (request, phase) = (active.request, active.phase);
+        let is_expected = match (kind, phase) {
+            (EventKind::Acquired { fence, .. }, Phase::Requested) => {
+                active.phase = Phase::Held;
                 self.report.grants += 1;
                 self.ledger.granted(request, self.now);
-                if let Err(broken) = self.ledger.fenced(request, *fence) {
-                    self.say(broken);
+                if let Err(broken) = self.ledger.check_fence(request, *fence) {
+                    self.report_violation(broken);
                 }
                 self.check();
                 return;
             }
             (
                 EventKind::HeldByOther(_) | EventKind::TimedOut(_) | EventKind::Failed(_),
-                Phase::Asked,
+                Phase::Requested,
             ) => {
                 self.ledger.end(request, stamp, self.now);
                 self.nodes[node].leases.remove(&id.to_bits());
@@ -352,13 +355,13 @@ impl Play {
                 Phase::Held,
             ) => true,
             (EventKind::Lost { lost, .. }, Phase::Held) => {
-                live.stage = Phase::Lost;
-                self.ledger.lose(request, stamp);
+                active.phase = Phase::Lost;
+                self.ledger.lost(request, stamp);
                 self.report.losses += 1;
                 if matches!(lost.cause, Cause::Expired { .. }) {
                     let left = lost.stop_by.saturating_since(now);
-                    let given_up = self.ledger.given_up(request, left);
-                    given_up.unwrap_or_else(|text| self.say(text));
+                    let result = self.ledger.check_give_up(request, left);
+                    result.unwrap_or_else(|text| self.report_violation(text));
                 }
                 true
             }
@@ -366,50 +369,49 @@ impl Play {
                 self.nodes[node].leases.remove(&id.to_bits());
                 return;
             }
-            // On its way when the release was asked for.
+            // The event was already queued when the release began.
             (
                 EventKind::Renewed { .. } | EventKind::RenewalFailed(_) | EventKind::NoLongerHeld,
                 Phase::Releasing,
             ) => true,
             _ => false,
         };
-        if !fits {
-            self.say(format!("S8 {kind:?} told to {stage:?}"));
+        if !is_expected {
+            self.report_violation(format!("S8 unexpected event {kind:?} in phase {phase:?}"));
         }
     }
 
-    /// The server takes some of what has come on a connection, and answers.
+    /// Lets the server execute some of the commands that a node has sent.
     fn serve(&mut self, node: usize) {
-        if !self.calm && self.below(6) == 0 {
+        if !self.is_healed && self.below(6) == 0 {
             return;
         }
-        let most = if self.calm {
+        let max = if self.is_healed {
             u64::MAX
         } else {
-            // An attempt is two commands, and the first on a connection is another.
+            // An attempt needs two commands, or three if it is the first on its connection.
             1 + self.below(8)
         };
-        for _ in 0..most {
+        for _ in 0..max {
             let Some(mut connection) = self.nodes[node].connection.take() else {
                 return;
             };
-            let answered = self.execute(&mut connection.up, &mut connection.resp3);
+            let reply = self.execute(&mut connection.up, &mut connection.resp3);
             self.nodes[node].connection = Some(connection);
-            let late = self.server.keys.tracking.take_late();
-            self.tell();
-            let Some(answered) = answered else {
+            let late = self.server.keys.tracking.take_after_reply();
+            self.send_notifications();
+            let Some(reply) = reply else {
                 return;
             };
             if let Some(connection) = &mut self.nodes[node].connection {
-                connection.down.extend(answered);
+                connection.down.extend(reply);
             }
             self.send_pushes(late);
         }
     }
 
-    /// What the server has to say to connections that are tracked. Some time it finds what has expired, too; it may push
-    /// without a change, as one whose table is full, and forget who is tracked.
-    fn tell(&mut self) {
+    /// Sends pending notifications. Before that, the server may remove expired keys, overflow its tracking table, or lose this table.
+    fn send_notifications(&mut self) {
         if self.server.keys.tracking.is_idle() {
             return;
         }
@@ -418,23 +420,23 @@ impl Play {
                 let now_ms = self.server.now_ms(self.now);
                 self.server.keys.sweep(now_ms);
             }
-            16..22 if !self.calm => {
-                self.server.keys.tracking.crowd_out();
-                self.met(Fault::CrowdOut);
+            16..22 if !self.is_healed => {
+                self.server.keys.tracking.overflow();
+                self.record_fault(Fault::OverflowTracking);
             }
-            22 if !self.calm => {
+            22 if !self.is_healed => {
                 self.server.keys.tracking.lose();
-                self.met(Fault::LoseTracking);
+                self.record_fault(Fault::LoseTracking);
             }
             _ => {}
         }
-        let pushes = self.server.keys.tracking.take_early();
+        let pushes = self.server.keys.tracking.take_before_reply();
         self.send_pushes(pushes);
     }
 
     fn send_pushes(&mut self, pushes: Vec<Push>) {
         for push in pushes {
-            self.note(|| format!("push {push:?}"));
+            self.log(|| format!("push {push:?}"));
             let mut connections = self
                 .nodes
                 .iter_mut()
@@ -445,37 +447,39 @@ impl Play {
         }
     }
 
-    /// Executes the next command that was written on a connection; gives the bytes of the answer.
-    fn execute(&mut self, up: &mut Written, resp3: &mut bool) -> Option<Vec<u8>> {
+    /// Executes the next command of a connection, and returns the encoded reply.
+    fn execute(&mut self, up: &mut CommandStream, resp3: &mut bool) -> Option<Vec<u8>> {
         let command = up.next()?;
         let (now, ledger) = (self.now, &mut self.ledger);
         let counts = &mut self.report.counts;
         let reply = self
             .server
-            .answer(now, &command, resp3, counts, |command, reply| {
+            .handle_command(now, &command, resp3, counts, |command, reply| {
                 ledger.executed(command, reply, now, now);
             });
         self.report.commands += 1;
-        self.note(|| format!("{command} -> {reply:?}"));
+        self.log(|| format!("{command} -> {reply:?}"));
         Some(encode(&reply, *resp3))
     }
 
-    fn ask(&mut self, node: usize) {
+    fn start_request(&mut self, node: usize) {
         let now = self.local(node);
         let name = NAMES[self.below(NAMES.len() as u64) as usize];
-        let lease = Duration::from_millis(LEASES.0 + self.below(LEASES.1 - LEASES.0));
+        let lease = Duration::from_millis(
+            LEASE_RANGE_MS.0 + self.below(LEASE_RANGE_MS.1 - LEASE_RANGE_MS.0),
+        );
         let renew = self.below(10) > 0;
         let wait = match self.below(5) {
             0 | 1 => Wait::Now,
             2 | 3 => Wait::For(Duration::from_micros(1 + self.below(1_500_000))),
             _ => Wait::Forever,
         };
-        let sharing = match self.shares {
+        let sharing = match self.has_shared_locks {
             true => sharing(lease.as_millis() / 27),
             false => Sharing::Exclusive,
         };
         let is_fair = sharing.is_shared() || (lease.as_millis() / 3).is_multiple_of(3);
-        let want = Want {
+        let spec = RequestSpec {
             lease,
             wait,
             renew,
@@ -491,48 +495,48 @@ impl Play {
                 .is_multiple_of(2)
                 .then_some(1)
                 .filter(|_| (lease.as_millis() / 3).is_multiple_of(3)),
-            // Its servers have none.
+            // The server has no replicas at this level.
             replicas: None,
             sharing,
         };
         let mut secret = [0; 16];
         secret[..8].copy_from_slice(&self.rng.next_u64().to_le_bytes());
         let client = self.nodes[node].client;
-        let (request, _, timing) = self.ledger.enter(client, name, want);
+        let (request, _, timing) = self.ledger.register(client, name, spec);
         self.report.requests += 1;
-        self.report.turns_and_overtakings = self.ledger.turns_and_overtakings();
-        let asked = Request {
+        self.report.fair_grants_and_overtakes = self.ledger.fair_grants_and_overtakes();
+        let acquire = Request {
             name: name.as_bytes(),
             timing,
             wait,
             secret,
             options: Options {
-                fence_above: want.fenced.then_some(0),
-                fair_waiter_lease: want.fair,
-                max_waiters: want.max_waiters,
+                fence_above: spec.fenced.then_some(0),
+                fair_waiter_lease: spec.fair,
+                max_waiters: spec.max_waiters,
                 replicas: None,
-                rotate: want.rotate,
+                rotate: spec.rotate,
                 sharing,
             },
             requested_at_ms: 0,
         };
-        if let Some(id) = self.nodes[node].machine.acquire(now, &asked) {
-            self.note(|| {
+        if let Some(id) = self.nodes[node].machine.acquire(now, &acquire) {
+            self.log(|| {
                 let lease = id.to_bits();
-                format!("node {node} asks for {name} as lease {lease}, request {request}: {wait:?}")
+                format!("node {node} requests {name} as lease {lease}, request {request}: {wait:?}")
             });
-            let live = Live {
+            let active = ActiveLease {
                 id,
                 request,
-                stage: Phase::Asked,
+                phase: Phase::Requested,
             };
-            self.nodes[node].leases.insert(id.to_bits(), live);
+            self.nodes[node].leases.insert(id.to_bits(), active);
         }
         self.flush_sometimes(node);
     }
 
-    /// A caller does something with one of its requests or holds.
-    fn use_one(&mut self, node: usize) {
+    /// Picks a random lease of a node, and may release, abandon, renew or drop it.
+    fn use_random_lease(&mut self, node: usize) {
         let (now, true_now, stamp) = (self.local(node), self.now, self.stamp());
         let count = self.nodes[node].leases.len() as u64;
         if count == 0 {
@@ -540,23 +544,23 @@ impl Play {
         }
         let (at, what) = (self.below(count) as usize, self.below(10));
         let this = &mut self.nodes[node];
-        let Some((bits, live)) = this.leases.iter_mut().nth(at) else {
+        let Some((bits, active)) = this.leases.iter_mut().nth(at) else {
             return;
         };
-        let (bits, id, request) = (*bits, live.id, live.request);
-        let done = match (live.stage, what) {
+        let (bits, id, request) = (*bits, active.id, active.request);
+        let action = match (active.phase, what) {
             (Phase::Held, 0..=3) => {
-                live.stage = Phase::Releasing;
-                self.ledger.let_go(request, false, stamp, true_now);
+                active.phase = Phase::Releasing;
+                self.ledger.guard_ended(request, false, stamp, true_now);
                 this.machine.release(now, id);
                 if this.machine.redis().leases().holds_at(id, now) {
-                    self.say("S4 held after its release was asked for".to_owned());
+                    self.report_violation("S4 still held after its release began".to_owned());
                 }
                 "releases"
             }
             (Phase::Held, 4) => {
                 this.leases.remove(&bits);
-                self.ledger.let_go(request, true, stamp, true_now);
+                self.ledger.guard_ended(request, true, stamp, true_now);
                 this.machine.abandon(now, id);
                 "abandons"
             }
@@ -564,15 +568,15 @@ impl Play {
                 this.machine.renew_now(now, id);
                 "renews"
             }
-            (Phase::Held | Phase::Asked | Phase::Releasing, 7) | (Phase::Lost, _) => {
+            (Phase::Held | Phase::Requested | Phase::Releasing, 7) | (Phase::Lost, _) => {
                 this.leases.remove(&bits);
-                self.ledger.let_go(request, false, stamp, true_now);
+                self.ledger.guard_ended(request, false, stamp, true_now);
                 this.machine.drop_guard(now, id);
                 "drops"
             }
             _ => return,
         };
-        self.note(|| format!("node {node} {done} lease {bits}"));
+        self.log(|| format!("node {node} {action} lease {bits}"));
         self.flush_sometimes(node);
     }
 
@@ -582,7 +586,7 @@ impl Play {
         }
     }
 
-    /// S1: one holder of a name at most, and its key outlasts it.
+    /// S1: a name has no more holders than allowed, and the server keeps their tokens until the validity ends.
     fn check(&mut self) {
         let mut held = Vec::new();
         let mut rotated = BTreeMap::new();
@@ -590,69 +594,84 @@ impl Play {
         for (number, node) in self.nodes.iter().enumerate() {
             let now = Tick::from_micros(node.clock.read(self.now));
             let leases = node.machine.redis().leases();
-            for live in node.leases.values() {
-                if !leases.holds_at(live.id, now) {
+            for active in node.leases.values() {
+                if !leases.holds_at(active.id, now) {
                     continue;
                 }
-                if live.stage != Phase::Held && live.stage != Phase::Asked {
-                    broken.push(format!("S1 held by {number} though {:?}", live.stage));
+                if active.phase != Phase::Held && active.phase != Phase::Requested {
+                    broken.push(format!(
+                        "S1 node {number} holds a lock in phase {:?}",
+                        active.phase
+                    ));
                 }
-                let valid_until = leases.lease(live.id).and_then(|lease| lease.valid_until());
+                let valid_until = leases
+                    .lease(active.id)
+                    .and_then(|lease| lease.valid_until());
                 let valid_until = valid_until.unwrap_or(now);
-                let request = live.request;
+                let request = active.request;
                 if self.ledger.rotates(request) {
                     let own = leases
-                        .lease(live.id)
+                        .lease(active.id)
                         .and_then(|lease| lease.own_attempts().next());
-                    let value =
-                        own.and_then(|own| leases.tokens(live.id).map(|tokens| tokens.token(own)));
-                    // One that was acquired is no renewal, though copies of a request each wrote one.
-                    let acquired = leases.tokens(live.id).map(|tokens| tokens.token(1));
-                    let secret = |value: &Token| secret(value.as_bytes()).to_vec();
-                    let fresh = value.filter(|value| {
-                        acquired.as_ref().map(secret) != Some(secret(value))
-                            && !self.shared.contains(value.as_bytes())
+                    let token = own
+                        .and_then(|own| leases.tokens(active.id).map(|tokens| tokens.token(own)));
+                    // Only a token from a rotation counts. Both clones may have written a token with the original secret.
+                    let acquired = leases.tokens(active.id).map(|tokens| tokens.token(1));
+                    let secret = |token: &Token| secret(token.as_bytes()).to_vec();
+                    let fresh = token.filter(|token| {
+                        acquired.as_ref().map(secret) != Some(secret(token))
+                            && !self.cloned_tokens.contains(token.as_bytes())
                     });
                     if fresh.is_some() && rotated.insert(request, number).is_some() {
                         broken.push(format!(
-                            "A5 two copies hold by request {request} after each has renewed"
+                            "A5 two clones hold the lock of request {request}, although both have rotated their token"
                         ));
                     }
                 }
-                let key = leases.key(live.id);
-                let there = self.server.tokens(self.now, key);
-                let over = node.clock.when(self.now, valid_until.as_micros());
-                let looked = self.ledger.confirm(request, valid_until, self.now);
-                let looked = looked.and_then(|confirmed| {
-                    if confirmed.strict {
-                        self.ledger.outlasts(request, &confirmed, &there, over)?;
+                let key = leases.key(active.id);
+                let on_server = self.server.tokens(self.now, key);
+                let validity_end = node.clock.when(self.now, valid_until.as_micros());
+                let result = self
+                    .ledger
+                    .find_validity_start(request, valid_until, self.now);
+                let result = result.and_then(|confirmed| {
+                    if confirmed.is_strict {
+                        self.ledger.check_token_on_server(
+                            request,
+                            &confirmed,
+                            &on_server,
+                            validity_end,
+                        )?;
                     }
-                    Ok(confirmed.strict)
+                    Ok(confirmed.is_strict)
                 });
-                match looked {
-                    Ok(strict) => held.push((key.to_vec(), strict, request)),
+                match result {
+                    Ok(is_strict) => held.push((key.to_vec(), is_strict, request)),
                     Err(text) => broken.push(format!("{text} (node {number})")),
                 }
             }
         }
-        broken.extend(self.ledger.held_together(&mut held));
-        broken.into_iter().for_each(|text| self.say(text));
+        broken.extend(self.ledger.check_holders(&mut held));
+        broken
+            .into_iter()
+            .for_each(|text| self.report_violation(text));
     }
 
-    /// Everything is dropped and well: every machine must end, and leave nothing.
-    fn wind_up(&mut self) {
-        self.note(|| "everything is dropped and well".to_owned());
+    /// Ends all faults and drops all requests. Checks that every state machine finishes and that no lock stays on the server.
+    fn shut_down(&mut self) {
+        self.log(|| "all faults end, and all requests are dropped".to_owned());
         self.heal();
         for node in 0..self.nodes.len() {
             let (now, true_now, stamp) = (self.local(node), self.now, self.stamp());
             let this = &mut self.nodes[node];
-            for live in std::mem::take(&mut this.leases).into_values() {
-                self.ledger.let_go(live.request, false, stamp, true_now);
-                this.machine.drop_guard(now, live.id);
+            for active in std::mem::take(&mut this.leases).into_values() {
+                self.ledger
+                    .guard_ended(active.request, false, stamp, true_now);
+                this.machine.drop_guard(now, active.id);
             }
             this.machine.close(now);
         }
-        // Longer than every lease, in turns that miss no deadline by much.
+        // Run for longer than any lease, in steps that are small enough to handle deadlines on time.
         for _ in 0..1_500 {
             for node in 0..self.nodes.len() {
                 self.drive(node);
@@ -665,45 +684,47 @@ impl Play {
             {
                 break;
             }
-            self.pass(Duration::from_millis(5));
+            self.advance(Duration::from_millis(5));
         }
         for node in 0..self.nodes.len() {
             let redis = self.nodes[node].machine.redis();
             if !redis.is_finished() {
                 let left = redis.leases().len();
-                self.say(format!("S6 {left} leases of node {node} do not end"));
+                self.report_violation(format!("S6 {left} leases of node {node} do not end"));
             }
         }
-        // The longest, with what made it the only one of its length.
-        self.pass(Duration::from_millis(LEASES.1 + self.report.requests) * 3 / 2);
-        if self.shares {
-            // As long as a place in a queue is kept, and then the key for whoever had it.
-            self.pass(2 * DEFAULT_WAITER_LEASE);
+        // Wait for the longest minimum hold time. The ledger may have added 1 ms per request to make a lease unique.
+        self.advance(Duration::from_millis(LEASE_RANGE_MS.1 + self.report.requests) * 3 / 2);
+        if self.has_shared_locks {
+            // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it, the key stays for another one.
+            self.advance(2 * DEFAULT_WAITER_LEASE);
         }
         let now_ms = self.server.now_ms(self.now);
         self.server.keys.expire(now_ms);
-        // Counters of fences stay for a day.
-        let counts = |key: &[u8]| key.ends_with(b"}:fence");
-        if self.server.keys.iter().any(|(key, _)| !counts(key)) {
-            self.say("S6 a key is left a lease after everything ended".to_owned());
+        // Fence counters stay for a day.
+        let is_counter = |key: &[u8]| key.ends_with(b"}:fence");
+        if self.server.keys.iter().any(|(key, _)| !is_counter(key)) {
+            self.report_violation(
+                "S6 a key still exists one lease after all requests ended".to_owned(),
+            );
         }
     }
 
-    /// Whether a rule was broken, here or on the wire.
-    fn is_broken(&mut self) -> bool {
+    /// Moves the violations of the ledger to the report, and returns whether the report has any.
+    fn has_violations(&mut self) -> bool {
         for text in std::mem::take(&mut self.ledger.violations) {
-            self.say(text);
+            self.report_violation(text);
         }
         !self.report.violations.is_empty()
     }
 
-    fn say(&mut self, text: String) {
-        self.note(|| format!("VIOLATION {text}"));
+    fn report_violation(&mut self, text: String) {
+        self.log(|| format!("VIOLATION {text}"));
         let now = self.now;
         self.report.violations.push(format!("{now:?} {text}"));
     }
 
-    fn note(&mut self, line: impl FnOnce() -> String) {
+    fn log(&mut self, line: impl FnOnce() -> String) {
         if self.recording {
             let _ = writeln!(self.report.trace, "{:?} {}", self.now, line());
         }

@@ -1,4 +1,4 @@
-//! Replies and pushes as bytes, through `redis-protocol`.
+//! Encodes replies and pushes with `redis-protocol`.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,6 @@ use redis_protocol::{resp2, resp3};
 use crate::keys::Reply;
 use crate::tracking::Push;
 
-/// Puts a reply into bytes.
 pub(crate) fn encode(reply: &Reply, resp3: bool) -> Vec<u8> {
     if resp3 {
         encode_resp3(reply)
@@ -34,13 +33,13 @@ fn resp2_frame(reply: &Reply) -> OwnedFrame {
         Reply::Int(n) => OwnedFrame::Integer(*n),
         Reply::Bulk(bytes) => OwnedFrame::BulkString(bytes.clone()),
         Reply::Error(text) => OwnedFrame::Error(text.clone()),
-        Reply::Greeting(pairs) => OwnedFrame::Array(
+        Reply::Hello(pairs) => OwnedFrame::Array(
             pairs
                 .iter()
-                .flat_map(|(key, value)| [bulk(key), greeting_value(value)])
+                .flat_map(|(key, value)| [bulk(key), hello_value(value)])
                 .collect(),
         ),
-        Reply::Many(inside) => OwnedFrame::Array(inside.iter().map(resp2_frame).collect()),
+        Reply::Array(items) => OwnedFrame::Array(items.iter().map(resp2_frame).collect()),
         Reply::Map(pairs) => {
             let words = pairs.iter().flat_map(|(key, value)| [key, value]);
             OwnedFrame::Array(words.map(|word| bulk(word)).collect())
@@ -49,8 +48,8 @@ fn resp2_frame(reply: &Reply) -> OwnedFrame {
     }
 }
 
-/// A number goes as a number.
-fn greeting_value(value: &str) -> OwnedFrame {
+/// Encodes a value of the `HELLO` reply as an integer if possible, otherwise as a string.
+fn hello_value(value: &str) -> OwnedFrame {
     match value.parse() {
         Ok(number) => OwnedFrame::Integer(number),
         Err(_) => OwnedFrame::BulkString(value.as_bytes().to_vec()),
@@ -69,7 +68,7 @@ fn encode_resp3(reply: &Reply) -> Vec<u8> {
         attributes: None,
     };
     let frame = match reply {
-        // Every second reply is one of these, and there is only one way to write them.
+        // A fast path: these replies are very common, and have only one encoding.
         Reply::Ok => return b"+OK\r\n".to_vec(),
         Reply::Null => return b"_\r\n".to_vec(),
         Reply::Simple(text) => simple(text),
@@ -82,8 +81,8 @@ fn encode_resp3(reply: &Reply) -> Vec<u8> {
             data: text.clone(),
             attributes: None,
         },
-        Reply::Greeting(pairs) => {
-            // Pair by pair: a map of that library has no order, and a run must repeat to the byte.
+        Reply::Hello(pairs) => {
+            // Encoded by hand, because the maps of `redis-protocol` are unordered and a seed must always produce the same bytes.
             let mut out = String::with_capacity(128);
             let _ = write!(out, "%{}\r\n", pairs.len());
             for (key, value) in pairs.iter() {
@@ -95,9 +94,9 @@ fn encode_resp3(reply: &Reply) -> Vec<u8> {
             }
             return out.into_bytes();
         }
-        Reply::Many(inside) => {
-            let mut out = format!("*{}\r\n", inside.len()).into_bytes();
-            inside
+        Reply::Array(items) => {
+            let mut out = format!("*{}\r\n", items.len()).into_bytes();
+            items
                 .iter()
                 .for_each(|reply| out.extend(encode_resp3(reply)));
             return out;
@@ -122,7 +121,7 @@ fn encode_resp3(reply: &Reply) -> Vec<u8> {
     out
 }
 
-/// Puts what a connection is told without asking into bytes. Only RESP3 has a form for it.
+/// Encodes a notification. Only RESP3 has pushes.
 pub(crate) fn encode_push(push: &Push) -> Vec<u8> {
     use resp3::types::{OwnedFrame as Frame, Resp3Frame as _};
 

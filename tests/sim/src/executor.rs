@@ -7,7 +7,7 @@ use std::task::{Context, Wake, Waker};
 
 use tenure_core::rng::Rng;
 
-/// Which client a task belongs to: it does not run while that client is paused.
+/// The client that a task belongs to, if any. The task does not run while this client is paused.
 pub(crate) type Owner = Option<usize>;
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -81,13 +81,13 @@ impl Executor {
         }
     }
 
-    /// Drops the tasks of a client: its process has died.
+    /// Drops the tasks of a client whose process was killed.
     pub(crate) fn kill(&mut self, client: usize) {
         let dead = self
             .tasks
             .iter_mut()
             .filter(|task| task.as_ref().is_some_and(|task| task.owner == Some(client)));
-        // Dropped outside the iteration's borrow of a single task: a drop may wake others.
+        // Remove all tasks before dropping them, because a drop may wake other tasks.
         let dead: Vec<_> = dead.map(Option::take).collect();
         drop(dead);
     }

@@ -1,81 +1,105 @@
-//! The scripts of a fair queue, as their text says: written anew and not with what the client has for them, since the one is
-//! compared with the other.
+//! The scripts for fair locks, translated from Lua. This module shares no logic with the client, because tests compare the two.
 
 use tenure_core::time::Tick;
 
-use crate::keys::{Held, Keys, Reply, Scores, ServerModel, number};
-use crate::mint::Minting;
+use crate::fence::NextFence;
+use crate::keys::{Keys, Reply, Scores, ServerModel, Value, number};
 use crate::server::{Server, ServerMode};
 use crate::shared::{Holders, is_lock};
 
 const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
-/// The keys of a script, and what it has done so far.
-pub(crate) struct Run<'a> {
+/// One execution of a script.
+pub(crate) struct ScriptRun<'a> {
     pub(crate) server: &'a mut Server,
     pub(crate) keys: &'a [Vec<u8>],
     now_us: u64,
-    /// It has written: then a server that is full lets it go on.
+    /// The script has written something. From then on, it may continue even if the server is out of memory.
     pub(crate) wrote: bool,
 }
 
-pub(crate) type Step<T> = Result<T, Reply>;
+pub(crate) type ScriptResult<T> = Result<T, Reply>;
 
 impl Server {
     /// `ACQUIRE_FAIR`
-    pub(crate) fn take(&mut self, now: Tick, keys: &[Vec<u8>], arguments: &[Vec<u8>]) -> Reply {
-        let ([key, _, _, counter], [value, ms, entry, age, floor, most @ ..]) = (keys, arguments)
+    pub(crate) fn acquire_fair(
+        &mut self,
+        now: Tick,
+        keys: &[Vec<u8>],
+        arguments: &[Vec<u8>],
+    ) -> Reply {
+        let ([key, _, _, counter], [token, ms, entry, waited_us, floor, max_waiters @ ..]) =
+            (keys, arguments)
         else {
-            return Reply::Error("ERR the simulated server wants all of it".to_owned());
+            return Reply::Error(
+                "ERR wrong number of keys or arguments for this script".to_owned(),
+            );
         };
-        let mut run = Run::begin(self, now, keys);
+        let mut run = ScriptRun::begin(self, now, keys);
         run.read(key);
-        let present = match run.server.keys.held(key) {
+        let current = match run.server.keys.stored(key) {
             None => None,
-            Some(Held::Sorted(scores)) if is_lock(scores) => None,
-            Some(Held::Text(value)) => Some(value.clone()),
-            Some(Held::List(_) | Held::Sorted(_)) => return Reply::Int(0),
+            Some(Value::Sorted(scores)) if is_lock(scores) => None,
+            Some(Value::Text(token)) => Some(token.clone()),
+            Some(Value::List(_) | Value::Sorted(_)) => return Reply::Int(0),
         };
-        let (most, limit) = (most.first().and_then(|most| number(most)), most.get(1..));
-        let shares = limit.and_then(<[_]>::split_first);
-        let most = most.filter(|most| *most > 0);
-        let taken = run.take(
-            present,
-            (value, ms),
-            (entry, age, most),
+        let (max_waiters, limit) = (
+            max_waiters
+                .first()
+                .and_then(|max_waiters| number(max_waiters)),
+            max_waiters.get(1..),
+        );
+        let shared_args = limit.and_then(<[_]>::split_first);
+        let max_waiters = max_waiters.filter(|max_waiters| *max_waiters > 0);
+        let result = run.acquire_fair(
+            current,
+            (token, ms),
+            (entry, waited_us, max_waiters),
             (counter, floor),
-            shares,
+            shared_args,
         );
         let wrote = run.wrote;
-        let reply = taken.unwrap_or_else(|reply| reply);
+        let reply = result.unwrap_or_else(|reply| reply);
         match wrote {
-            true => self.after_a_write(reply),
+            true => self.fail_if_injected(reply),
             false => reply,
         }
     }
 
     /// `HAND_OVER`
-    pub(crate) fn pass(&mut self, now: Tick, keys: &[Vec<u8>], arguments: &[Vec<u8>]) -> Reply {
-        let ([key, _, _], [entry, next, age, count, values @ ..]) = (keys, arguments) else {
-            return Reply::Error("ERR the simulated server wants all of it".to_owned());
+    pub(crate) fn hand_over(
+        &mut self,
+        now: Tick,
+        keys: &[Vec<u8>],
+        arguments: &[Vec<u8>],
+    ) -> Reply {
+        let ([key, _, _], [entry, next, waited_us, count, tokens @ ..]) = (keys, arguments) else {
+            return Reply::Error(
+                "ERR wrong number of keys or arguments for this script".to_owned(),
+            );
         };
-        let mut run = Run::begin(self, now, keys);
+        let mut run = ScriptRun::begin(self, now, keys);
         run.read(key);
-        let present = match run.server.keys.held(key) {
-            Some(Held::Text(value)) => Some(value.clone()),
+        let current = match run.server.keys.stored(key) {
+            Some(Value::Text(token)) => Some(token.clone()),
             _ => None,
         };
-        let holding = number(count).and_then(|count| usize::try_from(count).ok());
-        let passed = run.pass(present, entry, (next, age), (holding.unwrap_or(0), values));
-        let reply = passed.unwrap_or_else(|reply| reply);
-        self.after_a_write(reply)
+        let holding_count = number(count).and_then(|count| usize::try_from(count).ok());
+        let result = run.hand_over(
+            current,
+            entry,
+            (next, waited_us),
+            (holding_count.unwrap_or(0), tokens),
+        );
+        let reply = result.unwrap_or_else(|reply| reply);
+        self.fail_if_injected(reply)
     }
 }
 
-impl<'a> Run<'a> {
-    pub(crate) fn begin(server: &'a mut Server, now: Tick, keys: &'a [Vec<u8>]) -> Run<'a> {
+impl<'a> ScriptRun<'a> {
+    pub(crate) fn begin(server: &'a mut Server, now: Tick, keys: &'a [Vec<u8>]) -> ScriptRun<'a> {
         let now_us = server.clock.read(now);
-        Run {
+        ScriptRun {
             server,
             keys,
             now_us,
@@ -83,35 +107,35 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn take(
+    fn acquire_fair(
         &mut self,
-        mut present: Option<Vec<u8>>,
-        (value, ms): (&[u8], &[u8]),
-        (entry, age, most): (&[u8], &[u8], Option<i64>),
+        mut current: Option<Vec<u8>>,
+        (token, ms): (&[u8], &[u8]),
+        (entry, waited_us, max_waiters): (&[u8], &[u8], Option<i64>),
         (counter, floor): (&[u8], &[u8]),
-        shares: Option<(&Vec<u8>, &[Vec<u8>])>,
-    ) -> Step<Reply> {
-        self.purge()?;
-        let mut holders = self.holders_without(shares.map_or(&[], |(_, earlier)| earlier))?;
+        shared_args: Option<(&Vec<u8>, &[Vec<u8>])>,
+    ) -> ScriptResult<Reply> {
+        self.remove_expired_waiters()?;
+        let mut holders = self.holders_without(shared_args.map_or(&[], |(_, earlier)| earlier))?;
         let first = self.first()?;
-        let ticket = self.ticket(entry, age)?;
-        let own = passed_value(entry);
-        let given = holders.is_some() && {
-            let there = self.server.keys.scores(&self.keys[0])?;
-            there.contains_key(value) || own.is_some_and(|own| there.contains_key(own))
+        let ticket = self.ticket(entry, waited_us)?;
+        let own = hand_over_token(entry);
+        let was_admitted = holders.is_some() && {
+            let members = self.server.keys.scores(&self.keys[0])?;
+            members.contains_key(token) || own.is_some_and(|own| members.contains_key(own))
         };
-        let passed_on = given || present.is_some() && present.as_deref() == own;
+        let was_handed_over = was_admitted || current.is_some() && current.as_deref() == own;
         let is_first = match &first {
             None => true,
             Some((other, before)) => other == entry || (!entry.is_empty() && ticket < *before),
         };
-        let has_room = present.is_none()
-            && match (&holders, shares) {
+        let has_room = current.is_none()
+            && match (&holders, shared_args) {
                 (None, _) => true,
                 (Some(holders), Some((limit, _))) => holders.have_room(limit),
                 (Some(_), None) => false,
             };
-        if passed_on || (has_room && is_first) {
+        if was_handed_over || (has_room && is_first) {
             let mut fence = 1;
             let common = holders.take().and_then(|holders| holders.fence);
             if !floor.is_empty() {
@@ -119,25 +143,25 @@ impl<'a> Run<'a> {
                     let floor = number(floor).and_then(|floor| u64::try_from(floor).ok());
                     floor.is_some_and(|floor| *common > floor)
                 };
-                let minted = match common.filter(is_above) {
+                let issued = match common.filter(is_above) {
                     Some(common) => common,
-                    None => self.mint_for(counter, floor)?,
+                    None => self.issue_fence(counter, floor)?,
                 };
-                fence = i64::try_from(minted).unwrap_or(i64::MAX);
+                fence = i64::try_from(issued).unwrap_or(i64::MAX);
             }
-            let Some((limit, _)) = shares else {
-                self.set(value, ms)?;
+            let Some((limit, _)) = shared_args else {
+                self.set(token, ms)?;
                 self.leave(entry)?;
                 return Ok(Reply::Int(fence));
             };
-            if present.is_some() {
+            if current.is_some() {
                 self.wrote = true;
                 self.server.keys.remove(&self.keys[0]);
             }
             let ms = number(ms).and_then(|ms| u64::try_from(ms).ok());
-            self.add(value, ms.unwrap_or_default(), limit)?;
-            if let Some(own) = own.filter(|_| given) {
-                self.take_out(own)?;
+            self.add(token, ms.unwrap_or_default(), limit)?;
+            if let Some(own) = own.filter(|_| was_admitted) {
+                self.remove_member(own)?;
             }
             self.leave(entry)?;
             if !floor.is_empty() {
@@ -146,13 +170,13 @@ impl<'a> Run<'a> {
             self.admit()?;
             return Ok(Reply::Int(fence));
         }
-        if present.is_none()
+        if current.is_none()
             && holders.is_none()
             && let Some((head, _)) = first
         {
-            present = Some(self.pass_to(&head)?);
+            current = Some(self.hand_over_to(&head)?);
         }
-        let full = !entry.is_empty() && self.is_full(entry, most)?;
+        let full = !entry.is_empty() && self.is_full(entry, max_waiters)?;
         if !entry.is_empty() && !full {
             self.join(entry, ticket)?;
         }
@@ -161,90 +185,93 @@ impl<'a> Run<'a> {
         let ttl = self.server.keys.pttl(key, self.now_us / 1_000);
         if holders.is_some() && !full {
             let first = match self.server.keys.holders(key, b"1") {
-                Reply::Many(first) => first,
+                Reply::Array(first) => first,
                 _ => Vec::new(),
             };
-            return Ok(Reply::Many([first, vec![Reply::Int(-1)]].concat()));
+            return Ok(Reply::Array([first, vec![Reply::Int(-1)]].concat()));
         }
-        let mut reply = vec![Reply::Bulk(present.unwrap_or_default()), ttl];
+        let mut reply = vec![Reply::Bulk(current.unwrap_or_default()), ttl];
         reply.extend(full.then_some(Reply::Int(1)));
-        Ok(Reply::Many(reply))
+        Ok(Reply::Array(reply))
     }
 
-    /// Who holds a lock that several hold, without these attempts.
-    fn holders_without(&mut self, earlier: &[Vec<u8>]) -> Step<Option<Holders>> {
-        if let Some(Held::Sorted(_)) = self.server.keys.held(&self.keys[0]) {
+    /// Removes the tokens of `earlier` attempts from a shared lock, and returns its remaining holders.
+    fn holders_without(&mut self, earlier: &[Vec<u8>]) -> ScriptResult<Option<Holders>> {
+        if let Some(Value::Sorted(_)) = self.server.keys.stored(&self.keys[0]) {
             for token in earlier {
-                self.take_out(token)?;
+                self.remove_member(token)?;
             }
         }
         self.holders()
     }
 
-    fn mint_for(&mut self, counter: &[u8], floor: &[u8]) -> Step<u64> {
+    fn issue_fence(&mut self, counter: &[u8], floor: &[u8]) -> ScriptResult<u64> {
         self.read(counter);
-        let Minting { fence, kept } = self.server.minting(self.now_us, counter, floor)?;
-        self.may_grow()?;
+        let NextFence {
+            fence,
+            counter_expires,
+        } = self.server.next_fence(self.now_us, counter, floor)?;
+        self.check_memory()?;
         let digits = fence.to_string().into_bytes();
         self.server
             .keys
-            .put(counter, Held::Text(digits), Some(kept));
+            .put(counter, Value::Text(digits), Some(counter_expires));
         Ok(fence)
     }
 
-    fn pass(
+    fn hand_over(
         &mut self,
-        present: Option<Vec<u8>>,
+        current: Option<Vec<u8>>,
         entry: &[u8],
-        (next, age): (&[u8], &[u8]),
-        (holding, values): (usize, &[Vec<u8>]),
-    ) -> Step<Reply> {
-        self.purge()?;
+        (next, waited_us): (&[u8], &[u8]),
+        (holding_count, tokens): (usize, &[Vec<u8>]),
+    ) -> ScriptResult<Reply> {
+        self.remove_expired_waiters()?;
         self.leave(entry)?;
-        let own = passed_value(entry);
-        let is_shared = match self.server.keys.held(&self.keys[0]) {
-            Some(Held::Sorted(scores)) => is_lock(scores),
+        let own = hand_over_token(entry);
+        let is_shared = match self.server.keys.stored(&self.keys[0]) {
+            Some(Value::Sorted(scores)) => is_lock(scores),
             _ => false,
         };
-        let mut held = false;
+        let mut was_held = false;
         if is_shared {
             if let Some(own) = own {
-                self.take_out(own)?;
+                self.remove_member(own)?;
             }
-            for (at, value) in values.iter().enumerate() {
-                held |= self.take_out(value)? && at < holding;
+            for (at, token) in tokens.iter().enumerate() {
+                was_held |= self.remove_member(token)? && at < holding_count;
             }
         }
         if !next.is_empty() {
-            let ticket = self.ticket(next, age)?;
+            let ticket = self.ticket(next, waited_us)?;
             self.join(next, ticket)?;
         }
         if is_shared && self.holders()?.is_some() {
             self.admit()?;
-            return Ok(Reply::Int(i64::from(held)));
+            return Ok(Reply::Int(i64::from(was_held)));
         }
-        let is_ours = |present: &Vec<u8>| values.contains(present) || Some(&**present) == own;
-        if is_shared || present.as_ref().is_some_and(is_ours) {
+        let is_ours = |current: &Vec<u8>| tokens.contains(current) || Some(&**current) == own;
+        if is_shared || current.as_ref().is_some_and(is_ours) {
             match self.first()? {
-                Some((head, _)) => drop(self.pass_to(&head)?),
+                Some((head, _)) => drop(self.hand_over_to(&head)?),
                 None => {
                     self.server.keys.remove(&self.keys[0]);
                 }
             }
         }
-        held |= values
+        was_held |= tokens
             .iter()
-            .take(holding)
-            .any(|value| Some(value) == present.as_ref());
-        Ok(Reply::Int(i64::from(held)))
+            .take(holding_count)
+            .any(|token| Some(token) == current.as_ref());
+        Ok(Reply::Int(i64::from(was_held)))
     }
 
     pub(crate) fn now_ms(&self) -> i64 {
         i64::try_from(self.now_us / 1_000).unwrap_or(i64::MAX)
     }
 
-    /// Who does not wait any more is taken out.
-    fn purge(&mut self) -> Step<()> {
+    /// Removes the waiters whose waiter lease has expired.
+    fn remove_expired_waiters(&mut self) -> ScriptResult<()> {
         let (queue, alive) = (&self.keys[1], &self.keys[2]);
         self.read(alive);
         let ms = self.now_ms();
@@ -257,8 +284,8 @@ impl<'a> Run<'a> {
             .try_for_each(|(_, entry)| self.leave(&entry))
     }
 
-    /// Who came first, and when.
-    pub(crate) fn first(&mut self) -> Step<Option<(Vec<u8>, i64)>> {
+    /// Returns the entry and the ticket of the first waiter.
+    pub(crate) fn first(&mut self) -> ScriptResult<Option<(Vec<u8>, i64)>> {
         let queue = &self.keys[1];
         self.read(queue);
         let queue = self.server.keys.scores(queue)?;
@@ -268,31 +295,32 @@ impl<'a> Run<'a> {
         Ok(first.map(|(entry, ticket)| (entry.clone(), *ticket)))
     }
 
-    fn ticket(&mut self, entry: &[u8], age: &[u8]) -> Step<i64> {
+    fn ticket(&mut self, entry: &[u8], waited_us: &[u8]) -> ScriptResult<i64> {
         let queue = &self.keys[1];
         self.read(queue);
-        let was = self.server.keys.scores(queue)?.get(entry).copied();
-        let age = std::str::from_utf8(age)
+        let previous = self.server.keys.scores(queue)?.get(entry).copied();
+        let waited_us = std::str::from_utf8(waited_us)
             .ok()
-            .and_then(|age| age.parse().ok());
-        let ticket = self.now_us.saturating_sub(age.unwrap_or(0));
+            .and_then(|waited_us| waited_us.parse().ok());
+        let ticket = self.now_us.saturating_sub(waited_us.unwrap_or(0));
         let ticket = i64::try_from(ticket).unwrap_or(i64::MAX);
-        Ok(was.map_or(ticket, |was| was.min(ticket)))
+        Ok(previous.map_or(ticket, |previous| previous.min(ticket)))
     }
 
-    /// Whether so many wait that this one, who does not, is not to join them.
-    fn is_full(&mut self, entry: &[u8], most: Option<i64>) -> Step<bool> {
+    /// Returns whether the queue is full and does not already contain `entry`.
+    fn is_full(&mut self, entry: &[u8], max_waiters: Option<i64>) -> ScriptResult<bool> {
         let queue = &self.keys[1];
         self.read(queue);
         let queue = self.server.keys.scores(queue)?;
         let waiting = i64::try_from(queue.len()).unwrap_or(i64::MAX);
-        Ok(!queue.contains_key(entry) && most.is_some_and(|most| waiting >= most))
+        Ok(!queue.contains_key(entry)
+            && max_waiters.is_some_and(|max_waiters| waiting >= max_waiters))
     }
 
-    fn join(&mut self, entry: &[u8], ticket: i64) -> Step<()> {
+    fn join(&mut self, entry: &[u8], ticket: i64) -> ScriptResult<()> {
         let (queue, alive) = (&self.keys[1], &self.keys[2]);
         let until = self.now_ms() + i64::try_from(waiter_lease(entry)).unwrap_or(0);
-        self.may_grow()?;
+        self.check_memory()?;
         self.server.keys.add(queue, entry, ticket)?;
         self.server.keys.add(alive, entry, until)?;
         self.read(alive);
@@ -304,26 +332,26 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    pub(crate) fn leave(&mut self, entry: &[u8]) -> Step<()> {
+    pub(crate) fn leave(&mut self, entry: &[u8]) -> ScriptResult<()> {
         self.wrote = true;
-        self.server.keys.take_out(&self.keys[1], entry)?;
-        self.server.keys.take_out(&self.keys[2], entry)
+        self.server.keys.remove_member(&self.keys[1], entry)?;
+        self.server.keys.remove_member(&self.keys[2], entry)
     }
 
-    /// The key to this waiter, who leaves the queue by it.
-    fn pass_to(&mut self, entry: &[u8]) -> Step<Vec<u8>> {
-        let value = passed_value(entry).unwrap_or_default().to_vec();
+    /// Hands the lock over to a waiter, and removes this waiter from the queue.
+    fn hand_over_to(&mut self, entry: &[u8]) -> ScriptResult<Vec<u8>> {
+        let token = hand_over_token(entry).unwrap_or_default().to_vec();
         self.leave(entry)?;
         let ms = waiter_lease(entry).to_string();
-        self.set(&value, ms.as_bytes())?;
-        Ok(value)
+        self.set(&token, ms.as_bytes())?;
+        Ok(token)
     }
 
-    fn set(&mut self, value: &[u8], ms: &[u8]) -> Step<()> {
-        self.may_grow()?;
+    fn set(&mut self, token: &[u8], ms: &[u8]) -> ScriptResult<()> {
+        self.check_memory()?;
         let set = [
             self.keys[0].clone(),
-            value.to_vec(),
+            token.to_vec(),
             b"PX".to_vec(),
             ms.to_vec(),
         ];
@@ -334,8 +362,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// A server that is full refuses the first write of a script that adds to its data.
-    pub(crate) fn may_grow(&mut self) -> Step<()> {
+    /// If the server is out of memory, it refuses a write that adds data, unless the script has already written something.
+    pub(crate) fn check_memory(&mut self) -> ScriptResult<()> {
         if self.server.server_mode == ServerMode::OutOfMemory && !self.wrote {
             return Err(Reply::Error(OUT_OF_MEMORY.to_owned()));
         }
@@ -344,59 +372,59 @@ impl<'a> Run<'a> {
     }
 
     fn read(&mut self, key: &[u8]) {
-        self.server.keys.note_read(key);
+        self.server.keys.track_read(key);
         if self.server.server_model == ServerModel::Redis7 {
-            // There whatever a script reads counts as all of its keys.
+            // If a script reads any key, Redis 7 tracks all keys of the script.
             let tracking = &mut self.server.keys.tracking;
-            self.keys.iter().for_each(|key| tracking.remember(key));
+            self.keys.iter().for_each(|key| tracking.add_reader(key));
         }
     }
 }
 
 impl Keys {
-    /// A sorted set, empty if there is none.
-    pub(crate) fn scores(&self, key: &[u8]) -> Step<Scores> {
-        match self.entries().get(key).map(|entry| &entry.held) {
+    /// Returns the sorted set in `key`, or an empty set if the key does not exist.
+    pub(crate) fn scores(&self, key: &[u8]) -> ScriptResult<Scores> {
+        match self.entries().get(key).map(|entry| &entry.stored) {
             None => Ok(Scores::new()),
-            Some(Held::Sorted(scores)) => Ok(scores.clone()),
+            Some(Value::Sorted(scores)) => Ok(scores.clone()),
             Some(_) => Err(Keys::wrong_type()),
         }
     }
 
     /// `ZADD key score member`
-    pub(crate) fn add(&mut self, key: &[u8], member: &[u8], score: i64) -> Step<()> {
+    pub(crate) fn add(&mut self, key: &[u8], member: &[u8], score: i64) -> ScriptResult<()> {
         let expires = self.expires(key);
         let mut scores = self.scores(key)?;
         if scores.insert(member.to_vec(), score) != Some(score) {
-            self.put(key, Held::Sorted(scores), expires);
+            self.put(key, Value::Sorted(scores), expires);
         }
         Ok(())
     }
 
     /// `ZREM key member`
-    pub(crate) fn take_out(&mut self, key: &[u8], member: &[u8]) -> Step<()> {
-        self.tracking.look(key);
+    pub(crate) fn remove_member(&mut self, key: &[u8], member: &[u8]) -> ScriptResult<()> {
+        self.tracking.notify_if_expired(key);
         let expires = self.expires(key);
         let mut scores = self.scores(key)?;
         if scores.remove(member).is_some() {
             match scores.is_empty() {
                 true => drop(self.remove(key)),
-                false => self.put(key, Held::Sorted(scores), expires),
+                false => self.put(key, Value::Sorted(scores), expires),
             }
         }
         Ok(())
     }
 
-    /// `PEXPIREAT key ms`, of a time that is still to come.
+    /// `PEXPIREAT key ms`, for a time in the future.
     pub(crate) fn expire_at(&mut self, key: &[u8], at: u64) {
-        if let Some(held) = self.entries().get(key).map(|entry| entry.held.clone()) {
-            self.put(key, held, Some(at));
+        if let Some(stored) = self.entries().get(key).map(|entry| entry.stored.clone()) {
+            self.put(key, stored, Some(at));
         }
     }
 }
 
-/// The value under which the key is passed on to who has this entry.
-fn passed_value(entry: &[u8]) -> Option<&[u8]> {
+/// Returns the token that is written when the lock is handed over to the waiter with this entry.
+fn hand_over_token(entry: &[u8]) -> Option<&[u8]> {
     let blank = entry.iter().position(|byte| *byte == b' ')?;
     Some(&entry[blank + 1..])
 }

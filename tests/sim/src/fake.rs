@@ -1,4 +1,4 @@
-//! The simulated server by itself, so that it can be compared with real ones.
+//! The simulated server without a network, for comparisons with real servers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +11,9 @@ use crate::keys::ServerModel;
 use crate::server::Server;
 use crate::tracking::Push;
 
-/// A simulated server outside of any world: it is handed commands and gives what connections get for them.
+/// A standalone simulated server. It executes commands and returns the bytes that each connection would receive.
 ///
-/// What a [`World`](crate::World) answers its clients with is this; a test that sends the same commands to a real
-/// server and compares shows that the two agree.
+/// A [`World`](crate::World) uses the same server. A test can send the same commands to a real server, and compare the replies.
 ///
 /// ```
 /// use std::time::Duration;
@@ -26,7 +25,7 @@ use crate::tracking::Push;
 /// server.advance(Duration::from_millis(50));
 /// assert_eq!(server.execute(&["GET", "k"]), b"$-1\r\n");
 ///
-/// // A second connection, which is told of what happens to the keys that it has read.
+/// // A second connection, which is notified when a key that it has read changes.
 /// for command in [&["HELLO", "3"][..], &["CLIENT", "TRACKING", "ON"], &["GET", "k"]] {
 ///     server.send(1, command);
 /// }
@@ -37,18 +36,18 @@ use crate::tracking::Push;
 pub struct FakeServer {
     server: Server,
     now: Tick,
-    connections: BTreeMap<usize, Line>,
+    connections: BTreeMap<usize, Connection>,
 }
 
 #[derive(Default)]
-struct Line {
+struct Connection {
     resp3: bool,
-    /// What was sent to it and is not taken.
+    /// Bytes that the server has sent and `received` has not returned yet.
     down: Vec<u8>,
 }
 
 impl FakeServer {
-    /// An empty server. Every connection speaks RESP2 until `HELLO 3`.
+    /// Creates an empty server. Every connection uses RESP2 until it sends `HELLO 3`.
     pub fn new(server_model: ServerModel) -> FakeServer {
         FakeServer {
             server: Server::new(
@@ -60,7 +59,7 @@ impl FakeServer {
         }
     }
 
-    /// Sets its wall clock, which is at one second otherwise: what expires at a time by it does so by the new one.
+    /// Sets the wall clock, which starts at 1 s. Existing keys keep their absolute expiry times.
     ///
     /// ```
     /// use std::time::Duration;
@@ -74,68 +73,69 @@ impl FakeServer {
         self.server.clock = Clock::new(self.now, unix, 0);
     }
 
-    /// Lets time pass. Keys expire; who is to be told of it is told when they are come across, or by
+    /// Advances the time. The server sends the notification for an expired key only when a command accesses the key, or in
     /// [`find_expired`](FakeServer::find_expired).
     pub fn advance(&mut self, time: Duration) {
         self.now = self.now + time;
     }
 
-    /// Executes a command and gives the bytes of the reply, with everything else that connection 0 was told.
+    /// Executes a command on connection 0. Returns the encoded reply, together with any pushes for this connection.
     pub fn execute<A: AsRef<[u8]>>(&mut self, words: &[A]) -> Vec<u8> {
         self.send(0, words);
         self.received(0)
     }
 
-    /// Executes a command that comes on this connection, which is new if no other has come on it.
+    /// Executes a command on `connection`. The first command opens the connection.
     pub fn send<A: AsRef<[u8]>>(&mut self, connection: usize, words: &[A]) {
         let words: Vec<Vec<u8>> = words.iter().map(|word| word.as_ref().to_vec()).collect();
-        let line = self.connections.entry(connection).or_default();
-        let (now, resp3) = (self.now, &mut line.resp3);
+        let state = self.connections.entry(connection).or_default();
+        let (now, resp3) = (self.now, &mut state.resp3);
         let reply = self.server.execute(now, connection, &words, resp3);
-        let late = self.server.keys.tracking.take_late();
-        self.tell();
-        let line = self.connections.entry(connection).or_default();
-        line.down.extend(encode(&reply, line.resp3));
+        let late = self.server.keys.tracking.take_after_reply();
+        self.send_notifications();
+        let state = self.connections.entry(connection).or_default();
+        state.down.extend(encode(&reply, state.resp3));
         self.send_pushes(late);
     }
 
-    /// What this connection was sent since the last time: replies and pushes, in order.
+    /// Returns the replies and pushes that `connection` has received since the last call, in order.
     pub fn received(&mut self, connection: usize) -> Vec<u8> {
-        let line = self.connections.get_mut(&connection);
-        line.map(|line| std::mem::take(&mut line.down))
+        let state = self.connections.get_mut(&connection);
+        state
+            .map(|state| std::mem::take(&mut state.down))
             .unwrap_or_default()
     }
 
-    /// A connection ends.
+    /// Closes a connection.
     pub fn close(&mut self, connection: usize) {
         self.connections.remove(&connection);
         self.server.keys.tracking.turn_off(connection);
     }
 
-    /// The server looks for keys that have expired, as real ones do ten times a second.
+    /// Removes expired keys and sends their notifications. Real servers do this ten times per second.
     pub fn find_expired(&mut self) {
         let now_ms = self.server.now_ms(self.now);
         self.server.keys.sweep(now_ms);
-        self.tell();
+        self.send_notifications();
     }
 
-    /// What `CONFIG GET` gives for this name.
+    /// Sets the value that `CONFIG GET` returns for `name`.
     pub fn configure(&mut self, name: &str, value: &str) {
         let settings = &mut self.server.settings;
         settings.insert(name.to_owned(), value.to_owned());
     }
 
-    fn tell(&mut self) {
-        let pushes = self.server.keys.tracking.take_early();
+    fn send_notifications(&mut self) {
+        let pushes = self.server.keys.tracking.take_before_reply();
         self.send_pushes(pushes);
     }
 
     fn send_pushes(&mut self, pushes: Vec<Push>) {
         for push in pushes {
-            if let Some(line) = self.connections.get_mut(&push.to)
-                && line.resp3
+            if let Some(state) = self.connections.get_mut(&push.to)
+                && state.resp3
             {
-                line.down.extend(encode_push(&push));
+                state.down.extend(encode_push(&push));
             }
         }
     }
@@ -144,7 +144,7 @@ impl FakeServer {
 impl std::fmt::Debug for FakeServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FakeServer")
-            .field("dialect", &self.server.server_model)
+            .field("server_model", &self.server.server_model)
             .field("connections", &self.connections.len())
             .finish_non_exhaustive()
     }

@@ -1,10 +1,9 @@
-//! Random histories: clients that do everything a user can, while a nemesis does everything that can go wrong.
+//! Random histories: clients make random calls, while other tasks inject random faults.
 //!
-//! A history is its seed: world, clients, faults and what every task does are drawn from it, so that a violation is
-//! replayed by its number.
+//! The seed determines the server, the clients, the faults and the actions of every task. So the seed is enough to reproduce a violation.
 
 mod clients;
-mod nemesis;
+mod faults;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,42 +15,41 @@ use tenure_core::config::DEFAULT_WAITER_LEASE;
 use tenure_core::rng::Rng;
 use tenure_core::time::Tick;
 
-use crate::checker::{Assumption, Assumptions, Checker, Want};
+use crate::checker::{Assumption, Assumptions, Checker, RequestSpec};
 use crate::keys::ServerModel;
 use crate::machine::{Client, ServerHandle};
 use crate::world::{Counts, Sim, World};
 pub(crate) use clients::{sharing, waiter_lease};
-pub use nemesis::{Fault, faults};
+pub use faults::{Fault, faults};
 
-/// The least number of events of a history, without those of the checker itself.
-pub const LEAST_EVENTS: u64 = 200;
-/// The least number of clients.
-pub const LEAST_CLIENTS: usize = 2;
-/// One history in so many is a long one.
-const LONG: u64 = 50;
-/// One in so many has nothing but outages, so that what they cost can be judged; another one nothing that could delay or lose
-/// what the server tells, so that this can.
-const MEASURED: u64 = 12;
-/// Of so many histories one has a server with one replica, and one with two.
-const REPLICATED: u64 = 6;
-/// In one of so many histories some of the requests are for locks that several can hold.
-const SHARED: u64 = 3;
-/// How long these take to receive what is written, in milliseconds of a long history.
-const LAG: u64 = 40;
-/// What a fresh client may need more than one lease to get a name once everything is well.
-const GRACE: Duration = Duration::from_secs(3);
-/// No task of a history can be busy for so long.
-const STUCK: Duration = Duration::from_secs(60);
+/// The minimum number of events in a history, without those of the checker.
+pub const MIN_EVENTS: u64 = 200;
+/// The minimum number of clients in a history.
+pub const MIN_CLIENTS: usize = 2;
+/// One in this many histories is long.
+const LONG_ONE_IN: u64 = 50;
+/// One in this many histories is of [`Kind::Outages`], and one is of [`Kind::Notifications`].
+const TIMING_CHECKS_ONE_IN: u64 = 12;
+/// One in this many histories has one replica, and one has two replicas.
+const REPLICATED_ONE_IN: u64 = 6;
+/// One in this many histories has requests for shared locks.
+const SHARED_ONE_IN: u64 = 3;
+/// The maximum lag of a replica in milliseconds, before scaling by [`TimeScale`].
+const MAX_LAG_MS: u64 = 40;
+/// The time that clients get to recover after all faults have ended.
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
+/// A task that runs for this long counts as stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
 
-/// What a history led to.
+/// The result of a history.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Report {
-    /// What was broken, if anything.
+    /// The violations that were found.
     pub violations: Vec<String>,
-    /// What happened in the world: deliveries, timers, polls. The checker's own looks are not counted.
+    /// The number of deliveries, timers and polls, without those of the checker.
     pub events: u64,
-    /// Machines that a client ran on.
+    /// The number of client machines.
     pub clients: usize,
     /// Commands that the server executed or refused.
     pub commands: u64,
@@ -59,33 +57,33 @@ pub struct Report {
     pub requests: u64,
     /// Requests that were granted.
     pub grants: u64,
-    /// Holds that were lost.
+    /// Locks that were lost.
     pub losses: u64,
-    /// Grants of fair requests in their turn, and of others while fair ones stood in the queue.
-    pub turns_and_overtakings: (u64, u64),
-    /// Writes that all replicas have confirmed that had to, and writes they have not.
-    pub confirmed_and_not: (u64, u64),
+    /// How many fair requests were granted, and how many other requests overtook a queue.
+    pub fair_grants_and_overtakes: (u64, u64),
+    /// How many writes the required replicas have confirmed, and how many they have not.
+    pub confirmed_and_unconfirmed: (u64, u64),
     /// How often each fault was injected.
     pub faults: BTreeMap<Fault, u64>,
-    /// What the faults led to in the network and the server.
+    /// The effects of the faults on the network and the server.
     pub counts: Counts,
     /// Everything that happened, if it was recorded.
     pub trace: String,
 }
 
 impl Report {
-    /// What a history lacks that shows anything, if it was played to its end.
-    pub fn lacks(&self) -> Option<String> {
-        let small = self.clients < LEAST_CLIENTS || self.events < LEAST_EVENTS;
+    /// Returns a message if the history found no violation, but had too few clients, events or faults to be a useful test.
+    pub fn too_small(&self) -> Option<String> {
+        let small = self.clients < MIN_CLIENTS || self.events < MIN_EVENTS;
         ((small || self.faults.is_empty()) && self.violations.is_empty()).then(|| {
             let (clients, events) = (self.clients, self.events);
             let faults: u64 = self.faults.values().sum();
-            format!("too little: {clients} clients, {events} events, {faults} faults")
+            format!("the history is too small: {clients} clients, {events} events, {faults} faults")
         })
     }
 }
 
-/// What the tasks of a history share.
+/// The state that the tasks of a history share.
 #[derive(Clone)]
 struct SharedHistory {
     world: World,
@@ -94,69 +92,68 @@ struct SharedHistory {
     kind: Kind,
     /// How many replicas the server has.
     replicas: u8,
-    /// Some requests are for locks that several can hold.
-    shares: bool,
-    /// Nothing goes wrong that can lose what a server tells, and nobody notice.
-    told: bool,
+    has_shared_locks: bool,
+    /// No fault can drop a notification without the client noticing.
+    notifications_are_reliable: bool,
     names: usize,
-    pace: Pace,
+    scale: TimeScale,
     clients: Arc<Mutex<Vec<Client>>>,
     running: Arc<Mutex<Running>>,
     /// How far the server's clock was stepped back, in milliseconds.
-    behind: Arc<Mutex<i64>>,
-    /// How often the checker looked.
-    looks: Arc<AtomicU64>,
-    /// Until when faults go on; then everything is well.
+    clock_behind_ms: Arc<Mutex<i64>>,
+    /// The number of periodic calls of `Checker::probe`.
+    probes: Arc<AtomicU64>,
+    /// No new faults or requests start after this time.
     until: Arc<Mutex<Duration>>,
 }
 
-/// What goes wrong in a history.
+/// Which faults a history has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Anything.
+    /// All faults are possible.
     Any,
-    /// Nothing but outages.
+    /// Only outages, so that the checker can test which of them a lock survives.
     Outages,
-    /// Nothing that could delay or lose what a server tells.
-    Waking,
+    /// Only the faults in `NOTIFICATION_FAULTS`, so that the checker can test how fast clients react.
+    Notifications,
 }
 
-/// How fast a history lives: everything that takes time is drawn in proportion.
+/// Scales the durations of a history.
 #[derive(Clone, Copy, Debug)]
-struct Pace {
-    /// Of the times of a long history, which has leases of up to four seconds.
+struct TimeScale {
+    /// A long history has 100 percent, and leases of up to 4 s.
     percent: u32,
     leases: (Duration, Duration),
     until: Duration,
 }
 
-impl Pace {
-    /// Most histories are short, so that many can be run: a few leases one after another show almost everything. What
-    /// shows only in the long run is left to the few long ones.
-    fn draw(below: &mut impl FnMut(u64) -> u64) -> Pace {
-        let long = below(LONG) == 0;
+impl TimeScale {
+    /// Chooses a random scale. Most histories are short, because a few leases in a row reveal most defects. The rare long histories find
+    /// defects that need more time.
+    fn draw(below: &mut impl FnMut(u64) -> u64) -> TimeScale {
+        let long = below(LONG_ONE_IN) == 0;
         let percent = if long { 100 } else { 10 + below(31) as u32 };
-        let (least, most, until) = match (long, below(3)) {
+        let (min, max, until) = match (long, below(3)) {
             (true, 0) => (300, 900, 4_000 + below(8_000)),
             (true, _) => (500, 4_000, 4_000 + below(8_000)),
             (false, 0) => (300, 900, 1_000 + below(1_500)),
             (false, _) => (500, 3_000, 1_000 + below(1_500)),
         };
-        let pace = Pace {
+        let scale = TimeScale {
             percent,
             leases: (Duration::ZERO, Duration::ZERO),
             until: Duration::ZERO,
         };
-        Pace {
-            leases: (pace.ms(least), pace.ms(most)),
-            until: pace.ms(until),
-            ..pace
+        TimeScale {
+            leases: (scale.ms(min), scale.ms(max)),
+            until: scale.ms(until),
+            ..scale
         }
     }
 
-    /// With leases that last long enough for something to be measured by them.
-    fn measured(below: &mut impl FnMut(u64) -> u64) -> Pace {
-        Pace {
+    /// Chooses a scale whose leases are long enough for the checks of outages and notifications.
+    fn for_timing_checks(below: &mut impl FnMut(u64) -> u64) -> TimeScale {
+        TimeScale {
             percent: 50,
             leases: (
                 Duration::from_millis(600),
@@ -166,13 +163,13 @@ impl Pace {
         }
     }
 
-    /// So many milliseconds of a long history.
-    fn ms(self, long: u64) -> Duration {
-        Duration::from_millis(long) * self.percent / 100
+    /// Scales a duration that is given in milliseconds.
+    fn ms(self, millis: u64) -> Duration {
+        Duration::from_millis(millis) * self.percent / 100
     }
 
-    /// The longest lease there can be: the checker makes each one unique, if need be by making it longer.
-    fn longest(self) -> Duration {
+    /// Returns an upper bound for leases. The checker may lengthen a lease to make it unique.
+    fn longest_lease(self) -> Duration {
         self.leases.1 + Duration::from_secs(1)
     }
 }
@@ -184,19 +181,19 @@ struct Running {
     next: u64,
 }
 
-/// Says that a task has ended, also when its process was killed.
-struct Busy {
-    stage: SharedHistory,
+/// Marks a task as ended when it is dropped. This also works if the process is killed.
+struct TaskGuard {
+    history: SharedHistory,
     id: u64,
 }
 
-/// Runs the history of a seed. With `record` it writes down what happens.
+/// Runs the history of `seed`. If `record` is set, the report contains a trace.
 pub fn run(seed: u64, record: bool) -> Report {
     let mut sim = Sim::new(seed);
     if record {
         sim.record();
     }
-    let result = catch_unwind(AssertUnwindSafe(|| play(&mut sim, seed)));
+    let result = catch_unwind(AssertUnwindSafe(|| run_history(&mut sim, seed)));
     let mut report = match result {
         Ok(report) => report,
         Err(panic) => {
@@ -206,8 +203,8 @@ pub fn run(seed: u64, record: bool) -> Report {
                 .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
                 .unwrap_or_default();
             Report {
-                violations: vec![format!("a panic: {text}")],
-                events: sim.happened(),
+                violations: vec![format!("panic: {text}")],
+                events: sim.event_count(),
                 ..Report::default()
             }
         }
@@ -216,8 +213,8 @@ pub fn run(seed: u64, record: bool) -> Report {
     report
 }
 
-fn play(sim: &mut Sim, seed: u64) -> Report {
-    // Not the world's: that one goes on while tasks run.
+fn run_history(sim: &mut Sim, seed: u64) -> Report {
+    // The setup has its own generator, because running tasks advance the generator of the world.
     let mut rng = Rng::new(seed ^ 0x5eed_0f7e_5700);
     let mut below = |bound: u64| rng.next_u64() % bound;
     let world = sim.world();
@@ -227,14 +224,14 @@ fn play(sim: &mut Sim, seed: u64) -> Report {
         ServerModel::Redis7,
     ][below(3) as usize];
     let server = world.server_with_drift("db", server_model, below(40_001) as i64 - 20_000);
-    // Half of the histories keep every assumption but the one about zombies, so that nothing is excused.
+    // About half of the histories keep all assumptions except A7, so that no violation is excused.
     let mut assumed = Assumptions::ALL.without(Assumption::A7);
-    let kind = match below(MEASURED) {
+    let kind = match below(TIMING_CHECKS_ONE_IN) {
         0 => Kind::Outages,
-        1 => Kind::Waking,
+        1 => Kind::Notifications,
         _ => Kind::Any,
     };
-    let loose = below(2) == 0 && kind == Kind::Any;
+    let drops_assumptions = below(2) == 0 && kind == Kind::Any;
     for assumption in [
         Assumption::A1,
         Assumption::A2,
@@ -242,201 +239,209 @@ fn play(sim: &mut Sim, seed: u64) -> Report {
         Assumption::A4,
         Assumption::A6,
     ] {
-        if loose && below(2) == 0 {
+        if drops_assumptions && below(2) == 0 {
             assumed = assumed.without(assumption);
         }
     }
-    if kind == Kind::Waking {
-        // Keys are deleted and replaced, and everybody is told.
+    if kind == Kind::Notifications {
+        // These histories delete and replace keys to cause notifications.
         assumed = assumed.without(Assumption::A3).without(Assumption::A6);
     }
     let checker = Checker::new(&world, &server, assumed);
-    let pace = match kind {
-        Kind::Any => Pace::draw(&mut below),
-        Kind::Outages | Kind::Waking => Pace::measured(&mut below),
+    let scale = match kind {
+        Kind::Any => TimeScale::draw(&mut below),
+        Kind::Outages | Kind::Notifications => TimeScale::for_timing_checks(&mut below),
     };
     match kind {
         Kind::Any => {}
-        Kind::Outages => checker.only_outages(),
-        Kind::Waking => checker.only_waking(),
+        Kind::Outages => checker.check_outages(),
+        Kind::Notifications => checker.check_notifications(),
     }
-    let replicas = match (kind, seed % REPLICATED) {
+    let replicas = match (kind, seed % REPLICATED_ONE_IN) {
         (Kind::Any, extra @ 1..=2) => extra as u8,
         _ => 0,
     };
     for replica in 0..u64::from(replicas) {
-        server.add_replica(pace.ms(1 + (seed / REPLICATED + 30 * replica) % LAG));
+        server.add_replica(scale.ms(1 + (seed / REPLICATED_ONE_IN + 30 * replica) % MAX_LAG_MS));
     }
-    let kinds = nemesis::choose(assumed, replicas > 0, &mut below);
-    let stage = SharedHistory {
+    let kinds = faults::choose(assumed, replicas > 0, &mut below);
+    let history = SharedHistory {
         world: world.clone(),
         server: server.clone(),
         checker: checker.clone(),
         kind,
         replicas,
-        shares: (seed / REPLICATED).is_multiple_of(SHARED),
-        told: kind != Kind::Any || !kinds.contains(&Fault::LoseTracking),
+        has_shared_locks: (seed / REPLICATED_ONE_IN).is_multiple_of(SHARED_ONE_IN),
+        notifications_are_reliable: kind != Kind::Any || !kinds.contains(&Fault::LoseTracking),
         names: 1 + below(3) as usize,
-        pace,
+        scale,
         clients: Arc::default(),
         running: Arc::default(),
-        behind: Arc::default(),
-        looks: Arc::default(),
-        until: Arc::new(Mutex::new(pace.until)),
+        clock_behind_ms: Arc::default(),
+        probes: Arc::default(),
+        until: Arc::new(Mutex::new(scale.until)),
     };
-    for _ in 0..LEAST_CLIENTS as u64 + below(3) {
-        clients::start(&stage);
+    for _ in 0..MIN_CLIENTS as u64 + below(3) {
+        clients::start(&history);
     }
-    let played = stage.clone();
+    let finished = history.clone();
     let faults: Arc<Mutex<BTreeMap<Fault, u64>>> = Arc::default();
     if !assumed.has(Assumption::A2) {
         lock(&faults).insert(Fault::Drift, 1);
     }
-    let counted = Arc::clone(&faults);
+    let fault_counts = Arc::clone(&faults);
     sim.block_on(async move {
         match kind {
-            Kind::Outages => nemesis::start_outages(&stage, &counted),
-            Kind::Waking => nemesis::start(&stage, nemesis::THAT_WAKE.to_vec(), &counted),
+            Kind::Outages => faults::start_outages(&history, &fault_counts),
+            Kind::Notifications => faults::start(
+                &history,
+                faults::NOTIFICATION_FAULTS.to_vec(),
+                &fault_counts,
+            ),
             Kind::Any => {
-                for _ in 0..1 + stage.world.below(2) {
-                    nemesis::start(&stage, kinds.clone(), &counted);
+                for _ in 0..1 + history.world.below(2) {
+                    faults::start(&history, kinds.clone(), &fault_counts);
                 }
             }
         }
-        watch(&stage);
-        stage.all_done().await;
-        while stage.events() < LEAST_EVENTS {
-            // Nothing but silence so far, or everybody has closed.
-            stage.prolong();
-            clients::start(&stage);
-            stage.all_done().await;
+        spawn_probes(&history);
+        history.all_done().await;
+        while history.events() < MIN_EVENTS {
+            // Too little has happened, for example because the network was silent or all clients closed early.
+            history.extend();
+            clients::start(&history);
+            history.all_done().await;
         }
-        nemesis::heal(&stage);
-        if clients::within(&stage.world, STUCK, aftermath(&stage))
+        faults::heal(&history);
+        if clients::within(&history.world, STUCK_AFTER, check_recovery(&history))
             .await
             .is_none()
         {
-            stage
-                .checker
-                .violation("a fresh client is stuck though everything is well".to_owned());
+            history.checker.report_violation(
+                "a new client is stuck although all faults have ended".to_owned(),
+            );
         }
-        stage.checker.finish();
+        history.checker.finish();
     });
     let (grants, losses) = checker.grants_and_losses();
     Report {
         violations: checker.violations(),
-        events: played.events(),
-        clients: played.clients().len(),
+        events: finished.events(),
+        clients: finished.clients().len(),
         commands: server.executed_count(),
         requests: checker.requests(),
         grants,
         losses,
-        turns_and_overtakings: checker.turns_and_overtakings(),
-        confirmed_and_not: checker.confirmed_and_not(),
+        fair_grants_and_overtakes: checker.fair_grants_and_overtakes(),
+        confirmed_and_unconfirmed: checker.confirmed_and_unconfirmed(),
         faults: lock(&faults).clone(),
         counts: world.counts(),
         ..Report::default()
     }
 }
 
-/// Looks at everything at random instants, until nobody else knows the stage any more.
-fn watch(stage: &SharedHistory) {
-    let (world, checker) = (stage.world.clone(), stage.checker.clone());
-    let (pace, looks) = (stage.pace, Arc::clone(&stage.looks));
-    let running = Arc::downgrade(&stage.running);
-    stage.world.clone().spawn(async move {
+/// Spawns a task that calls `Checker::probe` at random times, until the history is dropped.
+fn spawn_probes(history: &SharedHistory) {
+    let (world, checker) = (history.world.clone(), history.checker.clone());
+    let (scale, probes) = (history.scale, Arc::clone(&history.probes));
+    let running = Arc::downgrade(&history.running);
+    history.world.clone().spawn(async move {
         while let Some(running) = running.upgrade() {
-            // In the end there is little to be seen.
+            // Little changes after all tasks have ended, so probe less often.
             let busy = !lock(&running).tasks.is_empty();
             drop(running);
-            let most = pace.ms(if busy { 40 } else { 800 });
-            world.sleep(world.up_to(most)).await;
-            looks.fetch_add(1, Ordering::Relaxed);
+            let max = scale.ms(if busy { 40 } else { 800 });
+            world.sleep(world.up_to(max)).await;
+            probes.fetch_add(1, Ordering::Relaxed);
             checker.probe();
         }
     });
 }
 
-/// Everything is dropped and well: nothing may be left, and whoever comes gets every name.
-async fn aftermath(stage: &SharedHistory) {
-    let world = &stage.world;
-    world.note(|| "everything is well".to_owned());
-    world.sleep(GRACE).await;
-    // Asked now: what lingered has arrived.
+/// Checks that no lock stays on the server, and that a new client can acquire every name. Runs after all tasks and faults have ended.
+async fn check_recovery(history: &SharedHistory) {
+    let world = &history.world;
+    world.log(|| "all faults have ended".to_owned());
+    world.sleep(RECOVERY_TIME).await;
+    // Check this only after the sleep, when all late commands have arrived.
     let clocks = [Assumption::A1, Assumption::A2, Assumption::A3];
-    if stage.checker.assumes(&clocks) && nothing_lingers(stage) {
-        for (key, value, ends) in ours(stage) {
-            // Whoever waited for a shared lock to be free may have left its place, which is handed the key as if it still waited.
-            let was_handed_over = stage.shares && value.starts_with("tn1:w:");
-            if stage.checker.may_cool(&value) || was_handed_over {
+    if history.checker.assumes(&clocks) && can_clean_up_everything(history) {
+        for (key, token, ends) in remaining_tokens(history) {
+            // A former waiter for a shared lock may still be in the queue. The server hands the lock over to it as if it was still waiting.
+            let was_handed_over = history.has_shared_locks && token.starts_with("tn1:w:");
+            if history.checker.may_stay_taken(&token) || was_handed_over {
                 continue;
             }
-            stage.checker.violation(format!(
-                "S6 {key} still has {value} until {ends:?}, {GRACE:?} after everything was well"
+            history.checker.report_violation(format!(
+                "S6 {key} still has {token} until {ends:?}, {RECOVERY_TIME:?} after all faults ended"
             ));
         }
     }
     let client = world.client();
-    let Ok((locks, _)) = clients::connect(stage, &client).await else {
-        stage
-            .checker
-            .violation("nobody can connect though everything is well".to_owned());
+    let Ok((locks, _)) = clients::connect(history, &client).await else {
+        history.checker.report_violation(
+            "a new client cannot connect although all faults have ended".to_owned(),
+        );
         return;
     };
     let lease = Duration::from_secs(1);
-    let mut longest = stage.pace.longest() + stage.pace.ms(nemesis::LATEST);
-    if stage.shares {
-        // Whoever waits for others to stop sharing a lock keeps its place for so long, and then has the key for as long again.
+    let mut longest = history.scale.longest_lease() + history.scale.ms(faults::MAX_COMMAND_DELAY);
+    if history.has_shared_locks {
+        // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it, the key stays for another one.
         longest += 2 * DEFAULT_WAITER_LEASE;
     }
-    for name in 0..stage.names {
+    for name in 0..history.names {
         let name = clients::name(name);
-        let ask = stage
-            .checker
-            .ask(&client, &name, Want::wait(lease, longest + GRACE));
-        ask.begun(false);
-        match locks.lock(&name).options(ask.options()).acquire().await {
+        let checked = history.checker.register(
+            &client,
+            &name,
+            RequestSpec::wait(lease, longest + RECOVERY_TIME),
+        );
+        checked.started(false);
+        match locks.lock(&name).options(checked.options()).acquire().await {
             Ok(lock) => {
-                let guard = ask.acquired(lock);
+                let guard = checked.acquired(lock);
                 if let Err(error) = guard.release().await {
-                    stage
+                    history
                         .checker
-                        .violation(format!("the release of a fresh client failed: {error}"));
+                        .report_violation(format!("the release of a new client failed: {error}"));
                 }
             }
             Err(error) => {
-                let left = stage.server.keys();
-                ask.failed(&error);
-                stage.checker.violation(format!(
-                    "liveness: {name} cannot be had though everything is well: {error}; {left:?}"
+                let left = history.server.keys();
+                checked.failed(&error);
+                history.checker.report_violation(format!(
+                    "liveness: cannot acquire {name} although all faults have ended: {error}; keys: {left:?}"
                 ));
             }
         }
     }
     drop(locks);
     world.sleep(longest + Duration::from_secs(1)).await;
-    for (key, value, ends) in ours(stage) {
-        stage.checker.violation(format!(
-            "S6 {key} still has {value} until {ends:?}, a lease after everything was well"
+    for (key, token, ends) in remaining_tokens(history) {
+        history.checker.report_violation(format!(
+            "S6 {key} still has {token} until {ends:?}, one lease after all faults ended"
         ));
     }
 }
 
-/// What is left of locks: the key, the token, and when its lease ends.
-fn ours(stage: &SharedHistory) -> impl Iterator<Item = (String, String, Option<Tick>)> {
-    let keys = stage.server.keys().into_iter().map(|(key, ..)| key);
+/// Returns the key, the token and the expiry time of each lock on the server.
+fn remaining_tokens(
+    history: &SharedHistory,
+) -> impl Iterator<Item = (String, String, Option<Tick>)> {
+    let keys = history.server.keys().into_iter().map(|(key, ..)| key);
     keys.flat_map(|key| {
-        let tokens = stage.server.tokens(&key).into_iter();
+        let tokens = history.server.tokens(&key).into_iter();
         let tokens = tokens.filter(|(token, _)| token.starts_with(b"tn1:"));
         tokens.map(move |(token, ends)| (key.clone(), token.escape_ascii().to_string(), ends))
     })
 }
 
-/// Whether every key has somebody left who would clear it.
-fn nothing_lingers(stage: &SharedHistory) -> bool {
-    stage.world.counts().zombies == 0
-        && stage.checker.abandoned() == 0
-        && stage.clients().iter().all(|client| !client.is_killed())
+/// Returns whether clients can clean up every token: no command arrived late, no lock was abandoned, and no process was killed.
+fn can_clean_up_everything(history: &SharedHistory) -> bool {
+    history.world.counts().late_commands == 0
+        && history.checker.abandoned() == 0
+        && history.clients().iter().all(|client| !client.is_killed())
 }
 
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -452,56 +457,56 @@ impl SharedHistory {
         lock(&self.running)
     }
 
-    /// A span of up to so many milliseconds of a long history.
-    fn up_to(&self, long: u64) -> Duration {
-        self.world.up_to(self.pace.ms(long))
+    /// Returns a random duration of up to `millis` milliseconds, before scaling.
+    fn up_to(&self, millis: u64) -> Duration {
+        self.world.up_to(self.scale.ms(millis))
     }
 
     fn until(&self) -> Duration {
         *lock(&self.until)
     }
 
-    /// Whether faults go on and requests are made.
-    fn goes_on(&self) -> bool {
+    /// Returns whether new faults and requests may still start.
+    fn is_running(&self) -> bool {
         self.world.now() < self.until()
     }
 
-    fn prolong(&self) {
-        *lock(&self.until) = self.world.now() + self.pace.until;
+    fn extend(&self) {
+        *lock(&self.until) = self.world.now() + self.scale.until;
     }
 
-    /// What has happened, without the looks of the checker: each was woken and polled.
+    /// Returns the number of events without those of the checker. Each probe causes two events: a wake-up and a poll.
     fn events(&self) -> u64 {
-        let looks = self.looks.load(Ordering::Relaxed);
-        self.world.happened().saturating_sub(2 * looks)
+        let probes = self.probes.load(Ordering::Relaxed);
+        self.world.event_count().saturating_sub(2 * probes)
     }
 
-    /// A number that no other has.
-    fn number(&self) -> u64 {
+    fn next_id(&self) -> u64 {
         let mut running = self.running();
         running.next += 1;
         running.next
     }
 
-    fn busy(&self, what: &'static str) -> Busy {
-        let id = self.number();
+    fn task_guard(&self, what: &'static str) -> TaskGuard {
+        let id = self.next_id();
         self.running().tasks.insert(id, what);
-        Busy {
-            stage: self.clone(),
+        TaskGuard {
+            history: self.clone(),
             id,
         }
     }
 
     /// Waits until every task has ended.
     async fn all_done(&self) {
-        let limit = self.world.now() + STUCK;
+        let limit = self.world.now() + STUCK_AFTER;
         loop {
             let busy: Vec<_> = self.running().tasks.values().copied().collect();
             if busy.is_empty() {
                 return;
             }
             if self.world.now() > limit {
-                self.checker.violation(format!("tasks are stuck: {busy:?}"));
+                self.checker
+                    .report_violation(format!("tasks are stuck: {busy:?}"));
                 return;
             }
             self.world.sleep(Duration::from_millis(50)).await;
@@ -509,8 +514,8 @@ impl SharedHistory {
     }
 }
 
-impl Drop for Busy {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
-        self.stage.running().tasks.remove(&self.id);
+        self.history.running().tasks.remove(&self.id);
     }
 }

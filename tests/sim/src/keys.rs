@@ -1,14 +1,14 @@
-//! The keys of a simulated server, and its commands on them.
+//! The keys of a simulated server, and the commands that read and write them.
 
 use std::collections::BTreeMap;
 
 use crate::tracking::Tracking;
 
-/// What a key holds.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Held {
+pub(crate) enum Value {
     Text(Vec<u8>),
-    /// Of so many elements.
+    /// Only the length of a list is stored.
     List(i64),
     Sorted(Scores),
 }
@@ -18,12 +18,12 @@ pub(crate) type Scores = BTreeMap<Vec<u8>, i64>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
-    pub(crate) held: Held,
+    pub(crate) stored: Value,
     /// In milliseconds of the server's wall clock.
     pub(crate) expires: Option<u64>,
 }
 
-/// A reply, before it is put into the version of the protocol that the connection speaks.
+/// A reply before it is encoded as RESP2 or RESP3.
 #[derive(Clone, PartialEq)]
 pub(crate) enum Reply {
     Ok,
@@ -32,12 +32,12 @@ pub(crate) enum Reply {
     Bulk(Vec<u8>),
     Error(String),
     Simple(&'static str),
-    /// HELLO's.
-    Greeting(Box<[(&'static str, &'static str); 4]>),
-    Many(Vec<Reply>),
-    /// An array of twice as many in RESP2.
+    /// The reply to `HELLO`.
+    Hello(Box<[(&'static str, &'static str); 4]>),
+    Array(Vec<Reply>),
+    /// RESP2 encodes a map as a flat array of keys and values.
     Map(Vec<(String, String)>),
-    /// A text for people, which RESP3 marks as such.
+    /// A verbatim string in RESP3, and a bulk string in RESP2.
     Text(String),
 }
 
@@ -50,8 +50,8 @@ impl std::fmt::Debug for Reply {
             Reply::Bulk(bytes) => write!(f, "{:?}", bytes.escape_ascii().to_string()),
             Reply::Error(text) => write!(f, "-{text}"),
             Reply::Simple(text) => f.write_str(text),
-            Reply::Greeting(pairs) => write!(f, "{pairs:?}"),
-            Reply::Many(inside) => write!(f, "{inside:?}"),
+            Reply::Hello(pairs) => write!(f, "{pairs:?}"),
+            Reply::Array(items) => write!(f, "{items:?}"),
             Reply::Map(pairs) => write!(f, "{pairs:?}"),
             Reply::Text(text) => write!(f, "{text:?}"),
         }
@@ -62,7 +62,7 @@ pub(crate) const SYNTAX: &str = "ERR syntax error";
 pub(crate) const NOT_A_NUMBER: &str = "ERR value is not an integer or out of range";
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
-/// Which servers a simulated one behaves like.
+/// The real server that a simulated server imitates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerModel {
     /// Redis 8.6: `SET .. IFEQ`, `DELEX`.
@@ -76,7 +76,7 @@ pub enum ServerModel {
 }
 
 impl ServerModel {
-    /// Every one.
+    /// All models.
     pub const ALL: [ServerModel; 4] = [
         ServerModel::Redis8,
         ServerModel::Valkey9,
@@ -85,85 +85,80 @@ impl ServerModel {
     ];
 }
 
-/// What is there, by key.
 pub(crate) type Entries = BTreeMap<Vec<u8>, Entry>;
 
-/// The keys, with the commands that look at the time, and who is to be told when they change.
+/// The keys of a server, and the connections that track them.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     entries: Entries,
     pub(crate) tracking: Tracking,
-    /// What has left its key since it was last asked for, once somebody asked.
-    pub(crate) left: Option<Vec<Left>>,
-    /// How often anything was changed, but by its time.
+    /// The removals that the tap has not collected yet. `None` if removals are not recorded.
+    pub(crate) removals: Option<Vec<Removal>>,
+    /// The number of changes so far, without expiries.
     pub(crate) changes: u64,
 }
 
-/// A value that its key does not have any more.
+/// A value that was removed from its key.
 #[derive(Clone, Debug)]
-pub(crate) struct Left {
+pub(crate) struct Removal {
     pub(crate) key: Vec<u8>,
-    /// Without one it was no text.
+    /// `None` if the value was not a string.
     pub(crate) value: Option<Vec<u8>>,
-    pub(crate) how: How,
+    pub(crate) cause: RemovalCause,
 }
 
-/// How a value leaves its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum How {
-    /// The key is gone.
-    Freed,
-    /// As `Freed`, by its time: readers are told when the server comes across it.
-    Lapsed,
-    /// The key has another value.
+pub(crate) enum RemovalCause {
+    Deleted,
+    /// Readers are notified only when the server finds the expired key.
+    Expired,
     Replaced,
 }
 
 impl Keys {
-    /// Keys whose time has come are not there any more. Who has read them is told when the server comes across them, or
-    /// by [`sweep`](Keys::sweep).
+    /// Removes expired keys. Their readers are notified later: when a command accesses the key, or in [`sweep`](Keys::sweep).
     pub(crate) fn expire(&mut self, now_ms: u64) {
-        let (tracking, left) = (&mut self.tracking, &mut self.left);
+        let (tracking, removals) = (&mut self.tracking, &mut self.removals);
         self.entries.retain(|key, entry| match entry.expires {
             Some(at) if at <= now_ms => {
-                tracking.lapse(key, at);
-                note_left(left, key, &entry.held, How::Lapsed);
+                tracking.mark_expired(key, at);
+                record_removal(removals, key, &entry.stored, RemovalCause::Expired);
                 false
             }
             _ => true,
         });
     }
 
-    /// The server looks for keys that have expired.
+    /// Removes expired keys and notifies their readers.
     pub(crate) fn sweep(&mut self, now_ms: u64) {
         self.expire(now_ms);
-        self.tracking.look_at(|_| true);
+        self.tracking.notify_expired(|_| true);
     }
 
-    /// When a sweep will have something to say.
-    pub(crate) fn due(&self) -> Option<u64> {
-        self.tracking.due(|key| self.expires(key))
+    /// Returns the earliest expiry time of a tracked key.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        self.tracking.next_expiry(|key| self.expires(key))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &Entry)> {
         self.entries.iter()
     }
 
-    pub(crate) fn put(&mut self, key: &[u8], held: Held, expires: Option<u64>) {
-        if let Some(old) = self.entries.get(key).filter(|old| old.held != held) {
-            note_left(&mut self.left, key, &old.held, How::Replaced);
+    pub(crate) fn put(&mut self, key: &[u8], stored: Value, expires: Option<u64>) {
+        if let Some(old) = self.entries.get(key).filter(|old| old.stored != stored) {
+            record_removal(&mut self.removals, key, &old.stored, RemovalCause::Replaced);
         }
-        self.entries.insert(key.to_vec(), Entry { held, expires });
+        self.entries.insert(key.to_vec(), Entry { stored, expires });
         self.changes += 1;
         self.tracking.changed(key);
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
-        self.tracking.look(key);
+        self.tracking.notify_if_expired(key);
         let Some(old) = self.entries.remove(key) else {
             return false;
         };
-        note_left(&mut self.left, key, &old.held, How::Freed);
+        record_removal(&mut self.removals, key, &old.stored, RemovalCause::Deleted);
         self.changes += 1;
         self.tracking.changed(key);
         true
@@ -175,16 +170,16 @@ impl Keys {
         Reply::Int(deleted as i64)
     }
 
-    /// All are gone, and everybody who is tracked is told; who has done it before the reply or behind it.
+    /// Deletes all keys and notifies all tracking connections. `before_the_reply` says when the current connection gets its notification.
     pub(crate) fn flush(&mut self, before_the_reply: bool) {
         for (key, old) in std::mem::take(&mut self.entries) {
-            note_left(&mut self.left, &key, &old.held, How::Freed);
+            record_removal(&mut self.removals, &key, &old.stored, RemovalCause::Deleted);
         }
         self.changes += 1;
         self.tracking.flushed(before_the_reply);
     }
 
-    /// The server is another process now, with these keys: it knows nobody who could be told.
+    /// Replaces all keys and clears the tracking table, as a restart does.
     pub(crate) fn restart(&mut self, entries: Entries) {
         self.entries = entries;
         self.changes += 1;
@@ -199,31 +194,31 @@ impl Keys {
         &self.entries
     }
 
-    /// A value, or why it cannot be one.
+    /// Returns the string in `key`, or a `WRONGTYPE` error.
     pub(crate) fn text(&self, key: &[u8]) -> Result<Option<&Vec<u8>>, Reply> {
-        match self.entries.get(key).map(|entry| &entry.held) {
+        match self.entries.get(key).map(|entry| &entry.stored) {
             None => Ok(None),
-            Some(Held::Text(value)) => Ok(Some(value)),
-            Some(Held::List(_) | Held::Sorted(_)) => Err(Keys::wrong_type()),
+            Some(Value::Text(value)) => Ok(Some(value)),
+            Some(Value::List(_) | Value::Sorted(_)) => Err(Keys::wrong_type()),
         }
     }
 
-    pub(crate) fn held(&self, key: &[u8]) -> Option<&Held> {
-        self.entries.get(key).map(|entry| &entry.held)
+    pub(crate) fn stored(&self, key: &[u8]) -> Option<&Value> {
+        self.entries.get(key).map(|entry| &entry.stored)
     }
 
     pub(crate) fn expires(&self, key: &[u8]) -> Option<u64> {
         self.entries.get(key)?.expires
     }
 
-    /// A command that only reads has named a key: found or not, of the right type or not, it is remembered.
-    pub(crate) fn note_read(&mut self, key: &[u8]) {
-        self.tracking.look(key);
-        self.tracking.remember(key);
+    /// Tracks a read of `key`, even if the key does not exist or has the wrong type.
+    pub(crate) fn track_read(&mut self, key: &[u8]) {
+        self.tracking.notify_if_expired(key);
+        self.tracking.add_reader(key);
     }
 
     pub(crate) fn get(&mut self, key: &[u8]) -> Reply {
-        self.note_read(key);
+        self.track_read(key);
         match self.text(key) {
             Ok(Some(value)) => Reply::Bulk(value.clone()),
             Ok(None) => Reply::Null,
@@ -231,12 +226,12 @@ impl Keys {
         }
     }
 
-    /// The bytes from `start` to `end`, both included; negative ones count from the end.
+    /// `GETRANGE key start end`. Both ends are inclusive, and negative positions count from the end.
     pub(crate) fn get_range(&mut self, key: &[u8], start: &[u8], end: &[u8]) -> Reply {
         let (Some(start), Some(end)) = (number(start), number(end)) else {
             return Reply::Error(NOT_A_NUMBER.to_owned());
         };
-        self.note_read(key);
+        self.track_read(key);
         let value = match self.text(key) {
             Ok(value) => value.cloned().unwrap_or_default(),
             Err(error) => return error,
@@ -258,7 +253,7 @@ impl Keys {
     }
 
     pub(crate) fn pttl(&mut self, key: &[u8], now_ms: u64) -> Reply {
-        self.note_read(key);
+        self.track_read(key);
         Reply::Int(match self.entries.get(key) {
             None => -2,
             Some(Entry { expires: None, .. }) => -1,
@@ -268,39 +263,39 @@ impl Keys {
         })
     }
 
-    /// `EXISTS key..`: one that is named twice counts twice.
+    /// `EXISTS key..`. A key that is listed twice counts twice.
     pub(crate) fn exists(&mut self, keys: &[Vec<u8>]) -> Reply {
-        keys.iter().for_each(|key| self.note_read(key));
-        let there = keys.iter().filter(|key| self.entries.contains_key(*key));
-        Reply::Int(there.count() as i64)
+        keys.iter().for_each(|key| self.track_read(key));
+        let existing = keys.iter().filter(|key| self.entries.contains_key(*key));
+        Reply::Int(existing.count() as i64)
     }
 
     /// `TYPE key`
     pub(crate) fn kind(&mut self, key: &[u8]) -> Reply {
-        self.note_read(key);
-        Reply::Simple(match self.entries.get(key).map(|entry| &entry.held) {
+        self.track_read(key);
+        Reply::Simple(match self.entries.get(key).map(|entry| &entry.stored) {
             None => "none",
-            Some(Held::Text(_)) => "string",
-            Some(Held::List(_)) => "list",
-            Some(Held::Sorted(_)) => "zset",
+            Some(Value::Text(_)) => "string",
+            Some(Value::List(_)) => "list",
+            Some(Value::Sorted(_)) => "zset",
         })
     }
 
     /// `RPUSH key element..`
     pub(crate) fn push(&mut self, key: &[u8], elements: usize) -> Reply {
-        self.tracking.look(key);
+        self.tracking.notify_if_expired(key);
         let entry = self.entries.entry(key.to_vec()).or_insert(Entry {
-            held: Held::List(0),
+            stored: Value::List(0),
             expires: None,
         });
-        match &mut entry.held {
-            Held::List(len) => {
+        match &mut entry.stored {
+            Value::List(len) => {
                 *len += elements as i64;
                 let len = *len;
                 self.tracking.changed(key);
                 Reply::Int(len)
             }
-            Held::Text(_) | Held::Sorted(_) => Keys::wrong_type(),
+            Value::Text(_) | Value::Sorted(_) => Keys::wrong_type(),
         }
     }
 
@@ -312,13 +307,12 @@ impl Keys {
         let Some(at) = (now_ms as i64).checked_add(ms) else {
             return Reply::Error("ERR invalid expire time in 'pexpire' command".to_owned());
         };
-        self.tracking.look(key);
+        self.tracking.notify_if_expired(key);
         let Some(entry) = self.entries.get_mut(key) else {
             return Reply::Int(0);
         };
         let at = at.max(0) as u64;
         if at <= now_ms {
-            // A time that has passed deletes.
             self.remove(key);
         } else {
             entry.expires = Some(at);
@@ -342,22 +336,24 @@ impl Keys {
             Ok(options) => options,
             Err(error) => return error,
         };
-        self.tracking.look(key);
+        self.tracking.notify_if_expired(key);
         let exists = self.entries.contains_key(key);
         let old = match self.text(key) {
             Ok(old) => old.cloned(),
-            // Without GET and IFEQ nothing looks at the type.
-            Err(error) if options.get || (options.equal.is_some() && !options.absent) => {
+            // Only `GET` and `IFEQ` check the type of the old value.
+            Err(error)
+                if options.get || (options.only_if_equal.is_some() && !options.only_if_absent) =>
+            {
                 return error;
             }
             Err(_) => None,
         };
-        let writes = match &options.equal {
+        let writes = match &options.only_if_equal {
             Some(expected) => old.as_ref() == Some(expected),
             None => true,
-        } && !(options.absent && exists);
+        } && !(options.only_if_absent && exists);
         if writes {
-            self.put(key, Held::Text(value.clone()), options.expires);
+            self.put(key, Value::Text(value.clone()), options.expires);
         }
         match (options.get, old) {
             (true, Some(old)) => Reply::Bulk(old),
@@ -367,32 +363,37 @@ impl Keys {
         }
     }
 
-    /// Compare and delete.
+    /// Deletes `key` if it has the `expected` value.
     pub(crate) fn delete_if(&mut self, key: &[u8], expected: &[u8]) -> Result<bool, Reply> {
-        self.tracking.look(key);
+        self.tracking.notify_if_expired(key);
         let equal = self.text(key)?.is_some_and(|value| value == expected);
         Ok(equal && self.remove(key))
     }
 }
 
-fn note_left(left: &mut Option<Vec<Left>>, key: &[u8], held: &Held, how: How) {
-    let Some(left) = left else { return };
-    let value = match held {
-        Held::Text(value) => Some(value.clone()),
-        Held::List(_) | Held::Sorted(_) => None,
+fn record_removal(
+    removals: &mut Option<Vec<Removal>>,
+    key: &[u8],
+    stored: &Value,
+    cause: RemovalCause,
+) {
+    let Some(removals) = removals else { return };
+    let value = match stored {
+        Value::Text(value) => Some(value.clone()),
+        Value::List(_) | Value::Sorted(_) => None,
     };
-    left.push(Left {
+    removals.push(Removal {
         key: key.to_vec(),
         value,
-        how,
+        cause,
     });
 }
 
 #[derive(Default)]
 struct SetOptions {
-    absent: bool,
+    only_if_absent: bool,
     get: bool,
-    equal: Option<Vec<u8>>,
+    only_if_equal: Option<Vec<u8>>,
     expires: Option<u64>,
 }
 
@@ -406,31 +407,33 @@ impl SetOptions {
         let mut options = SetOptions::default();
         let mut ttl: Option<(i64, &Vec<u8>)> = None;
         let mut words = words.iter();
-        // All words come before any value is looked at.
+        // Real servers check the syntax of all options before they parse the TTL.
         while let Some(word) = words.next() {
             match word.to_ascii_uppercase().as_slice() {
-                // Redis minds the two together in one order only; then both conditions have to be met.
-                b"NX" if options.equal.is_none() || server_model == ServerModel::Redis8 => {
-                    options.absent = true;
+                // Redis rejects `IFEQ` after `NX`, but accepts `NX` after `IFEQ`. Then both conditions must be true.
+                b"NX" if options.only_if_equal.is_none() || server_model == ServerModel::Redis8 => {
+                    options.only_if_absent = true;
                 }
                 b"GET" => options.get = true,
                 b"IFEQ"
-                    if !options.absent
+                    if !options.only_if_absent
                         && match server_model {
                             ServerModel::Redis7 => false,
                             ServerModel::Redis8 => true,
-                            ServerModel::Valkey8 | ServerModel::Valkey9 => options.equal.is_none(),
+                            ServerModel::Valkey8 | ServerModel::Valkey9 => {
+                                options.only_if_equal.is_none()
+                            }
                         } =>
                 {
                     match words.next() {
-                        Some(old) => options.equal = Some(old.clone()),
+                        Some(old) => options.only_if_equal = Some(old.clone()),
                         None => return error(SYNTAX),
                     }
                 }
                 word @ (b"PX" | b"EX") => {
                     let unit = if word == b"PX" { 1 } else { 1_000 };
                     match (ttl, words.next()) {
-                        // The same one may come again, and counts.
+                        // If the same option is repeated, its last value counts.
                         (None, Some(value)) => ttl = Some((unit, value)),
                         (Some((before, _)), Some(value)) if before == unit => {
                             ttl = Some((unit, value));
@@ -458,7 +461,7 @@ impl SetOptions {
     }
 }
 
-/// An integer as servers read one: no plus, no blanks, no zeros in front.
+/// Parses an integer as real servers do: without a plus sign, spaces or leading zeros.
 pub(crate) fn number(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let plain = match digits {

@@ -1,11 +1,14 @@
-//! A simulated world for Tenure: the real client, under a virtual clock, with a network and a server that misbehave on cue.
+//! A simulator for Tenure. It runs the real client with a virtual clock, and lets tests inject faults into the network and the server.
 //!
-//! A [`Sim`] runs a [`World`] of clients and servers in one thread. Time is virtual: it jumps to whatever comes next, so an hour of
-//! renewals passes at once. Everything that is left to chance - the order of tasks, latencies, secrets, jitter - comes from the
-//! seed: the same seed gives the same run, to the byte.
+//! A [`Sim`] runs a [`World`] of clients and servers on one thread. Virtual time jumps to the next event, so an hour of renewals takes
+//! almost no real time. The time of the world is called *true time*. Each client and server also has its own clock, which can differ from
+//! true time.
 //!
-//! Test your own code with it: give it the [`Locks`](tenure_client::Locks) of a simulated client, and take the key away, freeze the
-//! server, cut the network, pause the process at the moment you choose.
+//! The seed determines everything that is random: the order of tasks, latencies, secrets and jitter. The same seed repeats exactly the same
+//! run.
+//!
+//! To test your own code, give it the [`Locks`](tenure_client::Locks) of a simulated client. Then you can delete a key, freeze the server,
+//! cut a connection or pause the process at any moment.
 //!
 //! ```
 //! use std::time::Duration;
@@ -20,7 +23,7 @@
 //!     let locks = client.connect(&server).await.unwrap();
 //!     let lock = locks.lock("job").lease(Duration::from_secs(30)).acquire().await.unwrap();
 //!
-//!     // The network goes silent. At two thirds of the lease the loss is told, with time left to stop in.
+//!     // The network goes silent. The loss is reported after two thirds of the lease, so the work has time to stop.
 //!     client.link(&server, |link| link.silent = true);
 //!     let lost = lock.lost().await;
 //!     assert!(matches!(lost.cause, Cause::Expired { .. }));
@@ -28,7 +31,6 @@
 //! });
 //! ```
 
-mod about;
 pub mod checker;
 mod clock;
 pub mod core_level;
@@ -36,11 +38,12 @@ mod encode;
 mod executor;
 mod fair;
 mod fake;
+mod fence;
 pub mod history;
+mod info;
 mod keys;
 mod machine;
 mod min_hold;
-mod mint;
 mod net;
 mod network;
 mod replicas;

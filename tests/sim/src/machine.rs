@@ -1,4 +1,4 @@
-//! What a history is made with: clients that are paused and killed, servers that are restarted and lied to.
+//! The handles through which a test controls simulated clients and servers.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,21 +8,21 @@ use tenure_client::{Config, Error, Locks};
 use tenure_core::commands;
 use tenure_core::time::Tick;
 
-use crate::keys::{Entries, Held};
+use crate::keys::{Entries, Value};
 use crate::net::Link;
 use crate::runtime::SimRuntime;
 use crate::server::{Executed, Server, ServerMode};
-use crate::shared::Token;
+use crate::shared::StoredToken;
 use crate::world::World;
 
-/// A client machine: a clock and a process that can be paused, stopped and killed.
+/// A client machine with its own clock. Its process can be paused and killed.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) world: World,
     pub(crate) id: usize,
 }
 
-/// A server that can be frozen, restarted, flushed and lied to about the time.
+/// A handle to a simulated server. A test can freeze or restart the server, change its keys and set its clock.
 #[derive(Clone)]
 pub struct ServerHandle {
     pub(crate) world: World,
@@ -30,19 +30,19 @@ pub struct ServerHandle {
 }
 
 impl Client {
-    /// Connects, with settings other than the server's address left at their defaults.
+    /// Connects to `server` with the default settings.
     ///
     /// # Errors
-    /// Why the first try to connect failed.
+    /// Fails if the first attempt to connect fails.
     pub async fn connect(&self, server: &ServerHandle) -> Result<Locks, Error> {
         let config = Config::from_url(&format!("redis://{}", server.host()))?;
         self.connect_config(&config).await
     }
 
-    /// Connects to the server whose host name the settings have.
+    /// Connects to the server whose host name is in `config`.
     ///
     /// # Errors
-    /// Why the first try to connect failed.
+    /// Fails if `config` is invalid, or if the first attempt to connect fails.
     pub async fn connect_config(&self, config: &Config) -> Result<Locks, Error> {
         let (locks, driver) = connect_with(self.runtime(), config)?;
         self.spawn(driver);
@@ -50,12 +50,12 @@ impl Client {
         Ok(locks)
     }
 
-    /// The binding of this client, for `connect_with` and `memory_with`.
+    /// Returns the runtime of this client, for `connect_with` and `memory_with`.
     pub fn runtime(&self) -> SimRuntime {
         SimRuntime::new(self.world.clone(), self.id)
     }
 
-    /// Runs a task in this client's process: it stands still while the client is paused.
+    /// Spawns a task in this client's process. The task does not run while the client is paused.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.world
             .lock()
@@ -63,39 +63,39 @@ impl Client {
             .push((Some(self.id), Box::pin(task)));
     }
 
-    /// What its clock shows.
+    /// Returns the time on this client's clock.
     pub fn now(&self) -> Tick {
         self.world.client_now(self.id)
     }
 
-    /// Whether its process has stood still at any time in the last `span`, or does so now.
-    pub fn stood_still(&self, span: Duration) -> bool {
+    /// Returns whether the process is paused now, or was paused within the last `duration`.
+    pub fn was_paused_within(&self, duration: Duration) -> bool {
         let inner = self.world.lock();
         let machine = &inner.clients[self.id];
-        machine.paused || machine.resumed.is_some_and(|at| at + span >= inner.now)
+        machine.paused || machine.resumed.is_some_and(|at| at + duration >= inner.now)
     }
 
-    /// Whether its process was killed.
+    /// Returns whether the process was killed.
     pub fn is_killed(&self) -> bool {
         self.world.lock().clients[self.id].killed
     }
 
-    /// How many parts per million its clock runs fast.
+    /// Returns how many parts per million this client's clock runs fast.
     pub fn drift_ppm(&self) -> i64 {
         self.world.lock().clients[self.id].drift_ppm
     }
 
-    /// Its number, in the order of being made.
+    /// Returns the ID of this client. Clients are numbered from 0 in the order of their creation.
     pub fn id(&self) -> usize {
         self.id
     }
 
-    /// The process stands still while its clock goes on: a stopped process, a suspended machine.
+    /// Pauses the process while its clock keeps running, like a stopped process or a suspended machine.
     pub fn pause(&self) {
         self.world.lock().pause(self.id, true);
     }
 
-    /// Machine and clock stand still: a virtual machine that is paused, which nothing in it can see.
+    /// Pauses the process and its clock, like a paused virtual machine. The process cannot detect this pause.
     pub fn pause_machine(&self) {
         let mut inner = self.world.lock();
         let now = inner.now;
@@ -103,7 +103,7 @@ impl Client {
         inner.pause(self.id, true);
     }
 
-    /// It goes on.
+    /// Resumes the process and its clock.
     pub fn resume(&self) {
         let mut inner = self.world.lock();
         let now = inner.now;
@@ -111,7 +111,7 @@ impl Client {
         inner.pause(self.id, false);
     }
 
-    /// The process dies: its tasks are gone, its connections are reset.
+    /// Kills the process. Its tasks are dropped, and its connections are reset.
     pub fn kill(&self) {
         let mut inner = self.world.lock();
         inner.dead.push(self.id);
@@ -125,12 +125,12 @@ impl Client {
         }
     }
 
-    /// How the network between this client and a server behaves.
+    /// Changes how the network between this client and `server` behaves.
     pub fn link(&self, server: &ServerHandle, change: impl FnOnce(&mut Link)) {
         self.world.lock().change_link(self.id, server.id, change);
     }
 
-    /// Every connection to a server is reset, seen by both ends after the latency.
+    /// Cuts all connections of this client to `server`. Both ends notice this after the latency of the link.
     pub fn cut(&self, server: &ServerHandle) {
         let mut inner = self.world.lock();
         for id in 0..inner.connections.len() {
@@ -145,43 +145,43 @@ impl Client {
 }
 
 impl ServerHandle {
-    /// The name it is reached by.
+    /// Returns the host name of the server.
     pub fn host(&self) -> String {
         self.world.lock().servers[self.id].0.clone()
     }
 
-    /// How many parts per million its clock runs fast.
+    /// Returns how many parts per million the server's clock runs fast.
     pub fn drift_ppm(&self) -> i64 {
         self.with(|server, _| server.clock.drift_ppm())
     }
 
-    /// Changes how it answers.
+    /// Sets the mode, which decides whether the server refuses commands with an error.
     pub fn server_mode(&self, server_mode: ServerMode) {
         self.with(|server, _| server.server_mode = server_mode);
     }
 
-    /// It wants this password.
+    /// Requires this password from new connections.
     pub fn password(&self, password: &str) {
         self.with(|server, _| server.password = Some(password.to_owned()));
     }
 
-    /// It wants none any more.
+    /// Stops requiring a password.
     pub fn no_password(&self) {
         self.with(|server, _| server.password = None);
     }
 
-    /// It takes bytes and answers nothing; TTLs run on.
+    /// Freezes the server. It accepts bytes, but executes nothing. Keys still expire.
     pub fn freeze(&self) {
         self.with(|server, _| server.frozen = true);
     }
 
-    /// It answers everything that has come meanwhile.
+    /// Ends a freeze, and executes the commands that have arrived in the meantime.
     pub fn thaw(&self) {
         self.with(|server, _| server.frozen = false);
         self.world.lock().serve_all(self.id);
     }
 
-    /// It stops: connections are reset, new ones refused.
+    /// Stops the server. It closes its connections and refuses new ones.
     pub fn stop(&self) {
         let mut inner = self.world.lock();
         inner.servers[self.id].1.down = true;
@@ -194,12 +194,12 @@ impl ServerHandle {
         inner.servers[self.id].1.keys.tracking.lose();
     }
 
-    /// It starts again, with its data or without.
+    /// Starts the server again, with or without its data.
     pub fn start(&self, with_data: bool) {
         self.with(|server, now| {
             server.down = false;
             server.frozen = false;
-            server.starts += 1;
+            server.restarts += 1;
             server.started = now;
             server.forget_scripts();
             let entries = match with_data {
@@ -211,93 +211,92 @@ impl ServerHandle {
         });
     }
 
-    /// All keys are gone, and everybody who is tracked is told.
+    /// Deletes all keys and notifies all tracking connections.
     pub fn flush(&self) {
         self.with(|server, _| server.keys.flush(false));
     }
 
-    /// Scripts are forgotten.
+    /// Clears the script cache.
     pub fn forget_scripts(&self) {
         self.with(|server, _| server.forget_scripts());
     }
 
-    /// No connection is tracked any more, and none is told: a proxy that has connected anew and said nothing about it. Until
-    /// they ask for tracking again, writes are silent.
+    /// Silently turns off tracking for all connections, as if a proxy had reconnected to the server. A client gets no notifications until
+    /// it enables tracking again.
     pub fn lose_tracking(&self) {
         self.with(|server, _| server.keys.tracking.lose());
     }
 
-    /// `CLIENT TRACKING` is refused, as to a user that may not, or by a proxy. Who is tracked already stays so.
+    /// Sets whether the server refuses `CLIENT TRACKING`, as an ACL or a proxy can. Connections that already use tracking keep it.
     pub fn refuse_tracking(&self, refused: bool) {
         self.with(|server, _| server.keys.tracking.refused = refused);
     }
 
-    /// Whoever has read a key is told that it has changed, though it has not: what servers do whose table of such keys is
-    /// full.
-    pub fn crowd_out_tracking(&self) {
-        self.with(|server, _| server.keys.tracking.crowd_out());
+    /// Sends a notification for every tracked key, although no key has changed. Real servers do this when their tracking table is full.
+    pub fn overflow_tracking(&self) {
+        self.with(|server, _| server.keys.tracking.overflow());
     }
 
-    /// What `CONFIG GET` gives for this name.
+    /// Sets the value that `CONFIG GET` returns for `name`.
     pub fn configure(&self, name: &str, value: &str) {
         self.with(|server, _| {
             server.settings.insert(name.to_owned(), value.to_owned());
         });
     }
 
-    /// Somebody deletes a key, or it is evicted.
+    /// Deletes a key, as another program or an eviction would. Returns whether the key existed.
     pub fn delete(&self, key: &str) -> bool {
         self.with(|server, _| server.keys.remove(key.as_bytes()))
     }
 
-    /// An operator removes a key by force, as [`Locks::force_release`](tenure_client::Locks::force_release) does, with this label.
+    /// Releases a lock by force, like [`Locks::force_release`](tenure_client::Locks::force_release). `by` is the label of the operator.
     pub fn force_release(&self, key: &str, by: &str) {
         let helper = format!("lock:{{{key}}}:forced");
         let words = ["EVAL", commands::REMOVE.text, "2", key, &helper, by];
         let words: Vec<Vec<u8>> = words.iter().map(|word| word.as_bytes().to_vec()).collect();
-        // On a connection of the operator's own, of which nobody is told.
+        // The operator uses a connection ID that no client has.
         self.with(|server, now| server.execute(now, usize::MAX, &words, &mut true));
     }
 
-    /// Somebody writes a value.
+    /// Writes a string to a key, as another program would.
     pub fn set(&self, key: &str, value: &str, ttl: Option<Duration>) {
         self.with(|server, now| {
             let expires = ttl.map(|ttl| server.now_ms(now) + ttl.as_millis() as u64);
             server.keys.put(
                 key.as_bytes(),
-                Held::Text(value.as_bytes().to_vec()),
+                Value::Text(value.as_bytes().to_vec()),
                 expires,
             );
         });
     }
 
-    /// Somebody makes a list of a key.
+    /// Replaces a key with a list, as another program would.
     pub fn make_list(&self, key: &str) {
-        self.with(|server, _| server.keys.put(key.as_bytes(), Held::List(1), None));
+        self.with(|server, _| server.keys.put(key.as_bytes(), Value::List(1), None));
     }
 
-    /// Its wall clock is set forward, or back.
+    /// Sets the server's clock forward, or back if `millis` is negative.
     pub fn step_clock(&self, millis: i64) {
-        self.world.lock().cancel_cycle(self.id);
+        self.world.lock().cancel_sweep(self.id);
         self.with(|server, now| server.clock.step(now, millis * 1_000));
     }
 
-    /// The next script writes and then fails.
+    /// Makes the next script that writes fail after its write.
     pub fn fail_next_script(&self) {
         self.with(|server, _| server.script_fails = true);
     }
 
-    /// The next command is executed twice and answered once, as by a driver or proxy that repeats.
+    /// Executes the next command twice and sends only the second reply, as if a proxy had retried the command.
     pub fn repeat_next_command(&self) {
         self.repeat_commands(1);
     }
 
-    /// As [`repeat_next_command`](ServerHandle::repeat_next_command), the next so many.
+    /// Like [`repeat_next_command`](ServerHandle::repeat_next_command), for the next `count` commands.
     pub fn repeat_commands(&self, count: u32) {
         self.with(|server, _| server.repeats = count);
     }
 
-    /// It fails over: what it is now is forgotten for what it was at `snapshot`, on a clock that is off by so much.
+    /// Simulates a failover. The server restarts with the keys of `snapshot`, and its clock jumps by `skew_millis`.
     pub fn fail_over(&self, snapshot: Snapshot, skew_millis: i64) {
         self.stop();
         self.with(|server, now| {
@@ -307,7 +306,8 @@ impl ServerHandle {
         self.start(true);
     }
 
-    /// Nothing that was planned happens any more; it runs.
+    /// Cancels pending script failures and repeats, removes the password, and accepts connections and tracking again. This does not end a
+    /// freeze or reset the [`ServerMode`].
     pub fn heal(&self) {
         self.with(|server, _| {
             server.down = false;
@@ -318,22 +318,22 @@ impl ServerHandle {
         });
     }
 
-    /// What a replica has at this moment.
+    /// Returns a copy of the current keys, for [`fail_over`](ServerHandle::fail_over).
     pub fn snapshot(&self) -> Snapshot {
         Snapshot(self.with(|server, _| server.keys.entries().clone()))
     }
 
-    /// The keys that are there and have not expired, with value and remaining TTL.
+    /// Returns the name, the value and the remaining TTL of every key.
     pub fn keys(&self) -> Vec<(String, String, Option<Duration>)> {
         self.with(|server, now| {
             let now_ms = server.now_ms(now);
             server.keys.expire(now_ms);
             let show = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let keys = server.keys.iter().map(|(key, entry)| {
-                let value = match &entry.held {
-                    Held::Text(value) => show(value),
-                    Held::List(_) => "(a list)".to_owned(),
-                    Held::Sorted(_) => "(a sorted set)".to_owned(),
+                let value = match &entry.stored {
+                    Value::Text(value) => show(value),
+                    Value::List(_) => "(a list)".to_owned(),
+                    Value::Sorted(_) => "(a sorted set)".to_owned(),
                 };
                 (
                     show(key),
@@ -345,12 +345,12 @@ impl ServerHandle {
         })
     }
 
-    /// The tokens under a key, of however many holders.
-    pub(crate) fn tokens(&self, key: &str) -> Vec<Token> {
+    /// Returns the tokens of all holders of `key`.
+    pub(crate) fn tokens(&self, key: &str) -> Vec<StoredToken> {
         self.with(|server, now| server.tokens(now, key.as_bytes()))
     }
 
-    /// The text under a key that has not expired, and for how much longer by true time.
+    /// Returns the string in `key`, and its remaining TTL in true time.
     pub fn text(&self, key: &str) -> Option<(Vec<u8>, Option<Duration>)> {
         self.with(|server, now| {
             let now_ms = server.now_ms(now);
@@ -362,7 +362,7 @@ impl ServerHandle {
         })
     }
 
-    /// What it has executed or refused so far.
+    /// Returns the commands that the server has executed or refused so far.
     pub fn executed(&self) -> Vec<Executed> {
         self.with(|server, _| {
             let executed = server.executed.iter().map(|(at, command, reply)| Executed {
@@ -370,13 +370,13 @@ impl ServerHandle {
                 client: command.client,
                 connection: command.connection,
                 command: command.words.clone(),
-                answer: format!("{reply:?}"),
+                reply: format!("{reply:?}"),
             });
             executed.collect()
         })
     }
 
-    /// How many commands that were.
+    /// Returns the number of commands that the server has executed or refused so far.
     pub fn executed_count(&self) -> u64 {
         self.with(|server, _| server.executed.len() as u64)
     }
@@ -390,7 +390,7 @@ impl ServerHandle {
         if server.keys.changes != before {
             inner.replicate(self.id);
         }
-        inner.tell(self.id);
+        inner.send_notifications(self.id);
         result
     }
 }

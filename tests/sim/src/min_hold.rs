@@ -1,4 +1,4 @@
-//! The script that lets go of a hold before its minimum is over, as its text says.
+//! The script `MINIMUM_HOLD`, translated from Lua. It releases a lock before its minimum hold time has ended.
 
 use tenure_core::time::Tick;
 
@@ -6,28 +6,35 @@ use crate::keys::{Reply, number};
 use crate::server::{Server, ServerMode};
 
 impl Server {
-    pub(crate) fn cool(&mut self, now: Tick, key: &[u8], arguments: &[Vec<u8>]) -> Reply {
-        let [min_hold, ms, count, values @ ..] = arguments else {
-            return Reply::Error("ERR the simulated server wants all of it".to_owned());
+    pub(crate) fn keep_taken(&mut self, now: Tick, key: &[u8], arguments: &[Vec<u8>]) -> Reply {
+        let [placeholder, ms, count, tokens @ ..] = arguments else {
+            return Reply::Error(
+                "ERR wrong number of keys or arguments for this script".to_owned(),
+            );
         };
-        self.keys.note_read(key);
-        let present = match self.keys.text(key) {
-            Ok(Some(present)) => present.clone(),
+        self.keys.track_read(key);
+        let current = match self.keys.text(key) {
+            Ok(Some(current)) => current.clone(),
             Ok(None) | Err(_) => return Reply::Int(0),
         };
-        if present == *min_hold {
+        if current == *placeholder {
             return Reply::Int(1);
         }
-        let Some(at) = values.iter().position(|value| *value == present) else {
+        let Some(at) = tokens.iter().position(|token| *token == current) else {
             return Reply::Int(0);
         };
-        let own = number(count).unwrap_or(0);
-        if at as i64 >= own {
+        let holding_count = number(count).unwrap_or(0);
+        if at as i64 >= holding_count {
             self.keys.remove(key);
-            return self.after_a_write(Reply::Int(0));
+            return self.fail_if_injected(Reply::Int(0));
         }
         let now_ms = self.now_ms(now);
-        let set = [key.to_vec(), min_hold.clone(), b"PX".to_vec(), ms.clone()];
+        let set = [
+            key.to_vec(),
+            placeholder.clone(),
+            b"PX".to_vec(),
+            ms.clone(),
+        ];
         if self.server_mode == ServerMode::OutOfMemory
             || matches!(
                 self.keys.set(self.server_model, &set, now_ms),
@@ -36,6 +43,6 @@ impl Server {
         {
             self.keys.expire_in(key, ms, now_ms);
         }
-        self.after_a_write(Reply::Int(1))
+        self.fail_if_injected(Reply::Int(1))
     }
 }

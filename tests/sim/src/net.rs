@@ -1,42 +1,42 @@
-//! The network between clients and servers: byte streams that are slow, split, silent, cut and late.
+//! The links and connections between clients and servers.
 
 use crate::replicas::Wait;
 use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
 
-use crate::tap::Written;
+use crate::tap::CommandStream;
 
-/// How the way between one client and one server behaves.
+/// The behaviour of the network between one client and one server.
 #[derive(Clone, Debug)]
 pub struct Link {
-    /// Bounds of the time that bytes are under way, drawn anew for each piece.
+    /// The minimum and maximum latency in each direction. Each chunk gets a random latency. Default: 200 to 800 µs.
     pub latency: (Duration, Duration),
-    /// Pieces are at most this long: 1 delivers byte by byte.
-    pub piece: usize,
-    /// What the client's socket takes before it says that it would block.
+    /// The maximum number of bytes that arrive together. Default: no limit.
+    pub max_chunk: usize,
+    /// The number of bytes that a client can have in flight before its socket blocks. Default: 64 KiB.
     pub window: usize,
-    /// Nothing arrives, in neither direction, until it is set back: then it arrives after all.
+    /// Hold back all bytes in both directions. They are delivered when this is `false` again. Default: `false`.
     pub silent: bool,
-    /// As `silent`, in one direction: what the client sends arrives, and no answer comes back.
-    pub deaf: bool,
-    /// Connections are refused.
+    /// Like `silent`, but only from the server to the client. Default: `false`.
+    pub holds_replies: bool,
+    /// Refuse new connections. Default: `false`.
     pub refuses: bool,
-    /// What a client had sent on a connection that it aborted still arrives, this much later: a kernel or a proxy that
-    /// goes on delivering. Without it an abort takes back what is under way.
-    pub zombies: Option<Duration>,
+    /// If the client aborts a connection, deliver its bytes in flight after this delay, as a kernel or a proxy can. Default: `None`, which
+    /// discards these bytes.
+    pub late_commands: Option<Duration>,
 }
 
 impl Default for Link {
     fn default() -> Link {
         Link {
             latency: (Duration::from_micros(200), Duration::from_micros(800)),
-            piece: usize::MAX,
+            max_chunk: usize::MAX,
             window: 64 * 1024,
             silent: false,
-            deaf: false,
+            holds_replies: false,
             refuses: false,
-            zombies: None,
+            late_commands: None,
         }
     }
 }
@@ -44,28 +44,28 @@ impl Default for Link {
 /// One direction of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Pipe {
-    /// Delivered and not read.
+    /// Bytes that were delivered, but not read yet.
     pub(crate) inbox: VecDeque<u8>,
-    /// Pieces that wait for the link to speak again.
-    pub(crate) stuck: VecDeque<Vec<u8>>,
-    /// The writer has closed, behind the pieces that are stuck.
-    pub(crate) ends_after_stuck: bool,
+    /// Chunks that the link is holding back.
+    pub(crate) held_back: VecDeque<Vec<u8>>,
+    /// The writer has closed the pipe while chunks were held back.
+    pub(crate) closes_after_held_back: bool,
     /// Bytes sent and not delivered.
     pub(crate) in_flight: usize,
-    /// Bytes do not overtake each other: the last arrival, in microseconds.
+    /// The latest scheduled arrival, in microseconds. Later bytes must not arrive before this time.
     pub(crate) last_arrival: u64,
     /// The writer has closed; the reader sees it after the last byte.
     pub(crate) closed: bool,
-    /// The reader's task; one, as sockets have it.
+    /// The task that waits to read. Like a socket, a pipe keeps only the last waker.
     pub(crate) reader: Option<Waker>,
-    /// A caller that waits beside it, or in its place.
+    /// A calling thread that waits to read, in addition to the driver or instead of it.
     pub(crate) caller: Option<Waker>,
     /// The writer's task, while the window is full.
     pub(crate) writer: Option<Waker>,
 }
 
 impl Pipe {
-    /// What has arrived, 0 at the end; `None` when nothing has.
+    /// Reads delivered bytes and returns their number, or 0 at the end of the stream. Returns `None` if the read would block.
     pub(crate) fn read(&mut self, bytes: &mut [u8]) -> Option<usize> {
         if self.inbox.is_empty() {
             return self.closed.then_some(0);
@@ -86,16 +86,15 @@ pub(crate) struct Connection {
     pub(crate) up: Pipe,
     /// Server to client.
     pub(crate) down: Pipe,
-    /// The client has aborted it, or its process died.
+    /// The client has aborted the connection, or its process was killed.
     pub(crate) aborted: bool,
-    /// The server has forgotten it.
+    /// The server has dropped the connection.
     pub(crate) dropped: bool,
-    /// The protocol version that HELLO has set.
+    /// `HELLO` has selected RESP3.
     pub(crate) resp3: bool,
-    /// What the client has written on it.
-    pub(crate) written: Written,
-    /// The last change of the server's keys that was made on it.
-    pub(crate) changed: u64,
-    /// What the server waits for before it does anything else on it.
-    pub(crate) waits: Option<Wait>,
+    pub(crate) written: CommandStream,
+    /// The value of `Keys::changes` after the last write on this connection.
+    pub(crate) last_change: u64,
+    /// The `WAIT` or `WAITAOF` that blocks this connection.
+    pub(crate) pending_wait: Option<Wait>,
 }

@@ -1,4 +1,4 @@
-//! How bytes travel: sent in pieces, delivered, stuck, cut off, and late.
+//! Delivers bytes between clients and servers, and applies the faults of their links.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -10,45 +10,45 @@ use tenure_core::time::Tick;
 use crate::encode::{encode, encode_push};
 use crate::keys::Reply;
 use crate::net::{Link, Pipe};
-use crate::tap::{Command, Seen};
+use crate::tap::{Command, TapEvent};
 use crate::tracking::Push;
-use crate::world::{Alarm, Happening, Inner};
+use crate::world::{Event, EventId, Inner};
 
-/// An expired key is found by its server at most this much later: ten rounds a second, and a little more on a server that
-/// is busy (130 ms were measured).
-const LATEST_CYCLE: Duration = Duration::from_millis(130);
+/// The longest time that a server needs to find an expired key. Real servers search ten times per second. On a busy server, 130 ms were
+/// measured.
+const MAX_SWEEP_DELAY: Duration = Duration::from_millis(130);
 
 impl Inner {
-    pub(crate) fn put(&mut self, at: Tick, happening: Happening) -> Alarm {
+    pub(crate) fn schedule(&mut self, at: Tick, event: Event) -> EventId {
         self.sequence += 1;
-        self.agenda.insert((at, self.sequence), happening);
+        self.events.insert((at, self.sequence), event);
         (at, self.sequence)
     }
 
-    /// A timer has one place on the agenda, however often it is polled.
-    pub(crate) fn cancel(&mut self, alarm: &mut Option<Alarm>) {
-        if let Some(alarm) = alarm.take() {
-            self.agenda.remove(&alarm);
+    /// Removes a scheduled event. Timers call this at every poll, so each timer has at most one event.
+    pub(crate) fn cancel(&mut self, event_id: &mut Option<EventId>) {
+        if let Some(event_id) = event_id.take() {
+            self.events.remove(&event_id);
         }
     }
 
-    pub(crate) fn happen(&mut self, happening: Happening) -> Vec<Waker> {
-        match happening {
-            Happening::Wake(waker) => vec![waker],
-            Happening::Arrive {
+    pub(crate) fn handle_event(&mut self, event: Event) -> Vec<Waker> {
+        match event {
+            Event::Wake(waker) => vec![waker],
+            Event::Arrive {
                 connection,
                 to_server,
                 bytes,
             } => self.arrive(connection, to_server, bytes),
-            Happening::End {
+            Event::End {
                 connection,
                 to_server,
             } => self.ended(connection, to_server),
-            Happening::Replicated { server } => {
+            Event::Replicated { server } => {
                 self.replicated(server);
                 Vec::new()
             }
-            Happening::Cycle { server } => {
+            Event::Sweep { server } => {
                 self.sweep(server);
                 Vec::new()
             }
@@ -63,31 +63,31 @@ impl Inner {
     }
 
     pub(crate) fn latency(&mut self, client: usize, server: usize) -> Duration {
-        let (least, most) = self.link(client, server).latency;
-        least + self.rng.duration_up_to(most.saturating_sub(least))
+        let (min, max) = self.link(client, server).latency;
+        min + self.rng.duration_up_to(max.saturating_sub(min))
     }
 
-    /// Puts bytes under way, in pieces that do not overtake each other.
+    /// Sends bytes in chunks that arrive in order.
     pub(crate) fn send(&mut self, id: usize, to_server: bool, bytes: &[u8]) {
         let (client, server) = (self.connections[id].client, self.connections[id].server);
         let link = self.link(client, server);
-        for piece in bytes.chunks(link.piece.max(1)) {
+        for chunk in bytes.chunks(link.max_chunk.max(1)) {
             let latency = self.latency(client, server);
             let arrival = (self.now + latency).as_micros();
             let pipe = self.pipe(id, to_server);
-            pipe.in_flight += piece.len();
-            if link.silent || (link.deaf && !to_server) || !pipe.stuck.is_empty() {
-                pipe.stuck.push_back(piece.to_vec());
+            pipe.in_flight += chunk.len();
+            if link.silent || (link.holds_replies && !to_server) || !pipe.held_back.is_empty() {
+                pipe.held_back.push_back(chunk.to_vec());
                 continue;
             }
             pipe.last_arrival = arrival.max(pipe.last_arrival);
             let at = Tick::from_micros(pipe.last_arrival);
-            self.put(
+            self.schedule(
                 at,
-                Happening::Arrive {
+                Event::Arrive {
                     connection: id,
                     to_server,
-                    bytes: piece.to_vec(),
+                    bytes: chunk.to_vec(),
                 },
             );
         }
@@ -107,7 +107,7 @@ impl Inner {
             return wakers;
         }
         if to_server {
-            // The bytes themselves were cut into commands when they were written.
+            // Only the count is needed, because the bytes were parsed when the client wrote them.
             self.connections[id].written.arrived += bytes.len() as u64;
             self.serve(id);
         } else {
@@ -118,7 +118,7 @@ impl Inner {
         wakers
     }
 
-    /// The other end learns that a connection has ended.
+    /// Delivers the end of the stream to the reader.
     fn ended(&mut self, id: usize, to_server: bool) -> Vec<Waker> {
         let pipe = self.pipe(id, to_server);
         pipe.closed = true;
@@ -135,56 +135,56 @@ impl Inner {
         wakers
     }
 
-    /// One end closes in order: the other sees it after everything that is under way.
+    /// Closes one direction gracefully. The reader sees the end after all bytes in flight.
     pub(crate) fn end(&mut self, id: usize, to_server: bool) {
         let (client, server) = (self.connections[id].client, self.connections[id].server);
         let latency = self.latency(client, server);
         let arrival = (self.now + latency).as_micros();
         let pipe = self.pipe(id, to_server);
-        if !pipe.stuck.is_empty() {
-            pipe.ends_after_stuck = true;
+        if !pipe.held_back.is_empty() {
+            pipe.closes_after_held_back = true;
             return;
         }
         pipe.last_arrival = arrival.max(pipe.last_arrival);
         let at = Tick::from_micros(pipe.last_arrival);
-        self.put(
+        self.schedule(
             at,
-            Happening::End {
+            Event::End {
                 connection: id,
                 to_server,
             },
         );
     }
 
-    /// The client resets a connection. What is under way is taken back, or arrives later all the same.
+    /// Resets a connection from the client's side. Its bytes in flight are discarded, unless [`Link::late_commands`] is set.
     pub(crate) fn abort(&mut self, id: usize) {
         if std::mem::replace(&mut self.connections[id].aborted, true) {
             return;
         }
         let link = self.link(self.connections[id].client, self.connections[id].server);
-        let under_way = |happening: &Happening| matches!(happening, Happening::Arrive { connection, to_server: true, .. } if *connection == id);
+        let is_in_flight = |event: &Event| matches!(event, Event::Arrive { connection, to_server: true, .. } if *connection == id);
         let keys: Vec<_> = self
-            .agenda
+            .events
             .iter()
-            .filter(|(_, what)| under_way(what))
+            .filter(|(_, what)| is_in_flight(what))
             .map(|(key, _)| *key)
             .collect();
         let mut late: Vec<Vec<u8>> = Vec::new();
         for key in keys {
-            if let Some(Happening::Arrive { bytes, .. }) = self.agenda.remove(&key) {
+            if let Some(Event::Arrive { bytes, .. }) = self.events.remove(&key) {
                 late.push(bytes);
             }
         }
-        late.extend(self.connections[id].up.stuck.drain(..));
-        let Some(delay) = link.zombies else {
+        late.extend(self.connections[id].up.held_back.drain(..));
+        let Some(delay) = link.late_commands else {
             self.end(id, true);
             return;
         };
         let mut at = self.now + delay;
         for bytes in late {
-            self.put(
+            self.schedule(
                 at,
-                Happening::Arrive {
+                Event::Arrive {
                     connection: id,
                     to_server: true,
                     bytes,
@@ -192,9 +192,9 @@ impl Inner {
             );
             at = at + Duration::from_micros(1);
         }
-        self.put(
+        self.schedule(
             at,
-            Happening::End {
+            Event::End {
                 connection: id,
                 to_server: true,
             },
@@ -209,23 +209,23 @@ impl Inner {
     ) {
         let link = self.links.entry((client, server)).or_default();
         change(link);
-        let (silent, deaf) = (link.silent, link.deaf);
-        // What was stuck goes on its way, in order.
+        let (silent, holds_replies) = (link.silent, link.holds_replies);
+        // Send the chunks that were held back, in order.
         for id in 0..self.connections.len() {
             let connection = &self.connections[id];
             if connection.client != client || connection.server != server {
                 continue;
             }
             for to_server in [true, false] {
-                if silent || (deaf && !to_server) {
+                if silent || (holds_replies && !to_server) {
                     continue;
                 }
-                let stuck = std::mem::take(&mut self.pipe(id, to_server).stuck);
-                for piece in stuck {
-                    self.pipe(id, to_server).in_flight -= piece.len();
-                    self.send(id, to_server, &piece);
+                let held_back = std::mem::take(&mut self.pipe(id, to_server).held_back);
+                for chunk in held_back {
+                    self.pipe(id, to_server).in_flight -= chunk.len();
+                    self.send(id, to_server, &chunk);
                 }
-                if std::mem::take(&mut self.pipe(id, to_server).ends_after_stuck) {
+                if std::mem::take(&mut self.pipe(id, to_server).closes_after_held_back) {
                     self.end(id, to_server);
                 }
             }
@@ -249,24 +249,24 @@ impl Inner {
         }
     }
 
-    /// Bytes leave a client: they are cut into commands here, once for the server and the tap.
-    pub(crate) fn hand_out(&mut self, id: usize, bytes: &[u8]) {
+    /// Parses the bytes that a client sends. The server and the tap share the resulting commands.
+    pub(crate) fn record_sent(&mut self, id: usize, bytes: &[u8]) {
         let connection = &mut self.connections[id];
         let client = connection.client;
-        let by_client = Tick::from_micros(self.clients[client].clock.read(self.now));
+        let client_time = Tick::from_micros(self.clients[client].clock.read(self.now));
         self.stamp += 1 << 16;
-        let begun = (self.stamp, self.now, by_client);
+        let first_byte = (self.stamp, self.now, client_time);
         let tap = &mut self.tap;
         connection
             .written
-            .write((client, id), bytes, begun, |command| {
+            .write((client, id), bytes, first_byte, |command| {
                 if let Some(tap) = tap {
-                    tap.push(Seen::HandedOut(Arc::clone(command)));
+                    tap.push(TapEvent::Sent(Arc::clone(command)));
                 }
             });
     }
 
-    /// Answers every whole command that has arrived on a connection.
+    /// Executes the complete commands that have arrived on a connection, and sends the replies.
     fn serve(&mut self, id: usize) {
         loop {
             let connection = &mut self.connections[id];
@@ -275,44 +275,50 @@ impl Inner {
                 return;
             }
             let (now, tap) = (self.now, &mut self.tap);
-            let mut seen = |command: &Arc<Command>, reply: &Reply| {
+            let mut on_executed = |command: &Arc<Command>, reply: &Reply| {
                 if let Some(tap) = tap {
-                    tap.push(Seen::Executed(Arc::clone(command), reply.clone(), now));
+                    tap.push(TapEvent::Executed(Arc::clone(command), reply.clone(), now));
                 }
             };
-            let (command, reply) = if let Some(wait) = &connection.waits {
+            let (command, reply) = if let Some(wait) = &connection.pending_wait {
                 let Some(reply) = wait.reply(server, now) else {
                     return;
                 };
                 let command = Arc::clone(&wait.command);
-                connection.waits = None;
-                seen(&command, &reply);
+                connection.pending_wait = None;
+                on_executed(&command, &reply);
                 (command, reply)
             } else {
                 let Some(command) = connection.written.next() else {
                     return;
                 };
-                self.counts.zombies += u64::from(connection.aborted);
-                match server.wait(now, &command, connection.changed) {
+                self.counts.late_commands += u64::from(connection.aborted);
+                match server.wait(now, &command, connection.last_change) {
                     Some(Ok(wait)) => {
                         let (until, server) = (wait.until(), connection.server);
-                        connection.waits = Some(wait);
+                        connection.pending_wait = Some(wait);
                         if until > now && until != Tick::MAX {
-                            self.put(until, Happening::Replicated { server });
+                            self.schedule(until, Event::Replicated { server });
                         }
                         continue;
                     }
                     Some(Err(refused)) => {
-                        seen(&command, &refused);
+                        on_executed(&command, &refused);
                         (command, refused)
                     }
                     None => {
                         let before = server.keys.changes;
                         let resp3 = &mut connection.resp3;
-                        let reply = server.answer(now, &command, resp3, &mut self.counts, seen);
+                        let reply = server.handle_command(
+                            now,
+                            &command,
+                            resp3,
+                            &mut self.counts,
+                            on_executed,
+                        );
                         let (after, at) = (server.keys.changes, connection.server);
                         if after != before {
-                            connection.changed = after;
+                            connection.last_change = after;
                             self.replicate(at);
                         }
                         (command, reply)
@@ -323,93 +329,97 @@ impl Inner {
             let bytes = encode(&reply, connection.resp3);
             if self.trace.is_some() {
                 let line = format!("{command} -> {reply:?}");
-                self.write(&line);
+                self.log(&line);
             }
             let done = (self.now, command, reply);
             let at = self.connections[id].server;
-            self.note_left(at);
+            self.tap_removals(at);
             let server = &mut self.servers[at].1;
             server.executed.push(done);
             if server.keys.tracking.is_idle() {
                 self.send(id, false, &bytes);
                 continue;
             }
-            let late = server.keys.tracking.take_late();
-            self.tell(at);
+            let late = server.keys.tracking.take_after_reply();
+            self.send_notifications(at);
             self.send(id, false, &bytes);
             self.send_pushes(late);
         }
     }
 
-    /// What a server has to say to connections that are tracked goes on its way, and its next round is planned.
-    pub(crate) fn tell(&mut self, server: usize) {
-        self.note_left(server);
+    /// Sends the pending notifications of a server, and schedules its next sweep.
+    pub(crate) fn send_notifications(&mut self, server: usize) {
+        self.tap_removals(server);
         let this = &mut self.servers[server].1;
         if this.keys.tracking.is_idle() || this.frozen || this.down {
             return;
         }
-        let pushes = this.keys.tracking.take_early();
+        let pushes = this.keys.tracking.take_before_reply();
         self.send_pushes(pushes);
-        self.plan_cycle(server);
+        self.schedule_sweep(server);
     }
 
-    /// What has left its key on a server is seen by the tap.
-    fn note_left(&mut self, server: usize) {
-        let left = self.servers[server].1.keys.left.as_mut();
-        if let (Some(tap), Some(left)) = (&mut self.tap, left) {
+    /// Passes the recorded removals of a server to the tap.
+    fn tap_removals(&mut self, server: usize) {
+        let removals = self.servers[server].1.keys.removals.as_mut();
+        if let (Some(tap), Some(removals)) = (&mut self.tap, removals) {
             let now = self.now;
-            tap.extend(left.drain(..).map(|left| Seen::Left(left, now)));
+            tap.extend(
+                removals
+                    .drain(..)
+                    .map(|removals| TapEvent::Removal(removals, now)),
+            );
         }
     }
 
     fn send_pushes(&mut self, pushes: Vec<Push>) {
         for push in pushes {
             let connection = &self.connections[push.to];
-            // The older protocol has no form for it, and nothing is said.
+            // RESP2 has no pushes, so the notification is lost.
             if connection.dropped || !connection.resp3 {
                 continue;
             }
             if self.trace.is_some() {
                 let key = push.key.as_deref().unwrap_or(b"(all)").escape_ascii();
                 let line = format!("push to connection {}: {key}", push.to);
-                self.write(&line);
+                self.log(&line);
             }
             self.send(push.to, false, &encode_push(&push));
         }
     }
 
-    /// The server will find what expires first some time after it has expired.
-    fn plan_cycle(&mut self, server: usize) {
+    /// Schedules a sweep for a random time shortly after the next tracked key expires.
+    fn schedule_sweep(&mut self, server: usize) {
         let this = &self.servers[server].1;
-        let Some(due) = this.keys.due() else {
+        let Some(due) = this.keys.next_expiry() else {
             return;
         };
-        if this.cycle.is_some_and(|(planned, _)| planned <= due) {
+        if this.next_sweep.is_some_and(|(planned, _)| planned <= due) {
             return;
         }
         let expired = this.clock.when(self.now, due * 1_000);
-        let at = expired + self.rng.duration_up_to(LATEST_CYCLE);
-        self.cancel_cycle(server);
-        let alarm = self.put(at, Happening::Cycle { server });
-        self.servers[server].1.cycle = Some((due, alarm));
+        let at = expired + self.rng.duration_up_to(MAX_SWEEP_DELAY);
+        self.cancel_sweep(server);
+        let event_id = self.schedule(at, Event::Sweep { server });
+        self.servers[server].1.next_sweep = Some((due, event_id));
     }
 
-    /// What was planned counts no more, since the server's clock shows something else.
-    pub(crate) fn cancel_cycle(&mut self, server: usize) {
-        if let Some((_, alarm)) = self.servers[server].1.cycle.take() {
-            self.cancel(&mut Some(alarm));
+    /// Cancels the scheduled sweep, for example because the server's clock was set.
+    pub(crate) fn cancel_sweep(&mut self, server: usize) {
+        if let Some((_, event_id)) = self.servers[server].1.next_sweep.take() {
+            self.cancel(&mut Some(event_id));
         }
     }
 
     fn sweep(&mut self, server: usize) {
         let now = self.now;
         let this = &mut self.servers[server].1;
-        this.cycle = None;
-        // One that is frozen goes on with it when it is thawed.
+        this.next_sweep = None;
+        // A frozen server schedules a new sweep when it is thawed.
         if !this.frozen && !this.down {
             let now_ms = this.now_ms(now);
             this.keys.sweep(now_ms);
-            self.tell(server);
+            self.send_notifications(server);
         }
     }
 
@@ -422,7 +432,7 @@ impl Inner {
         machine.paused = paused;
     }
 
-    pub(crate) fn write(&mut self, line: &str) {
+    pub(crate) fn log(&mut self, line: &str) {
         let now = self.now;
         if let Some(trace) = &mut self.trace {
             let _ = writeln!(trace, "{now:?} {line}");

@@ -1,4 +1,4 @@
-//! The replicas of a simulated server: what they have received, and how the server waits for them.
+//! The replicas of a simulated server, and the commands `WAIT` and `WAITAOF`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,26 +10,25 @@ use crate::keys::{Entries, NOT_A_NUMBER, Reply, ServerModel, number};
 use crate::machine::{ServerHandle, Snapshot};
 use crate::server::{Server, ServerMode};
 use crate::tap::Command;
-use crate::world::{Happening, Inner};
+use crate::world::{Event, Inner};
 
-/// A replica, as its primary feeds it.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    /// How long what is written takes to be received and confirmed.
+    /// The time until the replica has received and confirmed a write.
     lag: Duration,
     frozen: bool,
-    /// What it has received: after which change, and the keys then.
-    has: (u64, Entries),
-    /// What is under way, with when it arrives; not while it is frozen.
+    /// The number of the last change that the replica has received, and the keys after this change.
+    received: (u64, Entries),
+    /// The changes in flight, with their arrival times. Nothing arrives while the replica is frozen.
     stream: VecDeque<(Tick, u64, Entries)>,
 }
 
-/// A connection on which the server waits for replicas, and does nothing else.
+/// A `WAIT` or `WAITAOF` that blocks its connection.
 #[derive(Debug)]
 pub(crate) struct Wait {
     pub(crate) command: Arc<Command>,
-    /// The last change that was made on this connection; none, and everything is confirmed.
-    written: u64,
+    /// The number of the last change made on this connection. If this is 0, every replica counts as up to date.
+    last_change: u64,
     count: usize,
     on_disk: bool,
     until: Tick,
@@ -40,26 +39,26 @@ impl Wait {
         self.until
     }
 
-    /// The answer, if it has come to one.
+    /// Returns the reply if enough replicas have confirmed, or if the timeout has passed.
     pub(crate) fn reply(&self, server: &Server, now: Tick) -> Option<Reply> {
         let confirmed = server.replicas.iter();
-        let confirmed = confirmed.filter(|replica| replica.has.0 >= self.written);
+        let confirmed = confirmed.filter(|replica| replica.received.0 >= self.last_change);
         let confirmed = confirmed.count();
-        let over = confirmed >= self.count || now >= self.until;
-        over.then(|| match (self.on_disk, Reply::Int(confirmed as i64)) {
+        let is_done = confirmed >= self.count || now >= self.until;
+        is_done.then(|| match (self.on_disk, Reply::Int(confirmed as i64)) {
             (false, confirmed) => confirmed,
-            (true, confirmed) => Reply::Many(vec![Reply::Int(server.appends().into()), confirmed]),
+            (true, confirmed) => Reply::Array(vec![Reply::Int(server.has_aof().into()), confirmed]),
         })
     }
 }
 
 impl Server {
-    /// `WAIT n ms`, `WAITAOF 0|1 n ms`: whether a command is one, and what is to be waited for.
+    /// Starts `WAIT n ms` or `WAITAOF 0|1 n ms`. Returns `None` for other commands, or if the server does not know `WAITAOF`.
     pub(crate) fn wait(
         &self,
         now: Tick,
         command: &Arc<Command>,
-        written: u64,
+        last_change: u64,
     ) -> Option<Result<Wait, Reply>> {
         let (name, args) = command.words.split_first()?;
         let on_disk = name.eq_ignore_ascii_case(b"WAITAOF");
@@ -68,17 +67,19 @@ impl Server {
         {
             return None;
         }
-        let wait = self.terms(on_disk, args, now).map(|(count, until)| Wait {
-            command: Arc::clone(command),
-            written,
-            count,
-            on_disk,
-            until,
-        });
+        let wait = self
+            .parse_wait_args(on_disk, args, now)
+            .map(|(count, until)| Wait {
+                command: Arc::clone(command),
+                last_change,
+                count,
+                on_disk,
+                until,
+            });
         Some(wait.map_err(|text| Reply::Error(text.to_owned())))
     }
 
-    /// The answer where nobody waits: the server has no replicas, or the time is over.
+    /// Replies to `WAIT` or `WAITAOF` without blocking, as if the timeout had passed.
     pub(crate) fn wait_at_once(&self, name: &[u8], args: &[Vec<u8>], now: Tick) -> Reply {
         let words = [&[name.to_vec()], args].concat();
         let command = Arc::new(Command {
@@ -86,7 +87,7 @@ impl Server {
             connection: 0,
             words,
             at: now,
-            by_client: now,
+            client_time: now,
             stamp: 0,
         });
         match self.wait(now, &command, self.keys.changes) {
@@ -96,21 +97,21 @@ impl Server {
         }
     }
 
-    /// Whether what it has written is on its disk.
-    fn appends(&self) -> bool {
+    /// Returns whether the append-only file is enabled.
+    fn has_aof(&self) -> bool {
         self.settings.get("appendonly").map(String::as_str) == Some("yes")
     }
 
-    /// For how many replicas, and until when.
-    fn terms(
+    /// Returns the number of replicas to wait for, and the deadline.
+    fn parse_wait_args(
         &self,
         on_disk: bool,
         args: &[Vec<u8>],
         now: Tick,
     ) -> Result<(usize, Tick), &'static str> {
-        let (here, count, ms) = match (on_disk, args) {
+        let (local, count, ms) = match (on_disk, args) {
             (false, [count, ms]) => (0, count, ms),
-            (true, [here, count, ms]) => (number(here).ok_or(NOT_A_NUMBER)?, count, ms),
+            (true, [local, count, ms]) => (number(local).ok_or(NOT_A_NUMBER)?, count, ms),
             (false, _) => return Err("ERR wrong number of arguments for 'wait' command"),
             (true, _) => return Err("ERR wrong number of arguments for 'waitaof' command"),
         };
@@ -123,7 +124,7 @@ impl Server {
         let count = number(count).ok_or(NOT_A_NUMBER)?;
         let ms = number(ms).and_then(|ms| u64::try_from(ms).ok());
         let ms = ms.ok_or("ERR timeout is negative")?;
-        if here > 0 && !self.appends() {
+        if local > 0 && !self.has_aof() {
             return Err(
                 "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.",
             );
@@ -135,18 +136,18 @@ impl Server {
         Ok((usize::try_from(count).unwrap_or(0), until))
     }
 
-    /// Its replicas begin anew with what it has.
+    /// Copies the current keys to all replicas, and discards the changes in flight.
     pub(crate) fn resync(&mut self) {
-        let has = (self.keys.changes, self.keys.entries().clone());
+        let received = (self.keys.changes, self.keys.entries().clone());
         for replica in &mut self.replicas {
-            replica.has = has.clone();
+            replica.received = received.clone();
             replica.stream.clear();
         }
     }
 }
 
 impl Inner {
-    /// What was changed on a server is under way to its replicas.
+    /// Sends the current keys of a server to its replicas.
     pub(crate) fn replicate(&mut self, server: usize) {
         for at in 0..self.servers[server].1.replicas.len() {
             let now = self.now;
@@ -157,12 +158,12 @@ impl Inner {
             let tick = (now + replica.lag).max(last);
             replica.stream.push_back((tick, changes, entries));
             if !replica.frozen {
-                self.put(tick, Happening::Replicated { server });
+                self.schedule(tick, Event::Replicated { server });
             }
         }
     }
 
-    /// Replicas take in what has come, and whoever waits for them is answered.
+    /// Applies the changes that have arrived at the replicas, and replies to each `WAIT` that has completed.
     pub(crate) fn replicated(&mut self, server: usize) {
         let now = self.now;
         for replica in &mut self.servers[server].1.replicas {
@@ -170,7 +171,7 @@ impl Inner {
             while !replica.frozen
                 && let Some((_, changes, entries)) = replica.stream.pop_front_if(arrived)
             {
-                replica.has = (changes, entries);
+                replica.received = (changes, entries);
             }
         }
         self.serve_all(server);
@@ -178,25 +179,25 @@ impl Inner {
 }
 
 impl ServerHandle {
-    /// Gives it a replica that is in step. What is written is received and confirmed after `lag`. Its number, from 0.
+    /// Adds an up-to-date replica, which receives and confirms each write after `lag`. Returns its index, starting at 0.
     pub fn add_replica(&self, lag: Duration) -> usize {
         self.with(|server, _| {
             server.replicas.push(Replica {
                 lag,
                 frozen: false,
-                has: (server.keys.changes, server.keys.entries().clone()),
+                received: (server.keys.changes, server.keys.entries().clone()),
                 stream: VecDeque::new(),
             });
             server.replicas.len() - 1
         })
     }
 
-    /// The replica receives nothing, and confirms nothing.
+    /// Stops a replica from receiving and confirming writes.
     pub fn freeze_replica(&self, replica: usize) {
         self.with(|server, _| server.replicas[replica].frozen = true);
     }
 
-    /// The replica goes on, with what has been written meanwhile.
+    /// Resumes a frozen replica. It receives the writes that it has missed after its lag.
     pub fn thaw_replica(&self, replica: usize) {
         let mut inner = self.world.lock();
         let now = inner.now;
@@ -208,11 +209,11 @@ impl ServerHandle {
         }
         let all: Vec<Tick> = replica.stream.iter().map(|(tick, ..)| *tick).collect();
         for tick in all {
-            inner.put(tick, Happening::Replicated { server: self.id });
+            inner.schedule(tick, Event::Replicated { server: self.id });
         }
     }
 
-    /// Every replica that receives nothing goes on.
+    /// Resumes all frozen replicas.
     pub fn thaw_replicas(&self) {
         let frozen = self.with(|server, _| {
             let replicas = server.replicas.iter().enumerate();
@@ -224,9 +225,9 @@ impl ServerHandle {
             .for_each(|replica| self.thaw_replica(replica));
     }
 
-    /// The replica follows no more: it is gone, or a primary of its own. What it has received by now, for a
-    /// [`fail_over`](ServerHandle::fail_over) of this server, or of another one that is there beside it.
+    /// Removes a replica and returns its keys. To promote the replica, pass them to [`fail_over`](ServerHandle::fail_over) of this server
+    /// or of another one. The indexes of later replicas decrease by one.
     pub fn take_replica(&self, replica: usize) -> Snapshot {
-        self.with(|server, _| Snapshot::of(server.replicas.remove(replica).has.1))
+        self.with(|server, _| Snapshot::of(server.replicas.remove(replica).received.1))
     }
 }

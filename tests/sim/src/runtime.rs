@@ -1,4 +1,4 @@
-//! One more binding: the client's runtime is the simulated world.
+//! The implementation of `Runtime` for the simulated world.
 
 use std::future::Future;
 use std::io;
@@ -9,14 +9,14 @@ use std::task::{Context, Poll};
 use tenure_client::runtime::{Endpoint, Runtime, Stream, Timer};
 use tenure_core::time::Tick;
 
-use crate::world::{Alarm, World};
+use crate::world::{EventId, World};
 
-/// What the world gives the driver of one client.
+/// The runtime of one simulated client.
 #[derive(Clone)]
 pub struct SimRuntime {
     pub(crate) world: World,
     pub(crate) client: usize,
-    /// The connection that is open, for callers that wait on it.
+    /// The current connection, for calling threads that read from it.
     open: Arc<Mutex<Option<usize>>>,
 }
 
@@ -31,7 +31,7 @@ pub struct SimTimer {
     world: World,
     client: usize,
     deadline: Option<Tick>,
-    alarm: Option<Alarm>,
+    event_id: Option<EventId>,
 }
 
 impl SimRuntime {
@@ -76,7 +76,7 @@ impl Runtime for SimRuntime {
             world: self.world.clone(),
             client: self.client,
             deadline: None,
-            alarm: None,
+            event_id: None,
         }
     }
 
@@ -90,12 +90,12 @@ impl Runtime for SimRuntime {
     }
 
     fn may_block(&self) -> bool {
-        // There is one thread, and no time passes on it: what a store takes its time for is done at once.
+        // Virtual time does not advance during a call, so a store that blocks delays nothing.
         true
     }
 
     fn unix_ms(&self) -> u64 {
-        // A token with the time 0 has no time.
+        // In a token, 0 means that the time is unknown.
         (self.now().as_micros() / 1_000).max(1)
     }
 }
@@ -183,10 +183,10 @@ impl Timer for SimTimer {
             world,
             client,
             deadline,
-            alarm,
+            event_id,
         } = &mut *self;
         match deadline {
-            Some(deadline) => world.poll_timer(*client, *deadline, alarm, cx),
+            Some(deadline) => world.poll_timer(*client, *deadline, event_id, cx),
             None => Poll::Pending,
         }
     }
@@ -194,6 +194,6 @@ impl Timer for SimTimer {
 
 impl Drop for SimTimer {
     fn drop(&mut self) {
-        self.world.cancel(&mut self.alarm);
+        self.world.cancel(&mut self.event_id);
     }
 }

@@ -1,12 +1,12 @@
 //! `SCAN`, and the patterns of `MATCH`.
 
-use crate::keys::{Held, Keys, NOT_A_NUMBER, Reply, SYNTAX, ServerModel, number};
+use crate::keys::{Keys, NOT_A_NUMBER, Reply, SYNTAX, ServerModel, Value, number};
 
 impl Keys {
     /// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
     ///
-    /// A cursor is a place among the hashes of the keys, so that whatever is there from the first page to the last is given.
-    /// `COUNT` counts keys before any is left out: a page may be empty, and not the last.
+    /// The cursor is a position in the order of the key hashes. So a scan returns every key that exists from its start to its end. `COUNT`
+    /// applies before the filters, so a page can be empty although more pages follow.
     pub(crate) fn scan(
         &mut self,
         server_model: ServerModel,
@@ -40,38 +40,41 @@ impl Keys {
                 _ => return error(SYNTAX),
             }
         }
-        let fits = |key: &[u8]| pattern.is_none_or(|pattern| matches(pattern, key));
-        self.tracking.look_at(fits);
+        let is_match = |key: &[u8]| pattern.is_none_or(|pattern| matches(pattern, key));
+        self.tracking.notify_expired(is_match);
         let ahead = self.iter().map(|(key, entry)| (hash(key), key, entry));
         let mut ahead: Vec<_> = ahead.filter(|(hash, ..)| *hash >= cursor).collect();
         ahead.sort_by_key(|(hash, ..)| *hash);
-        // Keys of the same hash are not parted.
+        // Keys with the same hash must be on the same page.
         let last = ahead.get(count.saturating_sub(1)).map(|(hash, ..)| *hash);
         let more = last.filter(|last| ahead.iter().any(|(hash, ..)| hash > last));
         let page = ahead
             .into_iter()
             .take_while(|(hash, ..)| last.is_none_or(|last| *hash <= last))
             .filter(|(_, key, entry)| {
-                fits(key) && kind.as_deref().is_none_or(|kind| kind == name(&entry.held))
+                is_match(key)
+                    && kind
+                        .as_deref()
+                        .is_none_or(|kind| kind == name(&entry.stored))
             });
         let page = page.map(|(_, key, _)| Reply::Bulk(key.clone())).collect();
         let next = more.map_or(0, |last| last + 1);
-        Reply::Many(vec![
+        Reply::Array(vec![
             Reply::Bulk(next.to_string().into_bytes()),
-            Reply::Many(page),
+            Reply::Array(page),
         ])
     }
 }
 
-fn name(held: &Held) -> &'static [u8] {
-    match held {
-        Held::Text(_) => b"string",
-        Held::List(_) => b"list",
-        Held::Sorted(_) => b"zset",
+fn name(stored: &Value) -> &'static [u8] {
+    match stored {
+        Value::Text(_) => b"string",
+        Value::List(_) => b"list",
+        Value::Sorted(_) => b"zset",
     }
 }
 
-/// FNV-1a, in 32 bits and never the cursor that ends a scan.
+/// Returns the 32-bit FNV-1a hash plus 1, because the cursor 0 ends a scan.
 fn hash(key: &[u8]) -> u64 {
     let hash = key.iter().fold(0x811c_9dc5_u32, |hash, byte| {
         (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
@@ -79,7 +82,7 @@ fn hash(key: &[u8]) -> u64 {
     u64::from(hash) + 1
 }
 
-/// Whether a text is as a pattern says: `*`, `?`, `[a-c]`, `[^x]`, and `\` before what stands for itself.
+/// Returns whether `text` matches a glob pattern. Supports `*`, `?`, `[a-c]`, `[^x]`, and `\` as the escape character.
 pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     match (pattern, text) {
         ([], text) => text.is_empty(),
@@ -87,36 +90,36 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
         (_, []) => false,
         ([b'?', pattern @ ..], [_, text @ ..]) => matches(pattern, text),
         ([b'[', pattern @ ..], [byte, text @ ..]) => {
-            let (fits, pattern) = class(pattern, *byte);
-            fits && matches(pattern, text)
+            let (is_match, pattern) = class(pattern, *byte);
+            is_match && matches(pattern, text)
         }
-        ([b'\\', own, pattern @ ..] | [own, pattern @ ..], [byte, text @ ..]) => {
-            own == byte && matches(pattern, text)
+        ([b'\\', literal, pattern @ ..] | [literal, pattern @ ..], [byte, text @ ..]) => {
+            literal == byte && matches(pattern, text)
         }
     }
 }
 
-/// Whether a byte is in a class, and what comes behind it. One that is not closed goes to the end.
+/// Returns whether `byte` is in a character class, and the pattern after the class. A class without `]` extends to the end.
 fn class(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
-    let (not, mut pattern) = match pattern {
+    let (is_negated, mut pattern) = match pattern {
         [b'^', rest @ ..] => (true, rest),
         _ => (false, pattern),
     };
     let mut within = false;
     loop {
         pattern = match pattern {
-            [b'\\', own, rest @ ..] => {
-                within |= *own == byte;
+            [b'\\', literal, rest @ ..] => {
+                within |= *literal == byte;
                 rest
             }
-            [b']', rest @ ..] => return (within != not, rest),
-            [] => return (within != not, pattern),
+            [b']', rest @ ..] => return (within != is_negated, rest),
+            [] => return (within != is_negated, pattern),
             [from, b'-', to, rest @ ..] => {
                 within |= (*from.min(to)..=*from.max(to)).contains(&byte);
                 rest
             }
-            [own, rest @ ..] => {
-                within |= *own == byte;
+            [literal, rest @ ..] => {
+                within |= *literal == byte;
                 rest
             }
         };
@@ -145,15 +148,15 @@ mod tests {
             ("\\", "\\", true),
         ];
         for (pattern, text, expected) in cases {
-            let met = matches(pattern.as_bytes(), text.as_bytes());
-            assert_eq!(met, *expected, "{pattern} {text}");
+            let is_match = matches(pattern.as_bytes(), text.as_bytes());
+            assert_eq!(is_match, *expected, "{pattern} {text}");
         }
     }
 
     #[test]
     fn scan_returns_every_key_that_exists_throughout() {
         let mut keys = Keys::default();
-        let put = |keys: &mut Keys, key: &str| keys.put(key.as_bytes(), Held::List(1), None);
+        let put = |keys: &mut Keys, key: &str| keys.put(key.as_bytes(), Value::List(1), None);
         for n in 0..50 {
             put(&mut keys, &format!("stays{n}"));
             put(&mut keys, &format!("goes{n}"));
@@ -161,10 +164,10 @@ mod tests {
         let (mut cursor, mut seen, mut pages) = (b"0".to_vec(), Vec::new(), 0);
         loop {
             let options = [b"COUNT".to_vec(), b"3".to_vec()];
-            let Reply::Many(page) = keys.scan(ServerModel::Redis8, &cursor, &options) else {
+            let Reply::Array(page) = keys.scan(ServerModel::Redis8, &cursor, &options) else {
                 panic!("no page");
             };
-            let [Reply::Bulk(next), Reply::Many(found)] = &page[..] else {
+            let [Reply::Bulk(next), Reply::Array(found)] = &page[..] else {
                 panic!("{page:?}");
             };
             seen.extend(found.iter().map(|key| format!("{key:?}")));

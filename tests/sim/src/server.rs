@@ -1,4 +1,4 @@
-//! A simulated server: commands are parsed through `redis-protocol`, an independent implementation, and executed.
+//! A simulated server, which parses and executes commands. Its parsers share no code with the client.
 
 use std::sync::Arc;
 
@@ -7,51 +7,48 @@ use redis_protocol::resp2::types::OwnedFrame;
 use tenure_core::commands;
 use tenure_core::time::Tick;
 
-use crate::about::{self, Settings};
 use crate::clock::Clock;
-use crate::keys::{Held, Keys, NOT_A_NUMBER, Reply, SYNTAX, ServerModel, number};
+use crate::info::{self, Settings};
+use crate::keys::{Keys, NOT_A_NUMBER, Reply, SYNTAX, ServerModel, Value, number};
 use crate::replicas::Replica;
 use crate::tap::Command;
-use crate::world::{Alarm, Counts};
+use crate::world::{Counts, EventId};
 
-/// What a server is made of and how it is at the moment.
 pub(crate) struct Server {
     pub(crate) server_model: ServerModel,
     pub(crate) keys: Keys,
-    /// Its wall clock, by which keys expire.
+    /// The wall clock, which decides when keys expire.
     pub(crate) clock: Clock,
     pub(crate) server_mode: ServerMode,
-    /// Answers nothing and accepts everything, until it is thawed.
+    /// The server accepts bytes, but executes nothing.
     pub(crate) frozen: bool,
     pub(crate) down: bool,
     pub(crate) password: Option<String>,
-    /// Scripts that it knows by their SHA.
+    /// The script cache for `EVALSHA`.
     scripts: Vec<&'static commands::Script>,
-    /// The next script writes and then fails.
+    /// The next script that writes fails after its write.
     pub(crate) script_fails: bool,
-    /// So many commands are executed twice from now on, and answered once.
+    /// The number of upcoming commands that are executed twice and answered once.
     pub(crate) repeats: u32,
-    /// What was executed, for checkers and traces.
+    /// The commands that were executed or refused, with their true times and replies.
     pub(crate) executed: Vec<(Tick, Arc<Command>, Reply)>,
-    /// What `CONFIG GET` gives.
     pub(crate) settings: Settings,
-    /// When it will look for keys that have expired, and which expiry that is for. Only while somebody is tracked.
-    pub(crate) cycle: Option<(u64, Alarm)>,
-    /// Tells it from the others of its world.
+    /// The expiry time for which a sweep is scheduled, and the event of this sweep. Sweeps are scheduled only for tracked keys.
+    pub(crate) next_sweep: Option<(u64, EventId)>,
+    /// The index of the server in its world.
     pub(crate) number: u64,
-    /// How often it has started again.
-    pub(crate) starts: u64,
+    pub(crate) restarts: u64,
     pub(crate) started: Tick,
     pub(crate) replicas: Vec<Replica>,
 }
 
-/// How a server answers what it is asked.
+/// The error with which a server refuses commands, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum ServerMode {
-    /// It serves.
+    /// The server works normally.
     #[default]
-    Well,
+    Normal,
     /// `READONLY`
     ReadOnly,
     /// `LOADING`
@@ -62,7 +59,7 @@ pub enum ServerMode {
     MasterDown,
     /// `NOREPLICAS`
     NoReplicas,
-    /// `OOM` for `SET`; scripts and deletes pass.
+    /// `OOM` for `SET`, and for some scripts that add data. Deletes still work.
     OutOfMemory,
     /// `TRYAGAIN`
     TryAgain,
@@ -72,16 +69,16 @@ pub enum ServerMode {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Executed {
-    /// True time.
+    /// The true time of the execution.
     pub at: Tick,
-    /// Which client sent it.
+    /// The ID of the client that sent the command.
     pub client: usize,
-    /// On which connection.
+    /// The ID of the connection.
     pub connection: usize,
-    /// The words of the command.
+    /// The name and the arguments of the command.
     pub command: Vec<Vec<u8>>,
-    /// What was answered, shortened.
-    pub answer: String,
+    /// The reply in a short, readable form.
+    pub reply: String,
 }
 
 impl Server {
@@ -90,7 +87,7 @@ impl Server {
             server_model,
             keys: Keys::default(),
             clock,
-            server_mode: ServerMode::Well,
+            server_mode: ServerMode::Normal,
             frozen: false,
             down: false,
             password: None,
@@ -98,16 +95,16 @@ impl Server {
             script_fails: false,
             repeats: 0,
             executed: Vec::new(),
-            settings: about::defaults(),
-            cycle: None,
+            settings: info::defaults(),
+            next_sweep: None,
             number: 0,
-            starts: 0,
+            restarts: 0,
             started: Tick::ZERO,
             replicas: Vec::new(),
         }
     }
 
-    /// Its wall clock in milliseconds.
+    /// Returns the time on the wall clock in milliseconds.
     pub(crate) fn now_ms(&self, now: Tick) -> u64 {
         self.clock.read(now) / 1_000
     }
@@ -116,13 +113,13 @@ impl Server {
         self.scripts.clear();
     }
 
-    /// Takes the first whole command out of `bytes`.
+    /// Parses the first command in `bytes`, if it is complete. Returns its words and its length in bytes.
     pub(crate) fn parse(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
-        // Nearly all commands are plain, and most of the time of a history went into reading them.
-        plain_command(bytes).or_else(|| Server::parse_any(bytes))
+        // Without this fast path, parsing takes most of the time of a history.
+        parse_fast(bytes).or_else(|| Server::parse_any(bytes))
     }
 
-    /// The same, by `redis-protocol`.
+    /// Parses a command with `redis-protocol`.
     fn parse_any(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
         let (frame, len) = resp2::decode::decode(bytes).ok()??;
         let OwnedFrame::Array(words) = frame else {
@@ -135,14 +132,14 @@ impl Server {
         Some((words.collect(), len))
     }
 
-    /// Executes a command that has arrived, as often as it is to be, and gives the reply.
-    pub(crate) fn answer(
+    /// Executes a command, twice if a repeat is pending, and returns the last reply.
+    pub(crate) fn handle_command(
         &mut self,
         now: Tick,
         command: &Arc<Command>,
         resp3: &mut bool,
         counts: &mut Counts,
-        mut seen: impl FnMut(&Arc<Command>, &Reply),
+        mut on_executed: impl FnMut(&Arc<Command>, &Reply),
     ) -> Reply {
         let repeats = self.repeats > 0;
         self.repeats = self.repeats.saturating_sub(1);
@@ -150,17 +147,16 @@ impl Server {
         let failing = self.script_fails;
         let (id, words) = (command.connection, &command.words);
         let mut reply = self.execute(now, id, words, resp3);
-        seen(command, &reply);
+        on_executed(command, &reply);
         if repeats {
             reply = self.execute(now, id, words, resp3);
-            seen(command, &reply);
+            on_executed(command, &reply);
         }
         counts.failed_scripts += u64::from(failing && !self.script_fails);
         reply
     }
 
-    /// Executes a command that has come on a connection and gives the reply. What connections are to be told beside it is
-    /// with the keys.
+    /// Executes a command once and returns the reply. Notifications are queued in `keys.tracking`.
     pub(crate) fn execute(
         &mut self,
         now: Tick,
@@ -170,12 +166,12 @@ impl Server {
     ) -> Reply {
         let name = words.first().map_or(&[][..], Vec::as_slice);
         self.keys.tracking.begin(connection, name);
-        let reply = self.perform(now, connection, words, resp3);
+        let reply = self.dispatch(now, connection, words, resp3);
         self.keys.tracking.end();
         reply
     }
 
-    fn perform(
+    fn dispatch(
         &mut self,
         now: Tick,
         connection: usize,
@@ -280,10 +276,10 @@ impl Server {
     }
 
     fn refusal(&self, name: &[u8]) -> Option<&'static str> {
-        let talks = matches!(name, b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"RESET");
-        // About itself it answers while it has no data to give, but not from within a script.
-        let asks = matches!(name, b"INFO" | b"CONFIG" | b"TIME");
-        let reads = matches!(
+        let is_handshake = matches!(name, b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"RESET");
+        // These commands work while the data is unavailable, but not while a script blocks the server.
+        let is_info = matches!(name, b"INFO" | b"CONFIG" | b"TIME");
+        let is_read = matches!(
             name,
             b"PING"
                 | b"GET"
@@ -295,24 +291,24 @@ impl Server {
                 | b"ZRANK"
                 | b"ZRANGEBYSCORE"
         );
-        let writes = !(talks || asks || reads);
+        let is_write = !(is_handshake || is_info || is_read);
         match self.server_mode {
-            ServerMode::ReadOnly if writes => {
+            ServerMode::ReadOnly if is_write => {
                 Some("READONLY You can't write against a read only replica.")
             }
-            ServerMode::Loading if !talks && !asks => {
+            ServerMode::Loading if !is_handshake && !is_info => {
                 Some("LOADING Redis is loading the dataset in memory")
             }
-            ServerMode::Busy if !talks || name == b"CLIENT" => {
+            ServerMode::Busy if !is_handshake || name == b"CLIENT" => {
                 Some("BUSY Redis is busy running a script.")
             }
-            ServerMode::MasterDown if !talks && !asks => {
+            ServerMode::MasterDown if !is_handshake && !is_info => {
                 Some("MASTERDOWN Link with MASTER is down.")
             }
-            ServerMode::NoReplicas if writes => {
+            ServerMode::NoReplicas if is_write => {
                 Some("NOREPLICAS Not enough good replicas to write.")
             }
-            ServerMode::TryAgain if writes => {
+            ServerMode::TryAgain if is_write => {
                 Some("TRYAGAIN Multiple keys request during rehashing of slot")
             }
             ServerMode::OutOfMemory if name == b"SET" => {
@@ -340,7 +336,7 @@ impl Server {
                 b"NOLOOP" => no_loop = true,
                 b"OPTIN" => opt_in = true,
                 b"BCAST" | b"OPTOUT" | b"PREFIX" | b"REDIRECT" => {
-                    return error("ERR the simulated server does not know this way of tracking");
+                    return error("ERR the simulated server does not support this tracking option");
                 }
                 _ => return error(SYNTAX),
             }
@@ -353,7 +349,7 @@ impl Server {
         Reply::Ok
     }
 
-    /// `FLUSHALL [ASYNC|SYNC]`, and the same for the one database there is.
+    /// `FLUSHALL [ASYNC|SYNC]`. `FLUSHDB` does the same, because there is only one database.
     fn flush(&mut self, options: &[Vec<u8>]) -> Reply {
         let in_background = match options {
             [] => false,
@@ -361,7 +357,7 @@ impl Server {
             [word] if word.eq_ignore_ascii_case(b"ASYNC") => true,
             _ => return Reply::Error(SYNTAX.to_owned()),
         };
-        // Redis 8 answers when another thread is done, and has told everybody by then.
+        // Redis 8 replies after a background thread has finished, so the notifications come first.
         self.keys
             .flush(self.server_model == ServerModel::Redis8 && !in_background);
         Reply::Ok
@@ -401,7 +397,7 @@ impl Server {
             ServerModel::Redis7 | ServerModel::Redis8 => "redis",
             ServerModel::Valkey8 | ServerModel::Valkey9 => "valkey",
         };
-        Reply::Greeting(Box::new([
+        Reply::Hello(Box::new([
             ("server", server),
             ("version", self.version()),
             ("proto", if *resp3 { "3" } else { "2" }),
@@ -458,7 +454,7 @@ impl Server {
         self.script(script, keys, arguments, now)
     }
 
-    /// The scripts of the library, by what their text says.
+    /// Runs the Rust translation of one of the library's scripts.
     fn script(
         &mut self,
         script: &commands::Script,
@@ -473,26 +469,26 @@ impl Server {
         };
         if script.sha == commands::REMOVE.sha {
             let reply = self.remove(key, keys.get(1), arguments, now_ms);
-            return self.after_a_write(reply);
+            return self.fail_if_injected(reply);
         }
         if script.sha == commands::ACQUIRE_FENCED.sha {
-            return self.mint(now, keys, arguments);
+            return self.acquire_fenced(now, keys, arguments);
         }
         if script.sha == commands::ACQUIRE_FAIR.sha {
-            return self.take(now, keys, arguments);
+            return self.acquire_fair(now, keys, arguments);
         }
         if script.sha == commands::HAND_OVER.sha {
-            return self.pass(now, keys, arguments);
+            return self.hand_over(now, keys, arguments);
         }
         if script.sha == commands::RENEW_SHARED.sha {
             return self.renew_shared(now, keys, arguments);
         }
         if script.sha == commands::MINIMUM_HOLD.sha {
-            return self.cool(now, key, arguments);
+            return self.keep_taken(now, key, arguments);
         }
         let clears = script.sha == commands::CLEAR.sha;
-        // Each begins with a GET, which is remembered as any other.
-        self.keys.note_read(key);
+        // The remaining scripts begin with a `GET`, which is tracked like any other read.
+        self.keys.track_read(key);
         let Ok(present) = self.keys.text(key) else {
             return Reply::Int(0);
         };
@@ -518,10 +514,10 @@ impl Server {
         } else {
             nil()
         };
-        self.after_a_write(reply)
+        self.fail_if_injected(reply)
     }
 
-    pub(crate) fn after_a_write(&mut self, reply: Reply) -> Reply {
+    pub(crate) fn fail_if_injected(&mut self, reply: Reply) -> Reply {
         if std::mem::take(&mut self.script_fails) {
             // Scripts do not roll back.
             return Reply::Error("ERR Error running script: a fault after the write".to_owned());
@@ -529,7 +525,7 @@ impl Server {
         reply
     }
 
-    /// Deletes whatever is there, and leaves a note of who did it if it was a lock.
+    /// `REMOVE`: releases a lock by force. If the key had a token of Tenure, writes the label of the operator to the helper key.
     fn remove(
         &mut self,
         key: &[u8],
@@ -537,40 +533,40 @@ impl Server {
         arguments: &[Vec<u8>],
         now_ms: u64,
     ) -> Reply {
-        self.keys.note_read(key);
-        let only = arguments.get(1);
-        let mut several = false;
-        let value = match self.keys.held(key) {
+        self.keys.track_read(key);
+        let only_token = arguments.get(1);
+        let mut removes_all_holders = false;
+        let value = match self.keys.stored(key) {
             None => return Reply::Int(0),
-            Some(Held::Text(value)) => Some(value.clone()),
-            Some(Held::List(_)) => None,
-            Some(Held::Sorted(_)) => {
-                several = only.is_none();
+            Some(Value::Text(value)) => Some(value.clone()),
+            Some(Value::List(_)) => None,
+            Some(Value::Sorted(_)) => {
+                removes_all_holders = only_token.is_none();
                 let first = match self.keys.holders(key, b"1") {
-                    Reply::Many(first) => first.into_iter().next(),
+                    Reply::Array(first) => first.into_iter().next(),
                     _ => None,
                 };
-                match (only, first) {
-                    (Some(only), _) if self.keys.rank(key, only) == Reply::Null => {
+                match (only_token, first) {
+                    (Some(only_token), _) if self.keys.rank(key, only_token) == Reply::Null => {
                         return Reply::Int(0);
                     }
-                    (Some(only), _) => Some(only.clone()),
+                    (Some(only_token), _) => Some(only_token.clone()),
                     (None, Some(Reply::Bulk(first))) => Some(first),
                     (None, _) => Some(Vec::new()),
                 }
             }
         };
-        if only.is_some() && only != value.as_ref() {
+        if only_token.is_some() && only_token != value.as_ref() {
             return Reply::Int(0);
         }
         let Reply::Int(ttl) = self.keys.pttl(key, now_ms) else {
             return Reply::Int(0);
         };
-        if let (Some(only), Some(Held::Sorted(_))) = (only, self.keys.held(key)) {
-            let _ = self.keys.take_out(key, only);
+        if let (Some(only_token), Some(Value::Sorted(_))) = (only_token, self.keys.stored(key)) {
+            let _ = self.keys.remove_member(key, only_token);
         }
         match self.keys.holders(key, b"1") {
-            Reply::Many(left) if !several && !left.is_empty() => {}
+            Reply::Array(left) if !removes_all_holders && !left.is_empty() => {}
             _ => drop(self.keys.delete(&[key.to_vec()])),
         }
         let Some(value) = value else {
@@ -583,8 +579,12 @@ impl Server {
             return Reply::Error("ERR attempt to concatenate a nil value".to_owned());
         };
         if let Some(helper) = helper {
-            let whose = if several { b"*" } else { &value[..] };
-            let note = [by, &b"."[..], whose].concat();
+            let removed = if removes_all_holders {
+                b"*"
+            } else {
+                &value[..]
+            };
+            let note = [by, &b"."[..], removed].concat();
             let ms = ttl.clamp(60_000, 2_592_000_000).to_string().into_bytes();
             let set = [helper.clone(), note, b"PX".to_vec(), ms];
             self.keys.set(self.server_model, &set, now_ms);
@@ -593,9 +593,8 @@ impl Server {
     }
 }
 
-/// A whole command that is an array of at most nine strings, as clients write it; whatever else it may be is for others
-/// to say.
-fn plain_command(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
+/// Parses a complete array of one to nine bulk strings. Returns `None` for any other input.
+fn parse_fast(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
     let (count, mut rest) = match bytes {
         [b'*', count @ b'1'..=b'9', b'\r', b'\n', rest @ ..] => (usize::from(count - b'0'), rest),
         _ => return None,
@@ -617,7 +616,7 @@ fn plain_command(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
 
 type Words<'a> = &'a [Vec<u8>];
 
-/// The arguments of a script, parted by the count that stands before them.
+/// Splits `rest` into `count` keys and the remaining arguments.
 fn keys_and_arguments<'a>(
     count: &[u8],
     rest: &'a [Vec<u8>],
@@ -628,7 +627,7 @@ fn keys_and_arguments<'a>(
     usize::try_from(count)
         .ok()
         .and_then(|count| rest.split_at_checked(count))
-        .ok_or_else(|| Reply::Error("ERR Number of keys can't be what it is".to_owned()))
+        .ok_or_else(|| Reply::Error("ERR Number of keys is out of range".to_owned()))
 }
 
 #[cfg(test)]
@@ -651,7 +650,7 @@ mod tests {
         for command in commands {
             for end in 0..=command.len() {
                 let bytes = &command[..end];
-                if let Some(read) = plain_command(bytes) {
+                if let Some(read) = parse_fast(bytes) {
                     assert_eq!(Some(read), Server::parse_any(bytes));
                 }
                 for (at, other) in [b'*', b'$', b'0', b'9', b'\r', b'\n']
@@ -663,12 +662,12 @@ mod tests {
                     if let Some(byte) = bytes.get_mut(place) {
                         *byte = other;
                     }
-                    if let Some(read) = plain_command(&bytes) {
+                    if let Some(read) = parse_fast(&bytes) {
                         assert_eq!(Some(read), Server::parse_any(&bytes), "{bytes:?}");
                     }
                 }
             }
         }
-        assert!(plain_command(commands[1]).is_some());
+        assert!(parse_fast(commands[1]).is_some());
     }
 }

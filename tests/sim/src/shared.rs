@@ -1,37 +1,37 @@
-//! Locks that several hold, as the text of the scripts says: a sorted set of tokens, with marks for the limits in force and for the fence.
+//! The scripts for shared locks, translated from Lua. A shared lock is a sorted set of tokens, with markers for its limits and its fence.
 
 use tenure_core::time::Tick;
 
-use crate::fair::{Run, Step};
-use crate::keys::{Held, Keys, Reply, Scores, number};
+use crate::fair::{ScriptResult, ScriptRun};
+use crate::keys::{Keys, Reply, Scores, Value, number};
 use crate::server::Server;
 
-/// The score of the mark with the fence, which is there for as long as anybody holds the lock.
-const FENCE: i64 = -(1 << 53);
-/// So many waiters are let in by one command.
-const AT_ONCE: usize = 100;
+/// The score of the fence marker. With this score, the marker stays as long as the lock has holders.
+const FENCE_SCORE: i64 = -(1 << 53);
+/// The maximum number of waiters that one command admits.
+const MAX_ADMITTED: usize = 100;
 
-/// A token under the key of a lock, with the true time at which its lease ends.
-pub(crate) type Token = (Vec<u8>, Option<Tick>);
+/// A token on the server, and the true time at which it expires.
+pub(crate) type StoredToken = (Vec<u8>, Option<Tick>);
 
-/// Who holds a lock that several can hold.
+/// A summary of the holders of a shared lock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Holders {
     count: u64,
     /// The lowest limit in force.
-    most: Option<u64>,
+    max: Option<u64>,
     pub(crate) fence: Option<u64>,
 }
 
 impl Holders {
-    /// Whether there is room for one more with this limit.
+    /// Returns whether there is room for another holder with this limit.
     pub(crate) fn have_room(&self, limit: &[u8]) -> bool {
-        let limits = [self.most, limit_of(limit)];
-        limits.iter().flatten().all(|most| self.count < *most)
+        let limits = [self.max, parse_unsigned(limit)];
+        limits.iter().flatten().all(|max| self.count < *max)
     }
 }
 
-/// Whether a sorted set is that of a lock.
+/// Returns whether a sorted set is a shared lock.
 pub(crate) fn is_lock(scores: &Scores) -> bool {
     let last = scores
         .iter()
@@ -39,33 +39,33 @@ pub(crate) fn is_lock(scores: &Scores) -> bool {
     last.is_some_and(|(member, _)| member.starts_with(b"tn1:"))
 }
 
-/// The number in a limit; `None` for `*`.
-fn limit_of(limit: &[u8]) -> Option<u64> {
+/// Parses a non-negative number. Returns `None` for anything else, such as the limit `*`.
+fn parse_unsigned(limit: &[u8]) -> Option<u64> {
     number(limit).and_then(|limit| u64::try_from(limit).ok())
 }
 
-impl Run<'_> {
-    /// Removes who holds the lock no more. If nobody is left, the key goes as well.
-    pub(crate) fn holders(&mut self) -> Step<Option<Holders>> {
+impl ScriptRun<'_> {
+    /// Removes expired holders and markers, and returns the remaining holders. Deletes the key if no holder is left.
+    pub(crate) fn holders(&mut self) -> ScriptResult<Option<Holders>> {
         let key = &self.keys[0];
-        match self.server.keys.held(key) {
-            Some(Held::Sorted(scores)) if is_lock(scores) => {}
+        match self.server.keys.stored(key) {
+            Some(Value::Sorted(scores)) if is_lock(scores) => {}
             _ => return Ok(None),
         }
         let ms = self.now_ms();
         let scores = self.server.keys.scores(key)?;
-        let over = scores.iter().filter(|(_, score)| score.abs() <= ms);
-        for (member, _) in over {
-            self.take_out(member)?;
+        let expired = scores.iter().filter(|(_, score)| score.abs() <= ms);
+        for (member, _) in expired {
+            self.remove_member(member)?;
         }
         let mut holders = Holders::default();
         for (member, score) in self.server.keys.scores(key)? {
             match member.strip_prefix(b"f") {
                 _ if score > 0 => holders.count += 1,
-                Some(fence) => holders.fence = limit_of(fence),
+                Some(fence) => holders.fence = parse_unsigned(fence),
                 None => {
-                    let limit = limit_of(&member).unwrap_or(u64::MAX);
-                    holders.most = Some(holders.most.map_or(limit, |most| most.min(limit)));
+                    let limit = parse_unsigned(&member).unwrap_or(u64::MAX);
+                    holders.max = Some(holders.max.map_or(limit, |max| max.min(limit)));
                 }
             }
         }
@@ -76,44 +76,46 @@ impl Run<'_> {
         Ok(Some(holders))
     }
 
-    /// Gives somebody a place.
-    pub(crate) fn add(&mut self, token: &[u8], ms: u64, limit: &[u8]) -> Step<()> {
-        self.may_grow()?;
+    /// Adds or renews a holder and the marker for its limit.
+    pub(crate) fn add(&mut self, token: &[u8], ms: u64, limit: &[u8]) -> ScriptResult<()> {
+        self.check_memory()?;
         let until = self.now_ms() + i64::try_from(ms).unwrap_or(i64::MAX / 2);
         let key = &self.keys[0];
         self.server.keys.add(key, token, until)?;
-        if limit_of(limit).is_some() {
+        if parse_unsigned(limit).is_some() {
             let before = self.server.keys.scores(key)?.get(limit).copied();
-            let mark = before.map_or(-until, |before| before.min(-until));
-            self.server.keys.add(key, limit, mark)?;
+            let marker = before.map_or(-until, |before| before.min(-until));
+            self.server.keys.add(key, limit, marker)?;
         }
         Ok(())
     }
 
-    /// All who hold the lock have this fence.
-    pub(crate) fn mark_fence(&mut self, old: Option<u64>, new: u64) -> Step<()> {
+    /// Sets the common fence of the holders.
+    pub(crate) fn mark_fence(&mut self, old: Option<u64>, new: u64) -> ScriptResult<()> {
         if old == Some(new) {
             return Ok(());
         }
         if let Some(old) = old {
-            self.take_out(format!("f{old}").as_bytes())?;
+            self.remove_member(format!("f{old}").as_bytes())?;
         }
-        let mark = format!("f{new}");
-        self.server.keys.add(&self.keys[0], mark.as_bytes(), FENCE)
+        let marker = format!("f{new}");
+        self.server
+            .keys
+            .add(&self.keys[0], marker.as_bytes(), FENCE_SCORE)
     }
 
-    /// Takes a holder out. Whether it was one.
-    pub(crate) fn take_out(&mut self, token: &[u8]) -> Step<bool> {
+    /// Removes a token or a marker, and returns whether it existed.
+    pub(crate) fn remove_member(&mut self, token: &[u8]) -> ScriptResult<bool> {
         self.wrote = true;
         let key = &self.keys[0];
-        let is_there = self.server.keys.scores(key)?.contains_key(token);
-        self.server.keys.take_out(key, token)?;
-        Ok(is_there)
+        let existed = self.server.keys.scores(key)?.contains_key(token);
+        self.server.keys.remove_member(key, token)?;
+        Ok(existed)
     }
 
-    /// Gives their places to the next waiters that can share the lock.
-    pub(crate) fn admit(&mut self) -> Step<()> {
-        for _ in 0..AT_ONCE {
+    /// Admits waiters from the front of the queue, as long as they can share the lock.
+    pub(crate) fn admit(&mut self) -> ScriptResult<()> {
+        for _ in 0..MAX_ADMITTED {
             let (Some((head, _)), Some(holders)) = (self.first()?, self.holders()?) else {
                 break;
             };
@@ -126,17 +128,17 @@ impl Run<'_> {
                 break;
             }
             self.leave(&head)?;
-            let ms = limit_of(ms).unwrap_or_default();
+            let ms = parse_unsigned(ms).unwrap_or_default();
             self.add(
                 &head[head.iter().position(|byte| *byte == b' ').unwrap_or(0) + 1..],
                 ms,
                 limit,
             )?;
         }
-        self.expire_with_the_last()
+        self.expire_with_last_holder()
     }
 
-    fn expire_with_the_last(&mut self) -> Step<()> {
+    fn expire_with_last_holder(&mut self) -> ScriptResult<()> {
         let key = &self.keys[0];
         let last = self.server.keys.scores(key)?.values().max().copied();
         let last = last.and_then(|last| u64::try_from(last).ok());
@@ -146,21 +148,21 @@ impl Run<'_> {
 }
 
 impl Server {
-    /// The tokens under a key, of however many holders.
-    pub(crate) fn tokens(&mut self, now: Tick, key: &[u8]) -> Vec<Token> {
+    /// Returns the tokens of all holders of `key`.
+    pub(crate) fn tokens(&mut self, now: Tick, key: &[u8]) -> Vec<StoredToken> {
         let now_ms = self.now_ms(now);
         self.keys.expire(now_ms);
         let ends = |ms: u64| self.clock.when(now, ms * 1_000);
-        match self.keys.held(key) {
-            Some(Held::Text(token)) => vec![(token.clone(), self.keys.expires(key).map(ends))],
-            Some(Held::Sorted(scores)) => {
+        match self.keys.stored(key) {
+            Some(Value::Text(token)) => vec![(token.clone(), self.keys.expires(key).map(ends))],
+            Some(Value::Sorted(scores)) => {
                 let holders = scores.iter().filter(|(_, score)| **score > 0);
                 let ends = |score: i64| ends(score.unsigned_abs());
                 holders
                     .map(|(token, score)| (token.clone(), Some(ends(*score))))
                     .collect()
             }
-            Some(Held::List(_)) | None => Vec::new(),
+            Some(Value::List(_)) | None => Vec::new(),
         }
     }
 
@@ -172,40 +174,42 @@ impl Server {
         arguments: &[Vec<u8>],
     ) -> Reply {
         let ([key], [old, ms, new, limit]) = (keys, arguments) else {
-            return Reply::Error("ERR the simulated server wants all of it".to_owned());
+            return Reply::Error(
+                "ERR wrong number of keys or arguments for this script".to_owned(),
+            );
         };
-        self.keys.note_read(key);
-        match self.keys.held(key) {
+        self.keys.track_read(key);
+        match self.keys.stored(key) {
             None => return Reply::Null,
-            Some(Held::Text(token)) => return Reply::Bulk(token.clone()),
-            Some(Held::List(_)) => return Reply::Int(0),
-            Some(Held::Sorted(scores))
+            Some(Value::Text(token)) => return Reply::Bulk(token.clone()),
+            Some(Value::List(_)) => return Reply::Int(0),
+            Some(Value::Sorted(scores))
                 if !scores.contains_key(old) && !scores.contains_key(new) =>
             {
                 return Reply::Null;
             }
-            Some(Held::Sorted(_)) => {}
+            Some(Value::Sorted(_)) => {}
         }
-        let mut run = Run::begin(self, now, keys);
-        // The first write of the script removes something, or nothing.
+        let mut run = ScriptRun::begin(self, now, keys);
+        // The first write of the script is a removal, so the script also works if the server is out of memory.
         run.wrote = true;
-        let ms = limit_of(ms).unwrap_or_default();
+        let ms = parse_unsigned(ms).unwrap_or_default();
         let renewed = (|| {
             if old != new {
-                run.take_out(old)?;
+                run.remove_member(old)?;
             }
             run.add(new, ms, limit)?;
-            run.expire_with_the_last()
+            run.expire_with_last_holder()
         })();
         let reply = renewed.map_or_else(|reply| reply, |()| Reply::Int(1));
-        self.after_a_write(reply)
+        self.fail_if_injected(reply)
     }
 }
 
 impl Keys {
     /// `ZRANK key member`
     pub(crate) fn rank(&mut self, key: &[u8], member: &[u8]) -> Reply {
-        self.note_read(key);
+        self.track_read(key);
         match self.in_order(key) {
             Err(error) => error,
             Ok(members) => match members.iter().position(|other| other == member) {
@@ -217,15 +221,15 @@ impl Keys {
 
     /// `ZRANGEBYSCORE key (0 +inf LIMIT 0 count`
     pub(crate) fn holders(&mut self, key: &[u8], count: &[u8]) -> Reply {
-        self.note_read(key);
-        let count = limit_of(count).and_then(|count| usize::try_from(count).ok());
+        self.track_read(key);
+        let count = parse_unsigned(count).and_then(|count| usize::try_from(count).ok());
         let scores = match self.scores(key) {
             Ok(scores) => scores,
             Err(error) => return error,
         };
         let members = self.in_order(key).unwrap_or_default().into_iter();
         let holders = members.filter(|member| scores[member] > 0);
-        Reply::Many(
+        Reply::Array(
             holders
                 .take(count.unwrap_or(usize::MAX))
                 .map(Reply::Bulk)
@@ -233,8 +237,8 @@ impl Keys {
         )
     }
 
-    /// The members of a sorted set by their scores.
-    fn in_order(&self, key: &[u8]) -> Step<Vec<Vec<u8>>> {
+    /// Returns the members of a sorted set in the order of their scores.
+    fn in_order(&self, key: &[u8]) -> ScriptResult<Vec<Vec<u8>>> {
         let scores = self.scores(key)?.into_iter();
         let mut members: Vec<_> = scores.map(|(member, score)| (score, member)).collect();
         members.sort();

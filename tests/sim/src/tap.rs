@@ -1,24 +1,24 @@
-//! The tap on the wire: which commands clients handed out and servers executed, and when.
+//! The tap records for the checker when clients send commands, and when servers execute them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tenure_core::time::Tick;
 
-use crate::keys::{Left, Reply};
+use crate::keys::{Removal, Reply};
 use crate::server::Server;
 
-/// A command as a client handed it out.
+/// A command that a client has sent.
 #[derive(Debug)]
 pub(crate) struct Command {
     pub(crate) client: usize,
     pub(crate) connection: usize,
     pub(crate) words: Vec<Vec<u8>>,
-    /// True time at which its first byte was taken.
+    /// True time at which the socket accepted the first byte.
     pub(crate) at: Tick,
-    /// What the client's clock showed then.
-    pub(crate) by_client: Tick,
-    /// Orders it among everything else that has a stamp.
+    /// The same instant on the client's clock.
+    pub(crate) client_time: Tick,
+    /// A sequence number that orders commands and the actions of callers.
     pub(crate) stamp: u64,
 }
 
@@ -35,38 +35,37 @@ impl std::fmt::Display for Command {
     }
 }
 
-/// Something that the tap saw.
 #[derive(Clone, Debug)]
-pub(crate) enum Seen {
-    /// A whole command was handed out.
-    HandedOut(Arc<Command>),
+pub(crate) enum TapEvent {
+    /// A client has sent a complete command.
+    Sent(Arc<Command>),
     /// A server executed a command, or refused it, at this true time.
     Executed(Arc<Command>, Reply, Tick),
-    /// A value left its key, at this true time; only if that is asked for.
-    Left(Left, Tick),
+    /// A value was removed from its key at this true time. Recorded only after `World::tap_keys`.
+    Removal(Removal, Tick),
 }
 
-/// What was written on one connection, cut into commands, and how much of it has arrived.
+/// The commands that a client has written to one connection, and the number of bytes that have arrived.
 #[derive(Debug, Default)]
-pub(crate) struct Written {
-    /// The bytes of a command that is not whole yet.
+pub(crate) struct CommandStream {
+    /// The bytes of an incomplete command.
     tail: Vec<u8>,
-    /// Stamp and times of its first byte.
-    begun: Option<(u64, Tick, Tick)>,
+    /// The stamp, the true time and the client's time of the first byte in `tail`.
+    first_byte: Option<(u64, Tick, Tick)>,
     total: u64,
     pub(crate) arrived: u64,
-    /// Whole commands that were not executed, with where they end.
+    /// Complete commands that were not executed yet, with their end offsets in the stream.
     waiting: VecDeque<(u64, Arc<Command>)>,
 }
 
-impl Written {
-    /// Takes in bytes that a client has written; says which commands became whole.
+impl CommandStream {
+    /// Appends bytes that a client has written, and calls `on_command` for each command that they complete.
     pub(crate) fn write(
         &mut self,
         (client, connection): (usize, usize),
         bytes: &[u8],
-        (stamp, at, by_client): (u64, Tick, Tick),
-        mut whole: impl FnMut(&Arc<Command>),
+        (stamp, at, client_time): (u64, Tick, Tick),
+        mut on_command: impl FnMut(&Arc<Command>),
     ) {
         let mut end = self.total - self.tail.len() as u64;
         self.total += bytes.len() as u64;
@@ -74,11 +73,11 @@ impl Written {
         let mut taken = 0;
         let mut stamp = stamp;
         while taken < self.tail.len() {
-            let begun = *self.begun.get_or_insert((stamp, at, by_client));
+            let first_byte = *self.first_byte.get_or_insert((stamp, at, client_time));
             let Some((words, len)) = Server::parse(&self.tail[taken..]) else {
                 break;
             };
-            self.begun = None;
+            self.first_byte = None;
             // Commands of one write keep their order.
             stamp += 1;
             taken += len;
@@ -87,17 +86,17 @@ impl Written {
                 client,
                 connection,
                 words,
-                at: begun.1,
-                by_client: begun.2,
-                stamp: begun.0,
+                at: first_byte.1,
+                client_time: first_byte.2,
+                stamp: first_byte.0,
             });
-            whole(&command);
+            on_command(&command);
             self.waiting.push_back((end, command));
         }
         self.tail.drain(..taken);
     }
 
-    /// The next command that has arrived as a whole.
+    /// Removes and returns the next command, if all its bytes have arrived.
     pub(crate) fn next(&mut self) -> Option<Arc<Command>> {
         let (end, _) = self.waiting.front()?;
         if *end > self.arrived {

@@ -1,7 +1,7 @@
-//! Callers as a runtime of threads has them: one that is alone waits on the connection itself.
+//! Simulates the threads of `tenure-blocking` with tasks.
 //!
-//! What `tenure-blocking` does with poll(2) and a driver's thread, this does with tasks: the driver stops watching the
-//! connection while a caller waits there for the only command that is in flight.
+//! If a caller has the only command in flight, it reads the reply from the connection itself. In this time, the driver does not watch the
+//! connection.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -15,23 +15,23 @@ use crate::machine::Client;
 use crate::runtime::SimRuntime;
 use crate::world::Sleep;
 
-/// How long a driver that looks away from an idle connection does so at most.
-const AWAY: Duration = Duration::from_millis(50);
+/// The longest time for which the driver pauses reading from an idle connection.
+const MAX_READ_PAUSE: Duration = Duration::from_millis(50);
 
-/// The callers of one client, as threads.
+/// Runs the calls of one client as if they were made by threads.
 #[derive(Clone)]
 pub struct Threads {
     runtime: SimRuntime,
     blocking_reader: BlockingReader,
-    /// How often in a thousand times, and for how long at most, a thread does not run although its answer has come.
-    slow: (u64, Duration),
+    /// The chance per mille that a thread is scheduled late after its reply has arrived, and the maximum delay.
+    delay: (u64, Duration),
 }
 
 impl Threads {
-    /// A client whose callers are threads; its driver is a task of its process. It connects in the background.
+    /// Creates a client whose callers are threads. Its driver runs as a task of `client`, and connects in the background.
     ///
     /// # Errors
-    /// When the settings are refused.
+    /// Fails if `config` is invalid.
     pub fn connect(client: &Client, config: &Config) -> Result<(Locks, Threads), Error> {
         let runtime = client.runtime();
         let (locks, driver) = connect_with(runtime.clone(), config)?;
@@ -39,79 +39,79 @@ impl Threads {
         let threads = Threads {
             runtime,
             blocking_reader,
-            slow: (100, Duration::from_millis(20)),
+            delay: (100, Duration::from_millis(20)),
         };
-        client.spawn(Driving {
+        client.spawn(DriverThread {
             driver,
             threads: threads.clone(),
-            again: None,
+            resume_timer: None,
         });
         Ok((locks, threads))
     }
 
-    /// The same callers, which run as soon as they can.
-    pub fn prompt(&self) -> Threads {
-        let slow = (0, Duration::ZERO);
+    /// Returns a copy whose threads are never scheduled late.
+    pub fn without_delays(&self) -> Threads {
+        let delay = (0, Duration::ZERO);
         Threads {
-            slow,
+            delay,
             ..self.clone()
         }
     }
 
-    /// The server ends the connection that is open, in order.
+    /// Makes the server close the current connection gracefully.
     pub fn hang_up(&self) {
         if let Some(connection) = self.runtime.connection() {
             self.runtime.world.hang_up(connection);
         }
     }
 
-    /// Makes a request as a thread does: it waits on the connection itself if it is the only one, for the driver otherwise.
-    /// Now and then it is slow to run once its answer has come, unless it is [`prompt`](Threads::prompt).
-    pub async fn ask<F: Future>(&self, future: F) -> F::Output {
+    /// Runs `future` as a blocking call would. If this is the only caller, it reads from the connection itself. Otherwise it waits for the
+    /// driver. The thread is sometimes scheduled late: see [`without_delays`](Threads::without_delays).
+    pub async fn call<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
-        let mut read_available = Turn {
+        let mut reader = CallerReader {
             threads: self,
-            borrowed: self.blocking_reader.acquire_permit(),
-            slow: None,
+            permit: self.blocking_reader.acquire_permit(),
+            delay: None,
         };
-        let mut begun = false;
+        let mut was_polled = false;
         std::future::poll_fn(|cx| {
             loop {
                 if let Poll::Ready(output) = future.as_mut().poll(cx) {
                     return Poll::Ready(output);
                 }
-                if !std::mem::replace(&mut begun, true) {
-                    read_available
-                        .borrowed
-                        .take_if(|borrowed| !self.blocking_reader.may_continue(*borrowed));
+                if !std::mem::replace(&mut was_polled, true) {
+                    reader
+                        .permit
+                        .take_if(|permit| !self.blocking_reader.may_continue(*permit));
                 }
-                if read_available.borrowed.is_none() {
+                if reader.permit.is_none() {
                     return Poll::Pending;
                 }
-                std::task::ready!(read_available.poll(cx));
+                std::task::ready!(reader.poll(cx));
             }
         })
         .await
     }
 }
 
-/// The waiting on the connection, while this caller has it.
-struct Turn<'a> {
+/// Reads from the connection while the caller has the permit.
+struct CallerReader<'a> {
     threads: &'a Threads,
-    borrowed: Option<ReadPermit>,
-    slow: Option<Sleep>,
+    permit: Option<ReadPermit>,
+    delay: Option<Sleep>,
 }
 
-impl Turn<'_> {
-    /// Ready when what has arrived was taken in, or there is nothing to wait on.
+impl CallerReader<'_> {
+    /// Returns `Ready` after reading the available bytes, or if there is no connection.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Threads {
             runtime,
             blocking_reader,
-            slow: (often, most),
+            delay: (per_mille, max),
         } = self.threads;
         let world = &runtime.world;
-        if self.slow.is_none() {
+        if self.delay.is_none() {
             match runtime.connection() {
                 Some(connection) => std::task::ready!(world.poll_readable(connection, cx)),
                 None => {
@@ -119,45 +119,45 @@ impl Turn<'_> {
                     return Poll::Ready(());
                 }
             }
-            if world.chance(*often) {
-                self.slow = Some(world.sleep(world.up_to(*most)));
+            if world.chance(*per_mille) {
+                self.delay = Some(world.sleep(world.up_to(*max)));
             }
         }
-        if let Some(slow) = &mut self.slow {
-            std::task::ready!(Pin::new(slow).poll(cx));
-            self.slow = None;
+        if let Some(delay) = &mut self.delay {
+            std::task::ready!(Pin::new(delay).poll(cx));
+            self.delay = None;
         }
-        self.borrowed.take_if(|borrowed| {
-            !blocking_reader.read_available(*borrowed, &mut ReusableBuffers::default())
+        self.permit.take_if(|permit| {
+            !blocking_reader.read_available(*permit, &mut ReusableBuffers::default())
         });
         Poll::Ready(())
     }
 
     fn return_permit(&mut self) {
-        if let Some(borrowed) = self.borrowed.take() {
-            self.threads.blocking_reader.return_permit(borrowed);
+        if let Some(permit) = self.permit.take() {
+            self.threads.blocking_reader.return_permit(permit);
         }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for CallerReader<'_> {
     fn drop(&mut self) {
         self.return_permit();
     }
 }
 
 /// The driver's thread.
-struct Driving {
+struct DriverThread {
     driver: Driver,
     threads: Threads,
-    again: Option<Sleep>,
+    resume_timer: Option<Sleep>,
 }
 
-impl Future for Driving {
+impl Future for DriverThread {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let Driving {
+        let DriverThread {
             driver,
             threads:
                 Threads {
@@ -165,9 +165,9 @@ impl Future for Driving {
                     blocking_reader,
                     ..
                 },
-            again,
+            resume_timer,
         } = &mut *self;
-        *again = None;
+        *resume_timer = None;
         if Pin::new(driver).poll(cx).is_ready() {
             return Poll::Ready(());
         }
@@ -175,7 +175,7 @@ impl Future for Driving {
             if let Some(connection) = runtime.connection() {
                 runtime.world.pause_reading(connection);
             }
-            let sleep = again.insert(runtime.world.sleep(AWAY));
+            let sleep = resume_timer.insert(runtime.world.sleep(MAX_READ_PAUSE));
             let _ = Pin::new(sleep).poll(cx);
         }
         Poll::Pending

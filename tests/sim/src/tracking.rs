@@ -1,67 +1,65 @@
-//! Client-side caching: which connection has read which key, and what it is told when the key changes.
+//! `CLIENT TRACKING`: records which connections have read a key, and notifies them when the key changes.
 //!
-//! As real servers have it, the table is kept by key, and a connection that is gone or has turned tracking off is found
-//! to be so only when one of its keys changes.
+//! As in real servers, the table is indexed by key. If a connection closes or turns tracking off, its entries stay until their keys change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
-/// Who has read what, and what is to be said about it.
+/// The tracking table and the pending notifications.
 #[derive(Debug, Default)]
 pub(crate) struct Tracking {
-    /// The connections that are tracked.
+    /// The connections that have enabled tracking.
     sessions: BTreeMap<usize, Session>,
-    /// Who has read a key since it was last written.
+    /// The connections that have read each key since its last change.
     readers: BTreeMap<Vec<u8>, BTreeSet<usize>>,
-    /// Keys that have expired, and when; nobody has come across them since.
-    lapsed: BTreeMap<Vec<u8>, u64>,
+    /// Expired keys that the server has not found yet, with their expiry times.
+    expired: BTreeMap<Vec<u8>, u64>,
     /// The connection whose command is being executed.
     current: Option<usize>,
-    /// To be sent before the reply to that command.
-    early: Vec<Push>,
-    /// To be sent behind it, on the same connection.
-    late: Vec<Push>,
+    /// Notifications to send before the reply to the current command.
+    before_reply: Vec<Push>,
+    /// Notifications to send after this reply, on the same connection.
+    after_reply: Vec<Push>,
     /// `CLIENT TRACKING` is not allowed.
     pub(crate) refused: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Session {
-    /// Its own writes are not told to it.
+    /// The connection is not notified of its own writes.
     no_loop: bool,
-    /// Only what it reads right after `CLIENT CACHING YES` is remembered.
+    /// Only the command that follows `CLIENT CACHING YES` is tracked.
     opt_in: bool,
-    /// That is its next command.
     caching: Caching,
 }
 
-/// How far the wish of a connection to be told of what it reads next has come.
+/// The command to which `CLIENT CACHING YES` applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Caching {
     #[default]
     No,
-    /// It was said a moment ago.
+    /// The next command.
     Next,
-    /// The command that it is about is being executed.
+    /// The command that is being executed.
     Now,
 }
 
-/// Something a connection is told without having asked.
+/// A notification that a key has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Push {
-    /// The connection.
+    /// The ID of the receiving connection.
     pub(crate) to: usize,
-    /// The key that has changed; all of them without one.
+    /// `None` stands for all keys.
     pub(crate) key: Option<Vec<u8>>,
 }
 
 impl Tracking {
-    /// Whether nobody is tracked, so that nothing will have to be said.
+    /// Returns whether no connection uses tracking and no notification is pending.
     pub(crate) fn is_idle(&self) -> bool {
-        self.sessions.is_empty() && self.early.is_empty() && self.late.is_empty()
+        self.sessions.is_empty() && self.before_reply.is_empty() && self.after_reply.is_empty()
     }
 
-    /// `CLIENT TRACKING ON`, or again with other options. What was read before an `OFF` counts again.
+    /// `CLIENT TRACKING ON`. A second call changes the options. Keys that were read before an `OFF` are tracked again.
     pub(crate) fn turn_on(&mut self, connection: usize, no_loop: bool, opt_in: bool) {
         let before = self.sessions.get(&connection);
         let session = Session {
@@ -72,7 +70,7 @@ impl Tracking {
         self.sessions.insert(connection, session);
     }
 
-    /// `CLIENT CACHING YES`. False where it has no meaning.
+    /// `CLIENT CACHING YES`. Returns `false` unless the connection uses `OPTIN`.
     pub(crate) fn opt_in(&mut self, connection: usize) -> bool {
         let session = self.sessions.get_mut(&connection);
         let Some(session) = session.filter(|session| session.opt_in) else {
@@ -87,27 +85,26 @@ impl Tracking {
         self.sessions.remove(&connection);
     }
 
-    /// A command begins. What was to come behind the reply to the last one, which nobody sent, comes now.
+    /// Starts a command. Notifications that are left from the previous command now come before the reply.
     pub(crate) fn begin(&mut self, connection: usize, command: &[u8]) {
         self.current = Some(connection);
         let session = self.sessions.get_mut(&connection);
-        // Other `CLIENT` commands may stand in between.
+        // Other `CLIENT` commands do not use up `CLIENT CACHING YES`.
         if let Some(session) = session.filter(|_| !command.eq_ignore_ascii_case(b"CLIENT")) {
             session.caching = match session.caching {
                 Caching::Next => Caching::Now,
                 _ => Caching::No,
             };
         }
-        self.early.append(&mut self.late);
+        self.before_reply.append(&mut self.after_reply);
     }
 
-    /// The command has ended.
     pub(crate) fn end(&mut self) {
         self.current = None;
     }
 
-    /// The command has read a key, which may be there or not.
-    pub(crate) fn remember(&mut self, key: &[u8]) {
+    /// Records that the current command has read `key`. The key does not have to exist.
+    pub(crate) fn add_reader(&mut self, key: &[u8]) {
         let counts = |id: &usize| {
             let session = self.sessions.get(id);
             session.is_some_and(|session| !session.opt_in || session.caching == Caching::Now)
@@ -121,12 +118,12 @@ impl Tracking {
         }
     }
 
-    /// A key was written or deleted: whoever has read it is told, and is to read it again.
+    /// Notifies the readers of a key that was written or deleted. They must read the key again to get another notification.
     pub(crate) fn changed(&mut self, key: &[u8]) {
         if self.readers.is_empty() {
             return;
         }
-        self.lapsed.remove(key);
+        self.expired.remove(key);
         for reader in self.readers.remove(key).into_iter().flatten() {
             let Some(session) = self.sessions.get(&reader) else {
                 continue;
@@ -137,54 +134,54 @@ impl Tracking {
             };
             match self.current == Some(reader) {
                 true if session.no_loop => {}
-                true => self.late.push(push),
-                false => self.early.push(push),
+                true => self.after_reply.push(push),
+                false => self.before_reply.push(push),
             }
         }
     }
 
-    /// A key has expired, which a server does not notice until it comes across it.
-    pub(crate) fn lapse(&mut self, key: &[u8], at: u64) {
+    /// Records that a key has expired. Its readers are not notified until the server accesses the key.
+    pub(crate) fn mark_expired(&mut self, key: &[u8], at: u64) {
         if self.readers.contains_key(key) {
-            self.lapsed.insert(key.to_vec(), at);
+            self.expired.insert(key.to_vec(), at);
         }
     }
 
-    /// The server comes across a key.
-    pub(crate) fn look(&mut self, key: &[u8]) {
-        if self.lapsed.contains_key(key) {
+    /// Notifies the readers of `key` if it has expired.
+    pub(crate) fn notify_if_expired(&mut self, key: &[u8]) {
+        if self.expired.contains_key(key) {
             self.changed(key);
         }
     }
 
-    /// The server comes across every key that is as asked for.
-    pub(crate) fn look_at(&mut self, wanted: impl Fn(&[u8]) -> bool) {
-        let keys = self.lapsed.keys().filter(|key| wanted(key));
+    /// Notifies the readers of all expired keys for which `wanted` returns `true`.
+    pub(crate) fn notify_expired(&mut self, wanted: impl Fn(&[u8]) -> bool) {
+        let keys = self.expired.keys().filter(|key| wanted(key));
         let keys: Vec<_> = keys.cloned().collect();
         keys.iter().for_each(|key| self.changed(key));
     }
 
-    /// All keys are gone. Everybody is told, also who has read none or wants to be spared its own writes; who has done
-    /// it behind the reply, or before.
+    /// Notifies all tracking connections of a flush, even those that have read no key or use `NOLOOP`. `before_the_reply` says when the
+    /// current connection gets its notification.
     pub(crate) fn flushed(&mut self, before_the_reply: bool) {
         self.readers.clear();
-        self.lapsed.clear();
+        self.expired.clear();
         for to in self.sessions.keys().copied() {
             let push = Push { to, key: None };
             match self.current == Some(to) && !before_the_reply {
-                true => self.late.push(push),
-                false => self.early.push(push),
+                true => self.after_reply.push(push),
+                false => self.before_reply.push(push),
             }
         }
     }
 
-    /// Every reader is told as if its key had changed: what servers do when their table is full.
-    pub(crate) fn crowd_out(&mut self) {
+    /// Notifies all readers as if their keys had changed. Real servers do this when their table is full.
+    pub(crate) fn overflow(&mut self) {
         let keys: Vec<_> = self.readers.keys().cloned().collect();
         keys.iter().for_each(|key| self.changed(key));
     }
 
-    /// Nobody is tracked any more, and nobody is told.
+    /// Turns off tracking for all connections, without notifying them.
     pub(crate) fn lose(&mut self) {
         *self = Tracking {
             refused: self.refused,
@@ -193,22 +190,22 @@ impl Tracking {
         };
     }
 
-    /// When a key that somebody has read expires or has expired, the earliest.
-    pub(crate) fn due(&self, expires: impl Fn(&[u8]) -> Option<u64>) -> Option<u64> {
+    /// Returns the earliest expiry time of a tracked key. This time may be in the past.
+    pub(crate) fn next_expiry(&self, expires: impl Fn(&[u8]) -> Option<u64>) -> Option<u64> {
         if self.sessions.is_empty() {
             return None;
         }
         let ahead = self.readers.keys().filter_map(|key| expires(key));
-        ahead.chain(self.lapsed.values().copied()).min()
+        ahead.chain(self.expired.values().copied()).min()
     }
 
-    /// What is to be sent before the reply to the last command, or without any.
-    pub(crate) fn take_early(&mut self) -> Vec<Push> {
-        take(&mut self.early)
+    /// Takes the notifications that do not have to wait for a reply.
+    pub(crate) fn take_before_reply(&mut self) -> Vec<Push> {
+        take(&mut self.before_reply)
     }
 
-    /// What is to be sent behind it.
-    pub(crate) fn take_late(&mut self) -> Vec<Push> {
-        take(&mut self.late)
+    /// Takes the notifications that must follow the reply to the last command.
+    pub(crate) fn take_after_reply(&mut self) -> Vec<Push> {
+        take(&mut self.after_reply)
     }
 }

@@ -17,12 +17,12 @@ use crate::keys::ServerModel;
 use crate::machine::{Client, ServerHandle};
 use crate::net::{Connection, Link, Pipe};
 use crate::server::Server;
-use crate::tap::{Seen, Written};
+use crate::tap::{CommandStream, TapEvent};
 
-/// The servers' clocks show this at the start: some time in 2023, in microseconds.
+/// The Unix time at which the clock of a server starts, in November 2023.
 const SERVER_EPOCH: Duration = Duration::from_secs(1_700_000_000);
 
-/// Runs a world. Everything that happens in it is decided by its seed.
+/// Runs a simulated world. The seed determines everything that happens in it.
 ///
 /// ```
 /// use std::time::Duration;
@@ -35,7 +35,7 @@ const SERVER_EPOCH: Duration = Duration::from_secs(1_700_000_000);
 /// sim.block_on(async move {
 ///     let locks = client.connect(&server).await.unwrap();
 ///     let lock = locks.lock("report").lease(Duration::from_secs(10)).acquire().await.unwrap();
-///     // An hour passes at once, with every renewal in it.
+///     // An hour passes, with all its renewals, in almost no real time.
 ///     world.sleep(Duration::from_secs(3600)).await;
 ///     assert!(lock.is_held());
 ///     server.delete("lock:report");
@@ -48,7 +48,7 @@ pub struct Sim {
     rng: Rng,
 }
 
-/// A handle on the world, for the tasks in it. Cheap to clone.
+/// A handle through which tasks access the simulated world. Cheap to clone.
 #[derive(Clone)]
 pub struct World(Arc<Mutex<Inner>>);
 
@@ -60,26 +60,26 @@ pub(crate) struct Inner {
     pub(crate) servers: Vec<(String, Server)>,
     pub(crate) links: BTreeMap<(usize, usize), Link>,
     pub(crate) connections: Vec<Connection>,
-    /// What happens when, in order of time and then of being put here.
-    pub(crate) agenda: BTreeMap<Alarm, Happening>,
+    /// The scheduled events, ordered by time and then by insertion.
+    pub(crate) events: BTreeMap<EventId, Event>,
     pub(crate) sequence: u64,
     pub(crate) spawned: Vec<(Owner, Task)>,
     pub(crate) dead: Vec<usize>,
-    pub(crate) happened: u64,
+    pub(crate) event_count: u64,
     pub(crate) trace: Option<String>,
-    /// What happened on the wire since it was last asked for, once somebody asked.
-    pub(crate) tap: Option<Vec<Seen>>,
-    /// Orders commands and what tasks do.
+    /// The events that the checker has not collected yet. `None` if the tap is not enabled.
+    pub(crate) tap: Option<Vec<TapEvent>>,
+    /// A counter that orders commands and the actions of callers.
     pub(crate) stamp: u64,
     pub(crate) counts: Counts,
 }
 
-/// How often something happened that a fault only makes possible.
+/// How often faults have had an effect. Injecting a fault does not always cause one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
     /// Commands that arrived after their connection was aborted.
-    pub zombies: u64,
+    pub late_commands: u64,
     /// Commands that were executed twice.
     pub repeated: u64,
     /// Scripts that failed after they had written.
@@ -88,19 +88,19 @@ pub struct Counts {
     pub partial_writes: u64,
 }
 
-/// A place on the agenda.
-pub(crate) type Alarm = (Tick, u64);
+/// The time and the sequence number of a scheduled event.
+pub(crate) type EventId = (Tick, u64);
 
 pub(crate) struct Machine {
     pub(crate) clock: Clock,
     pub(crate) drift_ppm: i64,
     pub(crate) paused: bool,
-    /// True time at which it last went on after a pause.
+    /// True time at which the last pause ended.
     pub(crate) resumed: Option<Tick>,
     pub(crate) killed: bool,
 }
 
-pub(crate) enum Happening {
+pub(crate) enum Event {
     Wake(Waker),
     Arrive {
         connection: usize,
@@ -111,18 +111,18 @@ pub(crate) enum Happening {
         connection: usize,
         to_server: bool,
     },
-    /// Something has come to the replicas of a server, or has been waited for long enough.
+    /// A change arrives at a replica, or a `WAIT` times out.
     Replicated {
         server: usize,
     },
     /// A server looks for keys that have expired.
-    Cycle {
+    Sweep {
         server: usize,
     },
 }
 
 impl Sim {
-    /// A world with nothing in it yet.
+    /// Creates a world without clients or servers.
     pub fn new(seed: u64) -> Sim {
         let mut rng = Rng::new(seed);
         let inner = Inner {
@@ -133,11 +133,11 @@ impl Sim {
             servers: Vec::new(),
             links: BTreeMap::new(),
             connections: Vec::new(),
-            agenda: BTreeMap::new(),
+            events: BTreeMap::new(),
             sequence: 0,
             spawned: Vec::new(),
             dead: Vec::new(),
-            happened: 0,
+            event_count: 0,
             trace: None,
             tap: None,
             stamp: 0,
@@ -150,30 +150,30 @@ impl Sim {
         }
     }
 
-    /// A handle on the world.
+    /// Returns a handle to the world.
     pub fn world(&self) -> World {
         self.world.clone()
     }
 
-    /// Everything that happens is written down from here on: see [`trace`](Sim::trace).
+    /// Starts recording a [`trace`](Sim::trace).
     pub fn record(&mut self) {
         self.world.lock().trace.get_or_insert_default();
     }
 
-    /// What was written down.
+    /// Returns the trace that was recorded since the call of [`record`](Sim::record).
     pub fn trace(&self) -> String {
         self.world.lock().trace.clone().unwrap_or_default()
     }
 
-    /// How many things have happened: deliveries, timers, polls.
-    pub fn happened(&self) -> u64 {
-        self.world.happened()
+    /// Returns the number of deliveries, timers and polls so far.
+    pub fn event_count(&self) -> u64 {
+        self.world.event_count()
     }
 
-    /// Runs the world until `future` is done, as fast as it goes.
+    /// Runs the world until `future` completes, without waiting in real time.
     ///
     /// # Panics
-    /// When nothing is left that could ever happen and the future is not done: a missed wake-up.
+    /// Panics if the future is pending although no task can run and no event is scheduled. This indicates a missed wake-up.
     pub fn block_on<T: Send + 'static>(
         &mut self,
         future: impl Future<Output = T> + Send + 'static,
@@ -193,19 +193,19 @@ impl Sim {
             }
             assert!(
                 self.step(),
-                "seed {}: nothing is left to happen: a wake-up was missed",
+                "seed {}: no task can run and no event is scheduled: a wake-up was missed",
                 self.world.lock().seed
             );
         }
     }
 
-    /// Runs the world for so long.
-    pub fn run_for(&mut self, span: Duration) {
+    /// Runs the world for `duration` of true time.
+    pub fn run_for(&mut self, duration: Duration) {
         let world = self.world();
-        self.block_on(async move { world.sleep(span).await });
+        self.block_on(async move { world.sleep(duration).await });
     }
 
-    /// One poll, or else the next thing on the agenda. False when the world has come to rest for ever.
+    /// Polls one ready task, or handles the next event if no task is ready. Returns `false` if there is nothing left to do.
     fn step(&mut self) -> bool {
         let mut inner = self.world.lock();
         for (owner, task) in inner.spawned.drain(..) {
@@ -218,18 +218,18 @@ impl Sim {
         }
         let runs = |owner: Owner| owner.is_none_or(|client| !inner.clients[client].paused);
         if let Some(task) = self.executor.pick(&mut self.rng, runs) {
-            inner.happened += 1;
-            // Tasks look at the world themselves.
+            inner.event_count += 1;
+            // The task needs to lock the world.
             drop(inner);
             self.executor.poll(task);
             return true;
         }
-        let Some(((at, _), happening)) = inner.agenda.pop_first() else {
+        let Some(((at, _), event)) = inner.events.pop_first() else {
             return !inner.spawned.is_empty();
         };
         inner.now = inner.now.max(at);
-        inner.happened += 1;
-        let wakers = inner.happen(happening);
+        inner.event_count += 1;
+        let wakers = inner.handle_event(event);
         drop(inner);
         wakers.into_iter().for_each(Waker::wake);
         true
@@ -237,12 +237,12 @@ impl Sim {
 }
 
 impl World {
-    /// A server that is reached under this host name.
+    /// Adds a server with this host name.
     pub fn server(&self, host: &str, server_model: ServerModel) -> ServerHandle {
         self.server_with_drift(host, server_model, 0)
     }
 
-    /// A server whose clock runs so many parts per million fast, or slow.
+    /// Adds a server whose clock runs `ppm` parts per million fast, or slow if `ppm` is negative.
     pub fn server_with_drift(
         &self,
         host: &str,
@@ -261,12 +261,12 @@ impl World {
         }
     }
 
-    /// A client whose clock runs true.
+    /// Adds a client whose clock does not drift.
     pub fn client(&self) -> Client {
         self.client_with_drift(0)
     }
 
-    /// A client whose clock runs so many parts per million fast, or slow.
+    /// Adds a client whose clock runs `ppm` parts per million fast, or slow if `ppm` is negative.
     pub fn client_with_drift(&self, ppm: i64) -> Client {
         let mut inner = self.lock();
         let clock = Clock::new(inner.now, Duration::ZERO, ppm);
@@ -283,50 +283,50 @@ impl World {
         }
     }
 
-    /// True time since the beginning.
+    /// Returns the true time since the start of the simulation.
     pub fn now(&self) -> Duration {
         self.true_time().saturating_since(Tick::ZERO)
     }
 
-    pub(crate) fn happened(&self) -> u64 {
-        self.lock().happened
+    pub(crate) fn event_count(&self) -> u64 {
+        self.lock().event_count
     }
 
-    /// Waits in true time.
-    pub fn sleep(&self, span: Duration) -> Sleep {
-        let until = self.lock().now + span;
+    /// Waits for `duration` of true time.
+    pub fn sleep(&self, duration: Duration) -> Sleep {
+        let until = self.lock().now + duration;
         Sleep {
             world: self.clone(),
             until,
-            alarm: None,
+            event_id: None,
         }
     }
 
-    /// Runs a task that belongs to no client: it is never paused.
+    /// Spawns a task that belongs to no client, and so is never paused.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.lock().spawned.push((None, Box::pin(task)));
     }
 
-    /// A number below `bound`, from the seed.
+    /// Returns a random number below `bound`. The seed determines the result.
     pub fn below(&self, bound: u64) -> u64 {
         self.lock().rng.next_u64() % bound.max(1)
     }
 
-    /// A span up to `most`, from the seed.
-    pub fn up_to(&self, most: Duration) -> Duration {
-        self.lock().rng.duration_up_to(most)
+    /// Returns a random duration of up to `max`. The seed determines the result.
+    pub fn up_to(&self, max: Duration) -> Duration {
+        self.lock().rng.duration_up_to(max)
     }
 
-    /// True in so many cases of a thousand, by the seed.
+    /// Returns `true` with a probability of `per_mille` in 1,000. The seed determines the result.
     pub fn chance(&self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 
-    /// A line in the trace.
-    pub fn note(&self, line: impl FnOnce() -> String) {
+    /// Adds a line to the trace, if a trace is being recorded.
+    pub fn log(&self, line: impl FnOnce() -> String) {
         let mut inner = self.lock();
         if inner.trace.is_some() {
-            inner.write(&line());
+            inner.log(&line());
         }
     }
 
@@ -334,7 +334,7 @@ impl World {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How often things happened that a fault only makes possible.
+    /// Returns how often faults have had an effect.
     pub fn counts(&self) -> Counts {
         self.lock().counts
     }
@@ -343,30 +343,30 @@ impl World {
         self.lock().now
     }
 
-    /// Everything on the wire is remembered from here on.
+    /// Starts recording the commands that are sent and executed.
     pub(crate) fn tap(&self) {
         self.lock().tap.get_or_insert_default();
     }
 
-    /// As [`tap`](World::tap), and of what leaves its key on any server.
+    /// Like [`tap`](World::tap), and also records the values that are removed from keys.
     pub(crate) fn tap_keys(&self) {
         self.tap();
         for (_, server) in &mut self.lock().servers {
-            server.keys.left.get_or_insert_default();
+            server.keys.removals.get_or_insert_default();
         }
     }
 
-    /// What was on the wire since the last time, into `seen`.
-    pub(crate) fn tapped(&self, seen: &mut Vec<Seen>) {
+    /// Moves the events that the tap has recorded to `tap_events`.
+    pub(crate) fn drain_tap(&self, tap_events: &mut Vec<TapEvent>) {
         if let Some(tap) = &mut self.lock().tap {
-            seen.append(tap);
+            tap_events.append(tap);
         }
     }
 
-    /// A stamp later than that of every command that has begun to leave.
+    /// Returns a stamp that is higher than that of every command sent so far, even in part.
     pub(crate) fn stamp(&self) -> u64 {
         let mut inner = self.lock();
-        // Room for the commands of one write.
+        // Leave a gap, because each command of a write needs its own stamp.
         inner.stamp += 1 << 16;
         inner.stamp
     }
@@ -388,11 +388,11 @@ impl World {
         &self,
         client: usize,
         deadline: Tick,
-        alarm: &mut Option<Alarm>,
+        event_id: &mut Option<EventId>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         let mut inner = self.lock();
-        inner.cancel(alarm);
+        inner.cancel(event_id);
         let now = inner.now;
         let clock = &inner.clients[client].clock;
         if clock.read(now) >= deadline.as_micros() {
@@ -401,12 +401,12 @@ impl World {
         let at = clock
             .when(now, deadline.as_micros())
             .max(now + Duration::from_micros(1));
-        *alarm = Some(inner.put(at, Happening::Wake(cx.waker().clone())));
+        *event_id = Some(inner.schedule(at, Event::Wake(cx.waker().clone())));
         Poll::Pending
     }
 
-    pub(crate) fn cancel(&self, alarm: &mut Option<Alarm>) {
-        self.lock().cancel(alarm);
+    pub(crate) fn cancel(&self, event_id: &mut Option<EventId>) {
+        self.lock().cancel(event_id);
     }
 
     pub(crate) fn poll_dial(
@@ -424,10 +424,10 @@ impl World {
             return if link.refuses || server.down || inner.connections[id].dropped {
                 Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into()))
             } else if link.silent {
-                // Like a SYN that is sent again every second.
-                inner.put(
+                // Try again later, like a retransmitted SYN.
+                inner.schedule(
                     now + Duration::from_millis(100),
-                    Happening::Wake(cx.waker().clone()),
+                    Event::Wake(cx.waker().clone()),
                 );
                 Poll::Pending
             } else {
@@ -445,13 +445,13 @@ impl World {
             aborted: false,
             dropped: false,
             resp3: false,
-            written: Written::default(),
-            changed: 0,
-            waits: None,
+            written: CommandStream::default(),
+            last_change: 0,
+            pending_wait: None,
         });
         *connection = Some(inner.connections.len() - 1);
         let latency = inner.latency(client, server) + inner.latency(client, server);
-        inner.put(now + latency, Happening::Wake(cx.waker().clone()));
+        inner.schedule(now + latency, Event::Wake(cx.waker().clone()));
         Poll::Pending
     }
 
@@ -465,7 +465,7 @@ impl World {
         let pipe = &mut inner.connections[id].down;
         let read = pipe.read(bytes);
         if read.is_none() {
-            // One waker, as a socket has it: whoever polled last is woken.
+            // As with a socket, only the task that polled last is woken.
             pipe.reader = Some(cx.waker().clone());
         }
         read.map_or(Poll::Pending, |n| Poll::Ready(Ok(n)))
@@ -476,7 +476,7 @@ impl World {
         read.ok_or_else(|| io::ErrorKind::WouldBlock.into())
     }
 
-    /// For a caller: ready when there is something to read, or the connection is over.
+    /// Returns `Ready` if a calling thread can read bytes, or if the connection has ended.
     pub(crate) fn poll_readable(&self, id: usize, cx: &mut Context<'_>) -> Poll<()> {
         let connection = &mut self.lock().connections[id];
         let pipe = &mut connection.down;
@@ -487,7 +487,7 @@ impl World {
         Poll::Pending
     }
 
-    /// The driver does not watch this connection any more, until it reads again.
+    /// Stops waking the driver for this connection, until the driver reads again.
     pub(crate) fn pause_reading(&self, id: usize) {
         self.lock().connections[id].down.reader = None;
     }
@@ -505,7 +505,7 @@ impl World {
         }
         let taken = bytes.len().min(room);
         inner.counts.partial_writes += u64::from(taken < bytes.len());
-        inner.hand_out(id, &bytes[..taken]);
+        inner.record_sent(id, &bytes[..taken]);
         inner.send(id, true, &bytes[..taken]);
         Ok(taken)
     }
@@ -531,7 +531,7 @@ impl World {
         caller.into_iter().for_each(Waker::wake);
     }
 
-    /// The server's end closes in order.
+    /// Closes the server's end of a connection gracefully.
     pub(crate) fn hang_up(&self, id: usize) {
         self.lock().end(id, false);
     }
@@ -547,7 +547,7 @@ impl World {
 pub struct Sleep {
     world: World,
     until: Tick,
-    alarm: Option<Alarm>,
+    event_id: Option<EventId>,
 }
 
 impl Future for Sleep {
@@ -557,20 +557,20 @@ impl Future for Sleep {
         let Sleep {
             world,
             until,
-            alarm,
+            event_id,
         } = &mut *self;
         let mut inner = world.lock();
-        inner.cancel(alarm);
+        inner.cancel(event_id);
         if inner.now >= *until {
             return Poll::Ready(());
         }
-        *alarm = Some(inner.put(*until, Happening::Wake(cx.waker().clone())));
+        *event_id = Some(inner.schedule(*until, Event::Wake(cx.waker().clone())));
         Poll::Pending
     }
 }
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        self.world.cancel(&mut self.alarm);
+        self.world.cancel(&mut self.event_id);
     }
 }

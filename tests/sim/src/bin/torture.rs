@@ -1,6 +1,10 @@
-//! Runs random histories and says what they broke: `torture --seeds A..B`, or `--seed N` for one with its
-//! trace; with `--level core` of the machine alone. `--minutes M` stops after that time, wherever it is.
-//! With `--complete` the run fails if a kind of fault or a cell of the lease table was never met.
+//! Runs random histories and reports the rules that they violate.
+//!
+//! - `--seeds A..B` runs a range of seeds. Default: `0..1000`.
+//! - `--seed N` runs one seed and prints the end of its trace. `--all` prints the whole trace.
+//! - `--level core` tests only the state machine of `tenure-core`, instead of complete clients.
+//! - `--minutes M` stops after this time, even if seeds are left.
+//! - `--complete` fails the run if a kind of fault or a transition of a lease never occurred.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -13,8 +17,8 @@ use tenure_core::lease::table::{Input, State, transitions};
 use tenure_sim::history::{self, Fault, Report};
 use tenure_sim::{Counts, core_level};
 
-/// How much of a trace is shown.
-const LINES: usize = 120;
+/// The number of trace lines that are printed without `--all`.
+const TRACE_LINES: usize = 120;
 
 fn main() -> ExitCode {
     match Options::parse() {
@@ -30,15 +34,15 @@ fn main() -> ExitCode {
 
 struct Options {
     seeds: std::ops::Range<u64>,
-    /// One seed, with its trace.
+    /// Run one seed and print its trace.
     replay: bool,
-    /// The whole trace.
+    /// Print the whole trace.
     all: bool,
-    /// The machine alone.
+    /// Test only the state machine of `tenure-core`.
     core: bool,
-    /// Everything must have been met.
+    /// Fail unless every fault and every transition has occurred.
     complete: bool,
-    /// No history is begun after this.
+    /// No history starts after this time.
     limit: Option<Duration>,
 }
 
@@ -75,9 +79,9 @@ impl Options {
                 "--level" => match value()?.as_str() {
                     "core" => options.core = true,
                     "client" => options.core = false,
-                    other => return Err(format!("{other} is no level: client or core")),
+                    other => return Err(format!("unknown level {other}: expected client or core")),
                 },
-                other => return Err(format!("{other} is not known")),
+                other => return Err(format!("unknown option {other}")),
             }
         }
         Ok(options)
@@ -89,34 +93,34 @@ fn number(text: &str) -> Result<u64, String> {
 }
 
 #[derive(Default)]
-struct Sum {
+struct Totals {
     histories: u64,
     events: u64,
     commands: u64,
     requests: u64,
     grants: u64,
     losses: u64,
-    turns: u64,
-    overtakings: u64,
+    fair_grants: u64,
+    overtakes: u64,
     confirmed: u64,
     unconfirmed: u64,
     faults: BTreeMap<Fault, u64>,
     counts: Counts,
-    bad: Vec<u64>,
+    failed_seeds: Vec<u64>,
 }
 
-/// So many seeds that broke something end a run.
-const ENOUGH: usize = 20;
+/// A run stops when this many seeds have failed.
+const MAX_FAILED_SEEDS: usize = 20;
 
 fn torture(options: &Options) -> ExitCode {
-    // A panic is a violation like any other, and is shown as one.
+    // A panic is reported as a violation, so the hook does not have to print it.
     std::panic::set_hook(Box::new(|_| {}));
-    let begun = Instant::now();
-    let (sum, next) = (
-        Mutex::new(Sum::default()),
+    let started_at = Instant::now();
+    let (totals, next) = (
+        Mutex::new(Totals::default()),
         AtomicU64::new(options.seeds.start),
     );
-    // A history is one thread; as many run at once as there are processors.
+    // Each history runs on one thread, so every processor can run its own history.
     let threads = match options.replay {
         true => 1,
         false => std::thread::available_parallelism().map_or(1, usize::from),
@@ -126,7 +130,9 @@ fn torture(options: &Options) -> ExitCode {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let late = options.limit.is_some_and(|limit| begun.elapsed() >= limit);
+                    let late = options
+                        .limit
+                        .is_some_and(|limit| started_at.elapsed() >= limit);
                     if late || seed >= options.seeds.end {
                         return;
                     }
@@ -134,62 +140,67 @@ fn torture(options: &Options) -> ExitCode {
                         true => core_level::run(seed, options.replay),
                         false => history::run(seed, options.replay),
                     };
-                    let mut sum = sum.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-                    sum.add(seed, &report);
+                    let mut totals = totals
+                        .lock()
+                        .unwrap_or_else(|poisoned| poisoned.into_inner());
+                    totals.add(seed, &report);
                     if options.replay {
-                        show(&report.trace, options.all);
+                        print_trace(&report.trace, options.all);
                     }
-                    if sum.bad.len() >= ENOUGH {
+                    if totals.failed_seeds.len() >= MAX_FAILED_SEEDS {
                         next.store(u64::MAX - 1_000, Ordering::Relaxed);
                     }
                 }
             });
         }
     });
-    let sum = sum
+    let totals = totals
         .into_inner()
         .unwrap_or_else(|poisoned| poisoned.into_inner());
-    let end = options.seeds.start + sum.histories;
+    let end = options.seeds.start + totals.histories;
     println!(
-        "seeds {}..{end}, all of them up to a few at the end",
+        "ran seeds {}..{end} (a few at the end may be missing)",
         options.seeds.start
     );
-    sum.print(begun.elapsed().as_secs_f64());
+    totals.print(started_at.elapsed().as_secs_f64());
     let kinds = match options.core {
         true => core_level::FAULTS.to_vec(),
         false => history::faults().collect(),
     };
-    let mut never = sum.faults_never_met(&kinds);
-    let (elsewhere, transitions) = transitions(options.core);
-    never.extend(transitions);
-    if !elsewhere.is_empty() {
-        println!("left to the machine alone: {}", elsewhere.join(", "));
+    let mut missing = totals.missing_faults(&kinds);
+    let (core_level_only, transitions) = transitions(options.core);
+    missing.extend(transitions);
+    if !core_level_only.is_empty() {
+        println!(
+            "expected only with --level core: {}",
+            core_level_only.join(", ")
+        );
     }
-    match never.as_slice() {
-        [] => println!("everything else was met"),
-        never => println!("NEVER MET: {}", never.join(", ")),
+    match missing.as_slice() {
+        [] => println!("all expected faults and transitions occurred"),
+        missing => println!("NEVER OCCURRED: {}", missing.join(", ")),
     }
-    sum.print_verdict();
-    let incomplete = options.complete && !never.is_empty();
-    ExitCode::from(u8::from(!sum.bad.is_empty() || incomplete))
+    totals.print_result();
+    let incomplete = options.complete && !missing.is_empty();
+    ExitCode::from(u8::from(!totals.failed_seeds.is_empty() || incomplete))
 }
 
-/// The last lines of a trace, up to its first violation.
-fn show(trace: &str, all: bool) {
+/// Prints the lines that lead to the first violation, or to the end of the trace. With `all`, prints every line.
+fn print_trace(trace: &str, all: bool) {
     let lines: Vec<&str> = trace.lines().collect();
     let end = lines.iter().position(|line| line.contains("VIOLATION"));
     let end = end.map_or(lines.len(), |at| (at + 4).min(lines.len()));
     let (start, end) = if all {
         (0, lines.len())
     } else {
-        (end.saturating_sub(LINES), end)
+        (end.saturating_sub(TRACE_LINES), end)
     };
     for line in &lines[start..end] {
         println!("{line}");
     }
 }
 
-impl Sum {
+impl Totals {
     fn add(&mut self, seed: u64, report: &Report) {
         self.histories += 1;
         self.events += report.events;
@@ -197,22 +208,22 @@ impl Sum {
         self.requests += report.requests;
         self.grants += report.grants;
         self.losses += report.losses;
-        self.turns += report.turns_and_overtakings.0;
-        self.overtakings += report.turns_and_overtakings.1;
-        self.confirmed += report.confirmed_and_not.0;
-        self.unconfirmed += report.confirmed_and_not.1;
-        self.counts.zombies += report.counts.zombies;
+        self.fair_grants += report.fair_grants_and_overtakes.0;
+        self.overtakes += report.fair_grants_and_overtakes.1;
+        self.confirmed += report.confirmed_and_unconfirmed.0;
+        self.unconfirmed += report.confirmed_and_unconfirmed.1;
+        self.counts.late_commands += report.counts.late_commands;
         self.counts.repeated += report.counts.repeated;
         self.counts.failed_scripts += report.counts.failed_scripts;
         self.counts.partial_writes += report.counts.partial_writes;
         for (fault, n) in &report.faults {
             *self.faults.entry(*fault).or_default() += n;
         }
-        // A history that is too small shows nothing, which nobody would notice.
-        let lacks = report.lacks();
-        let violations: Vec<_> = report.violations.iter().chain(&lacks).collect();
+        // A history that is too small tests nothing, so it must not pass silently.
+        let too_small = report.too_small();
+        let violations: Vec<_> = report.violations.iter().chain(&too_small).collect();
         if !violations.is_empty() {
-            self.bad.push(seed);
+            self.failed_seeds.push(seed);
             println!("seed {seed}: {} violations", violations.len());
             for violation in violations.iter().take(5) {
                 println!("    {violation}");
@@ -222,7 +233,7 @@ impl Sum {
 
     fn print(&self, seconds: f64) {
         println!(
-            "{} histories in {seconds:.1} s, {:.0} a second: {} events, {} commands, {} requests, {} grants, {} losses",
+            "{} histories in {seconds:.1} s, {:.0} per second: {} events, {} commands, {} requests, {} grants, {} losses",
             self.histories,
             self.histories as f64 / seconds,
             self.events,
@@ -232,11 +243,11 @@ impl Sum {
             self.losses
         );
         println!(
-            "{} grants were in turn; {} times somebody who does not queue came in between",
-            self.turns, self.overtakings
+            "{} fair requests were granted; {} other requests overtook a queue",
+            self.fair_grants, self.overtakes
         );
         println!(
-            "{} writes were confirmed by all replicas that had to, {} were not",
+            "{} writes were confirmed by the required replicas, {} were not",
             self.confirmed, self.unconfirmed
         );
         let times_made = self.faults.iter();
@@ -247,29 +258,33 @@ impl Sum {
         println!("{:?}", self.counts);
     }
 
-    fn faults_never_met(&self, kinds: &[Fault]) -> Vec<String> {
-        let never = kinds
+    fn missing_faults(&self, kinds: &[Fault]) -> Vec<String> {
+        let missing = kinds
             .iter()
             .filter(|fault| !self.faults.contains_key(fault));
-        never.map(|fault| format!("the fault {fault:?}")).collect()
+        missing.map(|fault| format!("fault {fault:?}")).collect()
     }
 
-    fn print_verdict(&self) {
-        match self.bad.as_slice() {
+    fn print_result(&self) {
+        match self.failed_seeds.as_slice() {
             [] => println!("no violation"),
-            bad => println!("violations in seeds {bad:?}"),
+            failed_seeds => println!("violations in seeds {failed_seeds:?}"),
         }
     }
 }
 
-/// Cells that whole clients are not expected to meet; the machine alone meets them every few thousand histories.
+/// Transitions that complete clients are not expected to make. With `--level core`, they occur every few thousand histories.
 ///
-/// A hold that is being released has no guard any more that could be dropped: the client drops its release, and that goes
-/// on. The others are met a few times in a hundred thousand histories, or not: a take-over, a confirmation or a look must be on
-/// its way, which takes a fraction of a millisecond, and within that somebody else must write the key right behind a repeated
-/// command, or a socket that takes no more bytes must be cut, or the take-over must take half a lease.
+/// A lock that is being released has no guard that could be dropped. If the caller drops the future of the release, the release continues.
+///
+/// The other transitions occur at most a few times in 100,000 histories. They need an adoption, a confirmation or a check in flight, which
+/// lasts less than a millisecond. In this time, one of these things must happen:
+///
+/// - Another client writes the key right after a repeated command.
+/// - A connection is cut while its socket is full.
+/// - The adoption is delayed by half a lease.
 #[cfg(feature = "cells")]
-const ELSEWHERE: &[(State, Input)] = &[
+const CORE_LEVEL_ONLY: &[(State, Input)] = &[
     (State::Releasing, Input::Drop),
     (State::Adopting, Input::FinalRefusal),
     (State::Adopting, Input::GrantedLate),
@@ -278,28 +293,30 @@ const ELSEWHERE: &[(State, Input)] = &[
     (State::Checking, Input::Unsent),
 ];
 
-/// Shows how many cells of the lease table were met, and how often the rarest. Gives those that were not: first those that
-/// are not expected, then the others.
+/// Prints how many transitions occurred, and the counts of the rarest ones. Returns two lists of missing transitions: those that are not
+/// expected at this level, and all others.
 #[cfg(feature = "cells")]
 fn transitions(core: bool) -> (Vec<String>, Vec<String>) {
     let reached =
         transitions::all().filter(|(state, input, _)| transitions::times_made(*state, *input) > 0);
     println!(
-        "cells met: {} of {}",
+        "transitions made: {} of {}",
         reached.count(),
         transitions::all().count()
     );
-    let (mut elsewhere, mut never) = (Vec::new(), Vec::new());
+    let (mut core_level_only, mut missing) = (Vec::new(), Vec::new());
     for (state, input, _) in transitions::all() {
-        let cell = format!("the cell {state:?} {input:?}");
+        let transition = format!("transition {state:?} {input:?}");
         match transitions::times_made(state, input) {
-            0 if !core && ELSEWHERE.contains(&(state, input)) => elsewhere.push(cell),
-            0 => never.push(cell),
+            0 if !core && CORE_LEVEL_ONLY.contains(&(state, input)) => {
+                core_level_only.push(transition)
+            }
+            0 => missing.push(transition),
             times_made @ 1..10 => println!("    {state:?} {input:?}: {times_made}"),
             _ => {}
         }
     }
-    (elsewhere, never)
+    (core_level_only, missing)
 }
 
 #[cfg(not(feature = "cells"))]

@@ -1,73 +1,80 @@
-//! First come, first served: who waits in a queue is overtaken by nobody who came later, and by no single try.
+//! Checks fair locks: a waiter is not overtaken by a later fair request, or by a fair request that does not wait.
 //!
-//! Judged by what the server has carried out and when by true time, and not by the tickets that it gives: whoever stood in the
-//! queue before another had asked at all, and has given word of itself since within its waiter's lease, is first.
+//! The check uses the true times at which the server executed commands, not the tickets that the server assigns. A waiter comes first if it
+//! was in the queue before the other request started, and has sent its heartbeats in time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tenure_core::time::Tick;
 
-use super::wire::{Wire, number};
+use super::wire::{LockCommand, number};
 use crate::keys::Reply;
 use crate::tap::Command;
 
-/// A twentieth: clocks that run apart no more than leases allow for do so by less.
-const DRIFT: u32 = 20;
-/// What all of it is rounded to.
-const SLACK: Duration = Duration::from_millis(10);
+/// Clocks that drift within the margin differ by less than a duration divided by this number.
+const DRIFT_DIVISOR: u32 = 20;
+/// The tolerance for rounded times.
+const TOLERANCE: Duration = Duration::from_millis(10);
 
-/// Who waits.
+/// The checker's model of the queues.
 #[derive(Debug, Default)]
-pub(super) struct Fair {
-    /// By request.
-    waiting: BTreeMap<u64, Waiting>,
-    /// Whose entries these are.
+pub(super) struct Queues {
+    /// The waiters, by request ID.
+    waiting: BTreeMap<u64, Waiter>,
+    /// The request ID of each queue entry.
     entries: BTreeMap<Vec<u8>, u64>,
-    /// When those with these entries had asked at the latest.
-    asked: BTreeMap<Vec<u8>, Tick>,
-    /// How often somebody was granted a lock in its turn.
-    pub(super) turns: u64,
-    /// How often somebody who does not queue had a lock that others queued for.
-    pub(super) overtaken: u64,
+    /// The earliest time at which the request of each queue entry can have started.
+    requested_at: BTreeMap<Vec<u8>, Tick>,
+    /// The number of fair requests that were granted.
+    pub(super) fair_grants: u64,
+    /// The number of requests that were not fair, and got a lock while its queue had waiters.
+    pub(super) overtake_count: u64,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct Waiter {
     key: Vec<u8>,
-    /// In the queue without a break.
+    /// The waiter has been in the queue without interruption since this time.
     since: Tick,
-    /// Its last word, until when that keeps its place.
+    /// The last heartbeat keeps the waiter's place until this time.
     until: Tick,
-    /// It wants a lock that several can hold.
-    shares: bool,
-    /// A request that came later and shares the lock was granted before. So this one must have been given a place as well, and is granted
-    /// at its next word.
+    /// The request is for a shared lock.
+    is_shared: bool,
+    /// A later request for the shared lock that was granted first. The server must have admitted this waiter too, so its next attempt must
+    /// succeed.
     overtaken_by: Option<u64>,
 }
 
-impl Fair {
-    /// The server has carried a command out, or refused it.
+impl Queues {
+    /// Checks a command that the server has executed or refused.
     pub(super) fn executed(
         &mut self,
         command: &Command,
         reply: &Reply,
         at: Tick,
     ) -> Result<(), String> {
-        let wire = Wire::of(&command.words);
-        if let Wire::Take { entry, age, .. }
-        | Wire::Pass {
-            next: entry, age, ..
-        } = wire
-        {
-            // Of a command that was long in leaving the age is that of its beginning: the earliest counts.
-            let age = Duration::from_micros(age);
-            let asked = command.at - age - (age / DRIFT + SLACK);
-            let earliest = self.asked.entry(entry.to_vec()).or_insert(asked);
-            *earliest = asked.min(*earliest);
+        let parsed = LockCommand::parse(&command.words);
+        if let LockCommand::AcquireFair {
+            entry, waited_us, ..
         }
-        match wire {
-            Wire::Take {
+        | LockCommand::HandOver {
+            next: entry,
+            waited_us,
+            ..
+        } = parsed
+        {
+            // If a command was sent late, the waiting time in it is out of date. So the earliest result counts.
+            let waited_us = Duration::from_micros(waited_us);
+            let requested_at = command.at - waited_us - (waited_us / DRIFT_DIVISOR + TOLERANCE);
+            let earliest = self
+                .requested_at
+                .entry(entry.to_vec())
+                .or_insert(requested_at);
+            *earliest = requested_at.min(*earliest);
+        }
+        match parsed {
+            LockCommand::AcquireFair {
                 key,
                 ms,
                 entry,
@@ -75,28 +82,28 @@ impl Fair {
                 ..
             } => match reply {
                 Reply::Int(1..) => {
-                    self.turns += 1;
+                    self.fair_grants += 1;
                     self.waiting.remove(&ms);
-                    let asked = match entry {
-                        // A single try is behind everybody.
+                    let requested_at = match entry {
+                        // A request that does not wait comes after all waiters.
                         b"" => Tick::MAX,
-                        _ => self.asked[entry],
+                        _ => self.requested_at[entry],
                     };
-                    self.first((key, !limit.is_empty()), ms, asked, at)
+                    self.check_order((key, !limit.is_empty()), ms, requested_at, at)
                 }
-                // As many wait as may.
-                Reply::Many(items) if items.len() > 2 => Ok(()),
-                Reply::Many(_) if !entry.is_empty() => {
+                // The queue is full.
+                Reply::Array(items) if items.len() > 2 => Ok(()),
+                Reply::Array(_) if !entry.is_empty() => {
                     self.entries.insert(entry.to_vec(), ms);
                     let lease = entry.split(|byte| *byte == b' ').next().unwrap_or_default();
                     let lease = Duration::from_millis(number(lease));
-                    // By a clock of the server that runs fast it ends a little sooner.
-                    let until = at + lease - lease / DRIFT;
-                    let waiting = self.waiting.entry(ms).or_insert_with(|| Waiting {
+                    // If the server's clock runs fast, the waiter lease ends a little earlier.
+                    let until = at + lease - lease / DRIFT_DIVISOR;
+                    let waiting = self.waiting.entry(ms).or_insert_with(|| Waiter {
                         key: key.to_vec(),
                         since: at,
                         until,
-                        shares: !limit.is_empty(),
+                        is_shared: !limit.is_empty(),
                         overtaken_by: None,
                     });
                     let overtaken_by = waiting.overtaken_by.take();
@@ -104,7 +111,7 @@ impl Fair {
                         waiting.since = at;
                     } else if let Some(other) = overtaken_by {
                         return Err(format!(
-                            "request {ms}, which waits since {:?}, had no place when request {other} was granted",
+                            "request {ms} has waited since {:?}, but was not admitted when the later request {other} was granted",
                             waiting.since
                         ));
                     }
@@ -113,52 +120,51 @@ impl Fair {
                 }
                 _ => Ok(()),
             },
-            Wire::Pass { entry, .. } => {
+            LockCommand::HandOver { entry, .. } => {
                 if let Some(ms) = self.entries.get(entry) {
                     self.waiting.remove(ms);
                 }
                 Ok(())
             }
-            wire @ Wire::Acquire { key, .. } if wire.wrote(reply) => {
-                let overtakes = self.waits(key, at).next().is_some();
-                self.overtaken += u64::from(overtakes);
+            parsed @ LockCommand::Acquire { key, .. } if parsed.wrote(reply) => {
+                let overtakes = self.waiters(key, at).next().is_some();
+                self.overtake_count += u64::from(overtakes);
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
-    /// The server has forgotten something, or its clock was set: who waits is in the queue again at its next word.
-    pub(super) fn forgotten(&mut self) {
+    /// Forgets all waiters, because the server has lost data or its clock was set. Each waiter is added again at its next heartbeat.
+    pub(super) fn handle_data_loss(&mut self) {
         self.waiting.clear();
     }
 
-    /// A request was granted that was asked for at this time; `shares` says whether others may hold the lock as well.
-    fn first(
+    /// Checks that a granted request has not overtaken a waiter.
+    fn check_order(
         &mut self,
-        (key, shares): (&[u8], bool),
+        (key, is_shared): (&[u8], bool),
         ms: u64,
-        asked: Tick,
+        requested_at: Tick,
         at: Tick,
     ) -> Result<(), String> {
-        let before = self
-            .waiting
-            .iter_mut()
-            .filter(|(_, one)| one.key == key && at < one.until && one.since < asked);
-        for (other, one) in before {
-            if !(shares && one.shares) {
+        let before = self.waiting.iter_mut().filter(|(_, waiter)| {
+            waiter.key == key && at < waiter.until && waiter.since < requested_at
+        });
+        for (other, waiter) in before {
+            if !(is_shared && waiter.is_shared) {
                 return Err(format!(
-                    "request {ms}, asked for at {asked:?}, is granted before request {other}, which waits since {:?}",
-                    one.since
+                    "request {ms} started at {requested_at:?}, but was granted before request {other}, which has waited since {:?}",
+                    waiter.since
                 ));
             }
-            one.overtaken_by.get_or_insert(ms);
+            waiter.overtaken_by.get_or_insert(ms);
         }
         Ok(())
     }
 
-    fn waits(&self, key: &[u8], at: Tick) -> impl Iterator<Item = (&u64, &Waiting)> {
+    fn waiters(&self, key: &[u8], at: Tick) -> impl Iterator<Item = (&u64, &Waiter)> {
         let waiting = self.waiting.iter();
-        waiting.filter(move |(_, one)| one.key == key && at < one.until)
+        waiting.filter(move |(_, waiter)| waiter.key == key && at < waiter.until)
     }
 }

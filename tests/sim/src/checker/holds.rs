@@ -1,4 +1,4 @@
-//! What holders see: S1, S2, S7 and S8, at one instant.
+//! Checks S1, S2, S7 and S8 against what the holders see at one instant.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,74 +9,74 @@ use std::task::{Context, Poll, Wake, Waker};
 use tenure_client::{Cause, Error, Held, Lost, WaitLost};
 use tenure_core::time::Tick;
 
-use super::{AT_ONCE, State, outages};
+use super::{IMMEDIATE, State, outages};
 use crate::machine::{Client, ServerHandle};
 use crate::world::World;
 
-/// A grant that a caller was given.
+/// A lock that was granted to a caller.
 pub(super) struct Hold {
     pub(super) request: u64,
-    /// True time at which its holder had it.
-    pub(super) begun: Tick,
-    /// Until nothing more can happen to it.
+    /// True time at which the caller got the lock.
+    pub(super) granted_at: Tick,
+    /// `None` when nothing is left to check.
     held: Option<Held>,
     lost: Option<WaitLost>,
-    rings: Arc<Rings>,
-    told: bool,
-    pub(super) let_go: bool,
-    /// It was seen not to be held.
-    over: bool,
-    /// True time at which it was known to be lost, and not told yet.
-    vanished: Option<Tick>,
-    /// True time of the hand-out that it counts from.
+    wake_flag: Arc<WakeFlag>,
+    loss_reported: bool,
+    pub(super) guard_ended: bool,
+    /// `is_held` has returned `false`.
+    seen_not_held: bool,
+    /// True time at which the client first knew that the key was gone, but had not reported the loss.
+    key_gone_at: Option<Tick>,
+    /// True time at which the command that starts the validity was sent.
     confirmed: Option<Tick>,
 }
 
-/// A waker that remembers.
-struct Rings(AtomicBool);
+/// A waker that sets a flag.
+struct WakeFlag(AtomicBool);
 
-impl Wake for Rings {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 impl Hold {
-    pub(super) fn new(request: u64, begun: Tick, held: &Held) -> Hold {
+    pub(super) fn new(request: u64, granted_at: Tick, held: &Held) -> Hold {
         Hold {
             request,
-            begun,
+            granted_at,
             lost: Some(held.lost()),
             held: Some(held.clone()),
-            rings: Arc::new(Rings(AtomicBool::new(true))),
-            told: false,
-            let_go: false,
-            over: false,
-            vanished: None,
+            wake_flag: Arc::new(WakeFlag(AtomicBool::new(true))),
+            loss_reported: false,
+            guard_ended: false,
+            seen_not_held: false,
+            key_gone_at: None,
             confirmed: None,
         }
     }
 }
 
 impl Hold {
-    /// Whether its holder still believes in it.
-    pub(super) fn is_believed(&self) -> bool {
-        !self.told && !self.let_go && !self.over
+    /// Returns whether the holder still relies on the lock.
+    pub(super) fn is_relied_on(&self) -> bool {
+        !self.loss_reported && !self.guard_ended && !self.seen_not_held
     }
 
-    /// The hand-out that it was last seen to count from.
+    /// Returns the true time at which the validity started, as of the last probe.
     pub(super) fn confirmed(&self) -> Option<Tick> {
         self.confirmed
     }
 }
 
-/// Looks at every hold. Gives back what is over, to be dropped once nothing is locked.
+/// Checks every lock. Returns the handles of the locks that have ended. The caller must unlock the state before it drops them.
 pub(super) fn probe(state: &mut State, world: &World, server: &ServerHandle) -> Vec<Held> {
     let mut holds = std::mem::take(&mut state.holds);
     let now = world.true_time();
-    let mut found = Vec::new();
-    let mut gone = Vec::new();
-    // Key, true if nothing excuses an overlap, request.
+    let mut violations = Vec::new();
+    let mut ended_locks = Vec::new();
+    // For each held lock: its key, whether no fault excuses a second holder, and its request ID.
     let mut held: Vec<(String, bool, u64)> = Vec::new();
     for hold in &mut holds {
         let Some(view) = hold.held.clone() else {
@@ -87,91 +87,108 @@ pub(super) fn probe(state: &mut State, world: &World, server: &ServerHandle) -> 
             (state.clients[&request.client].clone(), request.key.clone())
         };
         if client.is_killed() {
-            gone.extend(hold.held.take());
+            ended_locks.extend(hold.held.take());
             continue;
         }
         let id = hold.request;
-        let mut say = |text: String| found.push(format!("{text} (request {id})"));
+        let mut report_violation = |text: String| violations.push(format!("{text} (request {id})"));
         let is_held = view.is_held();
-        let lost = told(hold, &mut say);
+        let lost = poll_lost(hold, &mut report_violation);
         if let Some(lost) = &lost {
             let stamp = world.stamp();
             let confirmed = hold.confirmed;
-            state.ledger.lose(hold.request, stamp);
-            let by_server = matches!(lost.cause, Cause::Gone | Cause::Replaced | Cause::Forced);
-            let broken = confirmed
+            state.ledger.lost(hold.request, stamp);
+            let key_changed = matches!(lost.cause, Cause::Gone | Cause::Replaced | Cause::Forced);
+            let is_excused = confirmed
                 .is_none_or(|confirmed| state.ledger.excused(hold.request, confirmed, now));
-            // A release may find its key expired, or have been repeated.
-            if by_server && !hold.let_go && !broken {
-                say(format!("S7 lost without a reason: {lost}"));
+            // A release may find no key, because the key has expired or the command was repeated.
+            if key_changed && !hold.guard_ended && !is_excused {
+                report_violation(format!("S7 lost without a reason: {lost}"));
             }
             if matches!(lost.cause, Cause::Expired { .. }) {
-                let given_up = state.ledger.given_up(hold.request, view.stop_window(lost));
-                given_up.unwrap_or_else(&mut say);
+                let result = state
+                    .ledger
+                    .check_give_up(hold.request, view.stop_window(lost));
+                result.unwrap_or_else(&mut report_violation);
             }
-            if !hold.let_go {
-                let wrong = outages::judge(state, hold, &lost.cause, now);
-                wrong.into_iter().for_each(&mut say);
+            if !hold.guard_ended {
+                let outage_violation = outages::check_loss(state, hold, &lost.cause, now);
+                outage_violation.into_iter().for_each(&mut report_violation);
             }
         }
-        if is_held && (hold.told || hold.let_go) {
-            say("S1 still held after its end was told".to_owned());
+        if is_held && (hold.loss_reported || hold.guard_ended) {
+            report_violation("S1 still held after it was lost or released".to_owned());
         }
-        if is_held && hold.over {
-            say("S2 held again after it was not".to_owned());
+        if is_held && hold.seen_not_held {
+            report_violation("S2 held again after is_held returned false".to_owned());
         }
-        hold.over |= !is_held;
-        if is_held && !hold.told && !hold.let_go {
+        hold.seen_not_held |= !is_held;
+        if is_held && !hold.loss_reported && !hold.guard_ended {
             let valid_until = client.now() + view.remaining();
-            match state.ledger.confirm(hold.request, valid_until, now) {
-                Err(broken) => say(broken),
+            match state
+                .ledger
+                .find_validity_start(hold.request, valid_until, now)
+            {
+                Err(violation) => report_violation(violation),
                 Ok(confirmed) => {
                     hold.confirmed = Some(confirmed.at);
-                    if confirmed.strict {
+                    if confirmed.is_strict {
                         let rate = 1.0 + client.drift_ppm() as f64 / 1e6;
                         let until = now + view.remaining().div_f64(rate);
-                        let there = server.tokens(&key);
-                        let outlasts = state.ledger.outlasts(id, &confirmed, &there, until);
-                        outlasts.unwrap_or_else(&mut say);
+                        let on_server = server.tokens(&key);
+                        let result = state
+                            .ledger
+                            .check_token_on_server(id, &confirmed, &on_server, until);
+                        result.unwrap_or_else(&mut report_violation);
                     }
-                    held.push((key, confirmed.strict, hold.request));
+                    held.push((key, confirmed.is_strict, hold.request));
                 }
             }
         }
-        if !hold.told && !hold.let_go {
-            in_time(state, now, hold, &view, &client, is_held, &mut say);
+        if !hold.loss_reported && !hold.guard_ended {
+            check_reported_in_time(
+                state,
+                now,
+                hold,
+                &view,
+                &client,
+                is_held,
+                &mut report_violation,
+            );
         }
-        if (hold.told || hold.let_go) && !is_held && hold.lost.is_none() {
-            gone.extend(hold.held.take());
+        if (hold.loss_reported || hold.guard_ended) && !is_held && hold.lost.is_none() {
+            ended_locks.extend(hold.held.take());
         }
     }
-    found.extend(state.ledger.held_together(&mut held));
+    violations.extend(state.ledger.check_holders(&mut held));
     state.holds = holds;
-    for text in found {
-        world.note(|| format!("VIOLATION {text}"));
+    for text in violations {
+        world.log(|| format!("VIOLATION {text}"));
         state.ledger.violations.push(format!("{now:?} {text}"));
     }
-    gone
+    ended_locks
 }
 
-/// Asks whether the loss was told, as a task would: only when it was woken.
-fn told(hold: &mut Hold, say: &mut impl FnMut(String)) -> Option<Lost> {
+/// Polls for the loss of the lock, and checks that a waiting task would have been woken.
+fn poll_lost(hold: &mut Hold, report_violation: &mut impl FnMut(String)) -> Option<Lost> {
     let waiting = hold.lost.as_mut()?;
-    let rung = hold.rings.0.swap(false, Ordering::Relaxed);
-    let waker = Waker::from(Arc::clone(&hold.rings));
+    let was_woken = hold.wake_flag.0.swap(false, Ordering::Relaxed);
+    let waker = Waker::from(Arc::clone(&hold.wake_flag));
     let mut cx = Context::from_waker(&waker);
     match Pin::new(waiting).poll(&mut cx) {
         Poll::Ready(lost) => {
-            if !rung {
-                say("a loss was told and nobody was woken".to_owned());
+            if !was_woken {
+                report_violation(
+                    "a loss was reported without waking the task that waits for it".to_owned(),
+                );
             }
-            hold.told = true;
+            hold.loss_reported = true;
             hold.lost = None;
             Some(lost)
         }
         Poll::Pending => {
-            // Let go: it may never be ready.
-            if hold.let_go {
+            // After a release, the future may never complete.
+            if hold.guard_ended {
                 hold.lost = None;
             }
             None
@@ -179,39 +196,39 @@ fn told(hold: &mut Hold, say: &mut impl FnMut(String)) -> Option<Lost> {
     }
 }
 
-/// S1: the loss is told when it is given up, unless the process stands still. What is known to be gone is told as soon as it is
-/// known why, or that cannot be known.
-fn in_time(
+/// S1: the client reports a loss when the stop window begins, unless its process is paused. If the key is gone, the client reports the loss
+/// as soon as it knows the cause, or fails to find the cause.
+fn check_reported_in_time(
     state: &State,
     now: Tick,
     hold: &mut Hold,
     view: &Held,
     client: &Client,
     is_held: bool,
-    say: &mut impl FnMut(String),
+    report_violation: &mut impl FnMut(String),
 ) {
-    if client.stood_still(AT_ONCE) {
+    if client.was_paused_within(IMMEDIATE) {
         return;
     }
-    let terms = &state.ledger.requests[&hold.request].terms;
-    let stop_window = terms.validity() - terms.give_up_after();
+    let timing = &state.ledger.requests[&hold.request].timing;
+    let stop_window = timing.validity() - timing.give_up_after();
     if matches!(view.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Gone) {
-        let known = now.saturating_since(*hold.vanished.get_or_insert(now));
-        // Replicas that confirm nothing hold up what is asked on the same connection, for other locks as well.
-        let most = match state.ledger.is_replicated(hold.request) {
-            true => terms.lease(),
-            false => terms.reply_timeout() * 2,
+        let known_for = now.saturating_since(*hold.key_gone_at.get_or_insert(now));
+        // Replicas that do not confirm delay all commands on the connection, including those of other locks.
+        let max = match state.ledger.is_replicated(hold.request) {
+            true => timing.lease(),
+            false => timing.reply_timeout() * 2,
         };
-        if known > most + AT_ONCE && !client.stood_still(known * 2) {
-            say(format!(
-                "S8 a loss has been known for {known:?} and is not told"
+        if known_for > max + IMMEDIATE && !client.was_paused_within(known_for * 2) {
+            report_violation(format!(
+                "S8 a loss has been known for {known_for:?}, but is not reported"
             ));
         }
         return;
     }
-    if !is_held || view.remaining() + AT_ONCE < stop_window {
-        say(format!(
-            "S1 the loss is not told with {:?} left, of a stop window of {stop_window:?}",
+    if !is_held || view.remaining() + IMMEDIATE < stop_window {
+        report_violation(format!(
+            "S1 no loss is reported with {:?} of validity left, although the stop window is {stop_window:?}",
             view.remaining()
         ));
     }

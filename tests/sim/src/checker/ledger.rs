@@ -1,4 +1,4 @@
-//! What is known of requests and of what they put on the wire, whoever makes them: whole clients, or the machine alone.
+//! The record of requests and their commands. Histories of complete clients and core-level histories both use it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,77 +6,76 @@ use std::time::Duration;
 use tenure_core::config::{LeaseConfig, Sharing, Timing};
 use tenure_core::time::Tick;
 
-use super::fair::Fair;
+use super::fair::Queues;
 use super::fences::Fences;
 use super::min_hold;
 use super::min_hold::KeptTaken;
 use super::traffic::{self, Traffic};
-use super::wire::{Wire, secret};
-use super::{Assumption, Assumptions, Want};
+use super::wire::{LockCommand, secret};
+use super::{Assumption, Assumptions, RequestSpec};
 use crate::keys::Reply;
-use crate::shared::Token;
+use crate::shared::StoredToken;
 use crate::tap::Command;
 
-/// A server counts whole milliseconds, from the beginning of each.
+/// The resolution of the server's TTLs. The server rounds its time down to this unit.
 const SERVER_TICK: Duration = Duration::from_millis(1);
-/// What times on two clocks are rounded by.
-const ROUNDED: Duration = Duration::from_micros(2);
+/// The rounding error of a conversion between two clocks.
+const ROUNDING_ERROR: Duration = Duration::from_micros(2);
 
-/// The books of one history with one server.
+/// The record of one history with one server.
 pub(crate) struct Ledger {
     pub(super) assumed: Assumptions,
     /// How many parts per million the server's clock runs fast.
     server_ppm: i64,
-    /// By the length of their lease in milliseconds.
+    /// The requests, by ID. The ID is the lease length in milliseconds.
     pub(super) requests: BTreeMap<u64, Request>,
     pub(super) traffic: Traffic,
     pub(super) fences: Fences,
-    pub(super) fair: Fair,
+    pub(super) fair: Queues,
     pub(super) min_hold: KeptTaken,
-    /// When an assumption that is not made was last broken: for a key, a client, or all.
-    broken: BTreeMap<(Option<String>, Option<usize>), Tick>,
-    /// When a replica was last promoted, with what it had received.
+    /// When a fault last broke an assumption that is not in `assumed`, by key and client. `None` stands for all keys or all clients.
+    broken_at: BTreeMap<(Option<String>, Option<usize>), Tick>,
+    /// When a replica was last promoted.
     promoted: Option<Tick>,
     pub(crate) violations: Vec<String>,
 }
 
-/// A request, from being asked for to the last of what it left.
+/// A request, from its start until its clean-up.
 pub(super) struct Request {
     pub(super) client: usize,
     pub(super) name: String,
     pub(super) key: String,
-    pub(super) want: Want,
-    pub(super) terms: Timing,
-    /// By the client's clock.
-    pub(super) begun: Option<Tick>,
-    /// The caller keeps its future unpolled for a while.
-    pub(super) lazy: bool,
-    /// Stamp after which nothing but clean-ups may leave.
-    pub(super) over: Option<u64>,
-    /// As `over`, and no clean-up either.
-    pub(super) silent: Option<u64>,
-    /// True time at which its caller was seen to have it.
+    pub(super) spec: RequestSpec,
+    pub(super) timing: Timing,
+    /// The time of the first poll, on the client's clock.
+    pub(super) started_at: Option<Tick>,
+    /// The caller may not poll the future at once after a wake-up.
+    pub(super) polls_late: bool,
+    /// After this stamp, the client may send only clean-ups for the request.
+    pub(super) ended_stamp: Option<u64>,
+    /// After this stamp, the client may send nothing for the request.
+    pub(super) abandoned_stamp: Option<u64>,
+    /// True time at which the caller got the lock.
     pub(super) granted: Option<Tick>,
-    /// The value of its hold, while the guard lives.
-    pub(super) guarded: Option<Vec<u8>>,
-    /// Two processes believe that it is theirs: what they do is not that of one any more.
+    /// The token of the lock, while its guard exists.
+    pub(super) guard_token: Option<Vec<u8>>,
+    /// The process was cloned, so two processes may send commands for this request.
     pub(super) cloned: bool,
 }
 
 impl Request {
     pub(super) fn is_shared(&self) -> bool {
-        self.want.sharing.is_shared()
+        self.spec.sharing.is_shared()
     }
 }
 
-/// What a hold counts from.
-pub(crate) struct Confirmed {
-    /// True time of the hand-out.
+/// The write at which the validity of a lock starts.
+pub(crate) struct ValidityStart {
+    /// True time at which the write was sent.
     pub(crate) at: Tick,
-    /// The value that is on the server.
-    pub(crate) value: Vec<u8>,
-    /// Whether nothing excuses that the server may have something else by now.
-    pub(crate) strict: bool,
+    pub(crate) token: Vec<u8>,
+    /// The server must still have the token, because no fault excuses its loss.
+    pub(crate) is_strict: bool,
 }
 
 impl Ledger {
@@ -87,122 +86,128 @@ impl Ledger {
             requests: BTreeMap::new(),
             traffic: Traffic::default(),
             fences: Fences::default(),
-            fair: Fair::default(),
+            fair: Queues::default(),
             min_hold: KeptTaken::default(),
-            broken: BTreeMap::new(),
+            broken_at: BTreeMap::new(),
             promoted: None,
             violations: Vec::new(),
         }
     }
 
-    /// Enters a request of a client under a lease length that no other has: that is its number, by which its commands are
-    /// known. Gives the request as it is to be made.
-    pub(crate) fn enter(&mut self, client: usize, name: &str, want: Want) -> (u64, Want, Timing) {
-        let mut id = want.lease.as_millis() as u64;
+    /// Registers a request and makes its lease length unique. This length in milliseconds is the ID of the request, and identifies its
+    /// commands. Returns the ID, and the options and timing that the request must use.
+    pub(crate) fn register(
+        &mut self,
+        client: usize,
+        name: &str,
+        spec: RequestSpec,
+    ) -> (u64, RequestSpec, Timing) {
+        let mut id = spec.lease.as_millis() as u64;
         while self.requests.contains_key(&id) {
             id += 1;
         }
-        let mut want = Want {
+        let mut spec = RequestSpec {
             lease: Duration::from_millis(id),
-            ..want
+            ..spec
         };
-        want.max_hold = want
+        spec.max_hold = spec
             .max_hold
-            .map(|most| most.max(want.lease + Duration::from_secs(1)));
-        let mut lease = LeaseConfig::new(want.lease).min_hold(want.min_hold);
-        if !want.renew {
+            .map(|max| max.max(spec.lease + Duration::from_secs(1)));
+        let mut lease = LeaseConfig::new(spec.lease).min_hold(spec.min_hold);
+        if !spec.renew {
             lease = lease.no_renew();
         }
-        let terms = lease
+        let timing = lease
             .build()
-            .expect("the checker asks for leases that can be had");
+            .expect("the options of a checked request must be valid");
         let request = Request {
             client,
             name: name.to_owned(),
             key: format!("lock:{name}"),
-            want,
-            terms,
-            begun: None,
-            lazy: false,
-            over: None,
-            silent: None,
+            spec,
+            timing,
+            started_at: None,
+            polls_late: false,
+            ended_stamp: None,
+            abandoned_stamp: None,
             granted: None,
-            guarded: None,
+            guard_token: None,
             cloned: false,
         };
         self.requests.insert(id, request);
-        (id, want, terms)
+        (id, spec, timing)
     }
 
-    /// A request ended without a hold: only clean-ups may leave for it from this stamp on, and they must.
+    /// Records that a request ended without a grant. After `stamp`, the client must send its clean-up, and nothing else for this request.
     pub(crate) fn end(&mut self, id: u64, stamp: u64, now: Tick) {
         if let Some(request) = self.requests.get_mut(&id) {
-            request.over = Some(stamp);
+            request.ended_stamp = Some(stamp);
         }
-        self.owe(id, now);
+        self.expect_clean_up(id, now);
     }
 
-    /// The loss of a hold was told; its guard lives.
-    pub(crate) fn lose(&mut self, id: u64, stamp: u64) {
+    /// Records that a loss was reported. The guard still exists.
+    pub(crate) fn lost(&mut self, id: u64, stamp: u64) {
         if let Some(request) = self.requests.get_mut(&id) {
-            request.over.get_or_insert(stamp);
+            request.ended_stamp.get_or_insert(stamp);
         }
     }
 
-    /// S7: a hold that is given up for want of a renewal has no more than its stop window left. Nothing but the key gone or
-    /// changed ends it sooner, and an error reply least of all.
-    pub(crate) fn given_up(&self, id: u64, left: Duration) -> Result<(), String> {
-        let terms = &self.requests[&id].terms;
-        let window = terms.validity() - terms.give_up_after();
+    /// S7: the client does not give up a lock before its stop window begins. Only a deleted or replaced key ends a lock earlier. An error
+    /// reply does not.
+    pub(crate) fn check_give_up(&self, id: u64, left: Duration) -> Result<(), String> {
+        let timing = &self.requests[&id].timing;
+        let window = timing.validity() - timing.give_up_after();
         match left <= window {
             true => Ok(()),
             false => Err(format!(
-                "S7 request {id} is given up with {left:?} left, of a stop window of {window:?}"
+                "S7 request {id} gave up with {left:?} of validity left, although the stop window is {window:?}"
             )),
         }
     }
 
-    /// The guard of a hold is gone. An abandoned hold is not even cleared.
-    pub(crate) fn let_go(&mut self, id: u64, abandoned: bool, stamp: u64, now: Tick) {
+    /// Records that the guard of a lock is gone. An abandoned lock must not be cleaned up.
+    pub(crate) fn guard_ended(&mut self, id: u64, abandoned: bool, stamp: u64, now: Tick) {
         if let Some(request) = self.requests.get_mut(&id) {
-            request.guarded = None;
-            request.over.get_or_insert(stamp);
+            request.guard_token = None;
+            request.ended_stamp.get_or_insert(stamp);
             if abandoned {
-                request.silent = Some(stamp);
+                request.abandoned_stamp = Some(stamp);
             }
         }
-        self.owe(id, now);
+        self.expect_clean_up(id, now);
     }
 
-    /// An assumption was broken just now, for a key, a client, or all. It excuses something if it is not made.
-    pub(crate) fn broke(
+    /// Records that an assumption was just broken for one name, one client, or everything. This excuses violations only if the assumption
+    /// is not in `assumed`.
+    pub(crate) fn assumption_broken(
         &mut self,
         assumption: Assumption,
         name: Option<&str>,
         client: Option<usize>,
         now: Tick,
     ) {
-        self.fair.forgotten();
+        self.fair.handle_data_loss();
         match assumption {
             Assumption::A1 => self.fences.clock_was_set(),
-            Assumption::A3 => self.fences.forgotten(),
+            Assumption::A3 => self.fences.handle_data_loss(),
             _ => {}
         }
         if !self.assumed.has(assumption) {
             let key = name.map(|name| format!("lock:{name}"));
-            self.broken.insert((key, client), now);
+            self.broken_at.insert((key, client), now);
         }
     }
 
-    /// A replica was promoted just now: whatever nobody has waited for may be forgotten, helper keys included.
+    /// Records that a replica was just promoted. Writes that did not wait for replicas may be lost, including those to helper keys.
     pub(super) fn promoted(&mut self, now: Tick) {
-        self.fair.forgotten();
-        self.fences.forgotten();
+        self.fair.handle_data_loss();
+        self.fences.handle_data_loss();
         self.min_hold = KeptTaken::default();
         self.promoted = Some(now);
     }
 
-    /// The process of a client, with all its memory, exists twice from now on.
+    /// Records that the process of a client was cloned with all its memory.
     pub(crate) fn cloned(&mut self, client: usize) {
         let requests = self.requests.values_mut();
         requests
@@ -210,202 +215,204 @@ impl Ledger {
             .for_each(|request| request.cloned = true);
     }
 
-    /// Checks a command that was handed out.
+    /// Checks a command that a client has sent.
     pub(crate) fn sent(&mut self, command: &Command) {
         traffic::sent(self, command);
     }
 
-    /// Takes in what a server has carried out by now, at this true time, or refused.
+    /// Checks a command that the server executed or refused at the true time `at`.
     pub(crate) fn executed(&mut self, command: &Command, reply: &Reply, now: Tick, at: Tick) {
-        let judged = self.fair.executed(command, reply, at);
-        if let (Err(broken), true) = (judged, self.assumed.has(Assumption::A2)) {
+        let result = self.fair.executed(command, reply, at);
+        if let (Err(violation), true) = (result, self.assumed.has(Assumption::A2)) {
             self.violations
-                .push(format!("{at:?} fair {broken}: {command}"));
+                .push(format!("{at:?} fair {violation}: {command}"));
         }
-        let (key, values) = match Wire::of(&command.words) {
-            Wire::Clear { key, value } => (key, std::slice::from_ref(value)),
-            Wire::Pass { key, values, .. } | Wire::KeepTaken { key, values, .. } => (key, values),
-            Wire::Take { key, earlier, .. } => (key, earlier),
+        let (key, tokens) = match LockCommand::parse(&command.words) {
+            LockCommand::Clear { key, token } => (key, std::slice::from_ref(token)),
+            LockCommand::HandOver { key, tokens, .. }
+            | LockCommand::KeepTaken { key, tokens, .. } => (key, tokens),
+            LockCommand::AcquireFair { key, earlier, .. } => (key, earlier),
             _ => (&[][..], &[][..]),
         };
-        let mut requests = values
+        let mut requests = tokens
             .iter()
-            .filter_map(|value| self.traffic.request_of(value));
+            .filter_map(|token| self.traffic.request_of(token));
         if requests.any(|id| self.requests[&id].cloned) {
-            // One copy has released what the other still believes in.
+            // One clone has released a lock on which the other clone still relies.
             let key = String::from_utf8_lossy(key).into_owned();
-            self.broken.insert((Some(key), Some(command.client)), now);
+            self.broken_at
+                .insert((Some(key), Some(command.client)), now);
         }
         min_hold::executed(self, command, reply, at);
         traffic::executed(self, command, reply);
     }
 
-    /// Whether replicas have to confirm what a request writes.
+    /// Returns whether replicas must confirm the writes of a request.
     pub(super) fn is_replicated(&self, id: u64) -> bool {
-        self.requests[&id].want.replicas.is_some()
+        self.requests[&id].spec.replicas.is_some()
     }
 
-    /// Whether the renewals of a request write new values.
+    /// Returns whether the renewals of a request write new tokens.
     pub(crate) fn rotates(&self, id: u64) -> bool {
-        self.requests[&id].want.rotate
+        self.requests[&id].spec.rotate
     }
 
-    /// S14: a request was granted, with this fence.
-    pub(crate) fn fenced(&self, id: u64, fence: Option<u64>) -> Result<(), String> {
-        let asked = self.requests[&id].want.fenced;
-        self.fences.told(id, asked, fence)
+    /// S14: checks the fence of a granted request.
+    pub(crate) fn check_fence(&self, id: u64, fence: Option<u64>) -> Result<(), String> {
+        let is_fenced = self.requests[&id].spec.fenced;
+        self.fences.check_reported(id, is_fenced, fence)
     }
 
-    /// Grants of fair requests in their turn, and of others while fair ones stood in the queue.
-    pub(crate) fn turns_and_overtakings(&self) -> (u64, u64) {
-        (self.fair.turns, self.fair.overtaken)
+    /// Returns how many fair requests were granted, and how many other requests overtook a queue.
+    pub(crate) fn fair_grants_and_overtakes(&self) -> (u64, u64) {
+        (self.fair.fair_grants, self.fair.overtake_count)
     }
 
-    /// How many writes all replicas have confirmed that had to, and how many they have not.
-    pub(super) fn confirmed_and_not(&self) -> (u64, u64) {
-        self.traffic.confirmed_and_not
+    /// Returns how many writes the required replicas have confirmed, and how many they have not.
+    pub(super) fn confirmed_and_unconfirmed(&self) -> (u64, u64) {
+        self.traffic.confirmed_and_unconfirmed
     }
 
-    /// The server's clock is right again after it was set back: whatever ends ends sooner.
-    pub(crate) fn clock_is_right(&mut self) {
-        self.fair.forgotten();
+    /// Records that the server's clock was set forward to undo earlier steps back. Waiter leases and minimum hold times may end early.
+    pub(crate) fn clock_restored(&mut self) {
+        self.fair.handle_data_loss();
         self.min_hold = KeptTaken::default();
     }
 
-    /// Commands of one turn may have different times from now on.
-    pub(crate) fn in_parts(&mut self) {
-        self.traffic.in_parts = true;
+    /// Records that sockets may accept only a part of a write. Commands of one batch may then have different send times.
+    pub(crate) fn allow_partial_writes(&mut self) {
+        self.traffic.has_partial_writes = true;
     }
 
-    /// Finds the hand-out that a hold counts from, if it is valid until then by its client's clock.
-    pub(crate) fn confirm(
+    /// Finds the write at which the validity of a lock starts. `valid_until` is a time on the client's clock.
+    pub(crate) fn find_validity_start(
         &mut self,
         id: u64,
         valid_until: Tick,
         now: Tick,
-    ) -> Result<Confirmed, String> {
+    ) -> Result<ValidityStart, String> {
         let request = &self.requests[&id];
-        let from = valid_until - request.terms.validity();
+        let from = valid_until - request.timing.validity();
         let writes = self.traffic.writes.get(&id);
-        let counts = |write: &&traffic::Write| match request.want.replicas {
+        let counts = |write: &&traffic::Write| match request.spec.replicas {
             Some(_) => write.confirmed,
-            None => write.done,
+            None => write.succeeded,
         };
-        let mut done = writes.into_iter().flatten().rev().filter(counts);
-        // What `max_hold` cuts off makes a hand-out count as an earlier one.
-        let write = match request.want.max_hold {
-            Some(_) => done.find(|write| write.by_client >= from),
-            None => done.find(|write| write.by_client == from),
+        let mut successful = writes.into_iter().flatten().rev().filter(counts);
+        // If `max_hold` shortens the validity, it appears to start before the write was sent.
+        let write = match request.spec.max_hold {
+            Some(_) => successful.find(|write| write.client_time >= from),
+            None => successful.find(|write| write.client_time == from),
         };
         let Some(write) = write else {
-            return Err(match request.want.replicas {
+            return Err(match request.spec.replicas {
                 Some(_) => format!(
-                    "S16 valid from {from:?}, when no write was handed out that replicas confirmed"
+                    "S16 the validity starts at {from:?}, but no write that replicas confirmed was sent at that time"
                 ),
                 None => format!(
-                    "S1 valid from {from:?}, when no write was handed out that the server carried out"
+                    "S1 the validity starts at {from:?}, but no successful write was sent at that time"
                 ),
             });
         };
         let changed = request
-            .guarded
+            .guard_token
             .as_ref()
-            .is_some_and(|value| *value != write.value);
-        if changed && !request.cloned && !request.want.rotate {
-            return Err("S5 a hold changed its value".to_owned());
+            .is_some_and(|token| *token != write.token);
+        if changed && !request.cloned && !request.spec.rotate {
+            return Err("S5 the token of a held lock changed".to_owned());
         }
-        let confirmed = Confirmed {
+        let confirmed = ValidityStart {
             at: write.at,
-            value: write.value.clone(),
-            strict: !self.excused(id, write.at, now),
+            token: write.token.clone(),
+            is_strict: !self.excused(id, write.at, now),
         };
         if let Some(request) = self.requests.get_mut(&id)
-            && (request.guarded.is_none() || request.want.rotate)
+            && (request.guard_token.is_none() || request.spec.rotate)
         {
-            request.guarded = Some(confirmed.value.clone());
+            request.guard_token = Some(confirmed.token.clone());
         }
         Ok(confirmed)
     }
 
-    /// S1: the server has what a hold counts on until the hold stops to be valid. `there` are the tokens under its key, each with the
-    /// end of its lease. Only where nothing excuses it.
-    pub(crate) fn outlasts(
+    /// S1: the server keeps the token of a lock until the validity ends. `on_server` has the tokens in the key and their expiry times. Call
+    /// this only if no fault excuses the loss of the token.
+    pub(crate) fn check_token_on_server(
         &self,
         id: u64,
-        confirmed: &Confirmed,
-        there: &[Token],
+        confirmed: &ValidityStart,
+        on_server: &[StoredToken],
         valid_until: Tick,
     ) -> Result<(), String> {
         let request = &self.requests[&id];
-        let is_its = |token: &[u8]| match request.want.rotate {
-            // Each copy may have taken it over from the other.
-            // So may a rotation that was not answered, or the other copy.
+        let is_own = |token: &[u8]| match request.spec.rotate {
+            // An unanswered rotation or a clone of the process may have replaced the token.
             true => self.traffic.request_of(token) == Some(id),
-            false if request.cloned => secret(token) == secret(&confirmed.value),
-            false => token == confirmed.value,
+            false if request.cloned => secret(token) == secret(&confirmed.token),
+            false => token == confirmed.token,
         };
         let lasts = |ends: Option<Tick>| {
-            ends.is_none_or(|ends| ends + ROUNDED >= valid_until)
+            ends.is_none_or(|ends| ends + ROUNDING_ERROR >= valid_until)
                 || !self.assumed.has(Assumption::A2)
         };
-        let own = there.iter().filter(|(token, _)| is_its(token));
+        let own = on_server.iter().filter(|(token, _)| is_own(token));
         let mut ends = own.map(|(_, ends)| *ends).peekable();
-        let is_there = ends.peek().is_some();
+        let exists = ends.peek().is_some();
         if ends.any(lasts) {
             return Ok(());
         }
         let key = &request.key;
-        Err(match is_there {
-            true => format!("S1 {key} is gone before request {id} stops to be valid"),
+        Err(match exists {
+            true => format!("S1 {key} expires before the validity of request {id} ends"),
             false => {
-                let there = there.iter().map(|(token, _)| token.escape_ascii());
-                let there: Vec<_> = there.map(|token| token.to_string()).collect();
-                format!("S1 request {id} is valid, while the server has {there:?} of {key}")
+                let on_server = on_server.iter().map(|(token, _)| token.escape_ascii());
+                let on_server: Vec<_> = on_server.map(|token| token.to_string()).collect();
+                format!("S1 request {id} is valid, but the server has {on_server:?} in {key}")
             }
         })
     }
 
-    /// S1 and S20: no more requests hold a key than the lowest limit among them allows, where nothing excuses it; and S14: those with
-    /// a fence have the same one. `held` has the key, whether nothing excuses it, and the request.
-    pub(crate) fn held_together<K: Ord + AsRef<[u8]>>(
+    /// S1 and S20: a key has no more holders than their lowest limit allows. S14: all its holders with a fence have the same fence.
+    ///
+    /// For each held lock, `held` has the key, whether no fault excuses a second holder, and the request ID.
+    pub(crate) fn check_holders<K: Ord + AsRef<[u8]>>(
         &self,
         held: &mut [(K, bool, u64)],
     ) -> Vec<String> {
         held.sort();
-        let mut found = Vec::new();
+        let mut violations = Vec::new();
         for group in held.chunk_by(|a, b| a.0 == b.0) {
-            let strict = group.iter().filter(|(_, is_strict, _)| *is_strict);
-            let mut requests: Vec<u64> = strict.map(|(.., id)| *id).collect();
-            // A process that exists twice holds twice.
+            let unexcused = group.iter().filter(|(_, is_strict, _)| *is_strict);
+            let mut requests: Vec<u64> = unexcused.map(|(.., id)| *id).collect();
+            // The clones of a process count as one holder.
             requests.dedup();
-            let limits = requests.iter().map(|id| self.requests[id].want.sharing);
-            let most = limits.map(Sharing::max_holders).min().unwrap_or(u32::MAX);
+            let limits = requests.iter().map(|id| self.requests[id].spec.sharing);
+            let max = limits.map(Sharing::max_holders).min().unwrap_or(u32::MAX);
             let key = group[0].0.as_ref().escape_ascii();
-            if requests.len() > most as usize {
-                found.push(format!(
-                    "S20 {key} is held by requests {requests:?}, though one allows {most}"
+            if requests.len() > max as usize {
+                violations.push(format!(
+                    "S20 {key} is held by requests {requests:?}, but their lowest limit is {max}"
                 ));
             }
             let fenced = requests.iter().filter(|id| !self.requests[id].cloned);
-            let mut fences: Vec<u64> = fenced.filter_map(|id| self.fences.of(*id)).collect();
+            let mut fences: Vec<u64> = fenced.filter_map(|id| self.fences.last_of(*id)).collect();
             fences.dedup();
             if fences.len() > 1 {
-                found.push(format!(
+                violations.push(format!(
                     "S14 {key} is held by requests {requests:?} with the fences {fences:?}"
                 ));
             }
         }
-        found
+        violations
     }
 
-    /// Whether something excuses that the server has lost what was written by a hand-out at `then`.
+    /// Returns whether a fault excuses the loss of a write that was sent at `then`.
     pub(super) fn excused(&self, id: u64, then: Tick, now: Tick) -> bool {
         let request = &self.requests[&id];
-        // Clocks that run apart: before the lease is over by its own clock the server has no excuse.
+        // Drift excuses a loss only after the lease has ended on the server's clock.
         let expired = !self.assumed.has(Assumption::A2)
-            && self.by_server(now.saturating_since(then)) + SERVER_TICK >= request.want.lease;
-        // S16: what replicas have confirmed outlives their promotion.
-        let forgotten = request.want.replicas.is_none() && self.promoted_since(then);
+            && self.on_server_clock(now.saturating_since(then)) + SERVER_TICK >= request.spec.lease;
+        // S16: a write that replicas have confirmed survives a promotion.
+        let forgotten = request.spec.replicas.is_none() && self.promoted_since(then);
         expired || forgotten || self.broken_since(&request.key, request.client, then)
     }
 
@@ -414,32 +421,32 @@ impl Ledger {
     }
 
     pub(super) fn broken_since(&self, key: &str, client: usize, then: Tick) -> bool {
-        self.broken.iter().any(|((of, by), at)| {
+        self.broken_at.iter().any(|((of, by), at)| {
             *at >= then
                 && of.as_deref().is_none_or(|of| of == key)
                 && by.is_none_or(|by| by == client)
         })
     }
 
-    /// As `broken_since`, of a client's clock and process alone.
+    /// Like `broken_since`, but counts only faults that are specific to `client`.
     pub(super) fn broken_since_for(&self, client: usize, then: Tick) -> bool {
-        let mut broken = self.broken.iter();
-        broken.any(|((_, by), at)| *at >= then && *by == Some(client))
+        let mut broken_at = self.broken_at.iter();
+        broken_at.any(|((_, by), at)| *at >= then && *by == Some(client))
     }
 
-    /// So long by the server's clock.
-    fn by_server(&self, span: Duration) -> Duration {
-        span.mul_f64(1.0 + self.server_ppm as f64 / 1e6)
+    /// Converts a duration from true time to the server's clock.
+    fn on_server_clock(&self, duration: Duration) -> Duration {
+        duration.mul_f64(1.0 + self.server_ppm as f64 / 1e6)
     }
 
-    /// From now on what the request has left must be cleared.
-    fn owe(&mut self, id: u64, now: Tick) {
+    /// Records that the client must now clean up the tokens of the request.
+    fn expect_clean_up(&mut self, id: u64, now: Tick) {
         if let Some(request) = self.requests.get(&id) {
-            let debts = self.traffic.debts.entry(request.client).or_default();
-            debts.push(traffic::Debt {
+            let clean_ups = self.traffic.clean_ups.entry(request.client).or_default();
+            clean_ups.push(traffic::PendingCleanUp {
                 request: id,
-                over: now,
-                chance: None,
+                ended_at: now,
+                due_at: None,
             });
         }
     }

@@ -1,4 +1,4 @@
-//! S7: what an outage may cost, in histories where nothing else goes wrong.
+//! S7: checks which outages cause the loss of a lock, in histories without other faults.
 
 use std::time::Duration;
 
@@ -9,30 +9,31 @@ use super::holds::Hold;
 use super::{Checker, State};
 use crate::machine::Client;
 
-/// Shorter leases leave too little for a new connection on the latencies of a link that is well.
-const LEAST_LEASE: Duration = Duration::from_millis(600);
-/// What measuring from outside may be off by.
-const SLACK: Duration = Duration::from_millis(2);
+/// Shorter leases are not checked. They leave too little time to reconnect, even with normal latency.
+const MIN_LEASE: Duration = Duration::from_millis(600);
+/// The tolerance for times that are measured outside the client.
+const TOLERANCE: Duration = Duration::from_millis(2);
 
-/// The outages of a history that has nothing but those.
 #[derive(Default)]
 pub(super) struct Outages(Vec<Outage>);
 
 struct Outage {
-    /// Whom it hits; everybody, if nobody is named.
+    /// The affected client. `None` if the outage affects all clients.
     client: Option<usize>,
     began: Tick,
     ended: Option<Tick>,
 }
 
 impl Checker {
-    /// In this history nothing goes wrong but what is said here, one after another. From then on a loss has to be worth its
-    /// outage: none that takes up to a third of the lease costs a lock, all over two thirds do.
-    pub fn only_outages(&self) {
+    /// Enables the check of outages. A lock must survive an outage of up to a third of its lease. It must be lost in an outage of more than
+    /// two thirds.
+    ///
+    /// The history must have no other faults. It must record every outage, and outages must not overlap.
+    pub fn check_outages(&self) {
         self.lock().outages = Some(Outages::default());
     }
 
-    /// Nothing reaches the server from this client, or from all, or no answer comes back.
+    /// Records that `client` can no longer reach the server or get replies. `None` stands for all clients.
     pub fn outage_begins(&self, client: Option<&Client>) {
         let began = self.world.true_time();
         if let Some(outages) = &mut self.lock().outages {
@@ -44,7 +45,7 @@ impl Checker {
         }
     }
 
-    /// The last outage is over.
+    /// Records that the last outage has ended.
     pub fn outage_ends(&self) {
         self.probe();
         let now = self.world.true_time();
@@ -58,58 +59,60 @@ impl Checker {
         };
         outage.ended = Some(now);
         let (client, began) = (outage.client, outage.began);
-        let mut found = Vec::new();
+        let mut violations = Vec::new();
         for hold in &state.holds {
-            // Nothing can have been granted or renewed meanwhile.
-            let survives = hold.is_believed() && hold.confirmed().is_some();
-            let Some((by, lease)) = judged(state, hold).filter(|_| survives) else {
+            // No lock can have been granted or renewed during the outage.
+            let survives = hold.is_relied_on() && hold.confirmed().is_some();
+            let Some((holder, lease)) = client_and_lease(state, hold).filter(|_| survives) else {
                 continue;
             };
-            let lasted = by_client(state, by, now.saturating_since(began));
-            if client.is_none_or(|client| client == by) && lasted > lease * 2 / 3 + SLACK {
+            let lasted = on_client_clock(state, holder, now.saturating_since(began));
+            if client.is_none_or(|client| client == holder) && lasted > lease * 2 / 3 + TOLERANCE {
                 let id = hold.request;
-                found.push(format!(
-                    "S7 an outage of {lasted:?} did not end the hold of request {id}, a lease of {lease:?}"
+                violations.push(format!(
+                    "S7 an outage of {lasted:?} did not end the hold of request {id}, whose lease is {lease:?}"
                 ));
             }
         }
         drop(guard);
-        found.into_iter().for_each(|text| self.violation(text));
+        violations
+            .into_iter()
+            .for_each(|text| self.report_violation(text));
     }
 }
 
-/// What is wrong with a loss that was told.
-pub(super) fn judge(state: &State, hold: &Hold, cause: &Cause, now: Tick) -> Option<String> {
+/// Returns a violation if the lock was lost although it should have survived the outages.
+pub(super) fn check_loss(state: &State, hold: &Hold, cause: &Cause, now: Tick) -> Option<String> {
     let Outages(outages) = state.outages.as_ref()?;
-    let (client, lease) = judged(state, hold)?;
+    let (client, lease) = client_and_lease(state, hold)?;
     let confirmed = hold.confirmed()?;
     if !matches!(cause, Cause::Expired { .. }) {
         return None;
     }
     let lasted = |outage: &Outage| {
-        let span = outage.ended.unwrap_or(now).saturating_since(outage.began);
-        by_client(state, client, span)
+        let duration = outage.ended.unwrap_or(now).saturating_since(outage.began);
+        on_client_clock(state, client, duration)
     };
     let mut since = outages.iter().filter(|outage| {
-        outage.client.is_none_or(|hit| hit == client)
+        outage.client.is_none_or(|affected| affected == client)
             && outage.ended.is_none_or(|ended| ended >= confirmed)
     });
     let longest = since.next().map_or(Duration::ZERO, lasted);
-    // Several short ones may add up.
+    // Several short outages together may cause a loss.
     (since.next().is_none() && longest <= lease / 3)
         .then(|| format!("S7 an outage of {longest:?} ended a hold with a lease of {lease:?}"))
 }
 
-/// Whose hold it is and its lease, if the rule says something about it.
-fn judged(state: &State, hold: &Hold) -> Option<(usize, Duration)> {
+/// Returns the client and the lease of a lock, if the rule applies to this lock.
+fn client_and_lease(state: &State, hold: &Hold) -> Option<(usize, Duration)> {
     let request = state.ledger.requests.get(&hold.request)?;
-    let want = &request.want;
-    let plain = want.renew && want.max_hold.is_none() && want.lease >= LEAST_LEASE;
-    plain.then_some((request.client, want.lease))
+    let spec = &request.spec;
+    let rule_applies = spec.renew && spec.max_hold.is_none() && spec.lease >= MIN_LEASE;
+    rule_applies.then_some((request.client, spec.lease))
 }
 
-/// So long by the clock of a client.
-fn by_client(state: &State, client: usize, span: Duration) -> Duration {
+/// Converts a duration from true time to the clock of a client.
+fn on_client_clock(state: &State, client: usize, duration: Duration) -> Duration {
     let ppm = state.clients.get(&client).map_or(0, Client::drift_ppm);
-    span.mul_f64(1.0 + ppm as f64 / 1e6)
+    duration.mul_f64(1.0 + ppm as f64 / 1e6)
 }

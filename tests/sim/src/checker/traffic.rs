@@ -1,4 +1,4 @@
-//! What is on the wire: S3, S4, S5 and S9 as far as commands show them.
+//! Checks the commands of clients against S3, S4, S5, S6, S9, S16 and S20.
 
 use std::collections::BTreeMap;
 
@@ -6,78 +6,77 @@ use tenure_core::config::Sharing;
 use tenure_core::time::Tick;
 
 use super::ledger::{Ledger, Request};
-use super::wire::{Wire, attempt, label, random, secret};
+use super::wire::{LockCommand, attempt, label, random, secret};
 use super::{Assumption, Wait};
 use crate::keys::Reply;
 use crate::tap::Command;
 
-/// What the checker remembers of the wire.
+/// The record of the commands that clients have sent.
 #[derive(Default)]
 pub(super) struct Traffic {
-    /// Requests that are over, by client, with when: what they have left on the server must be cleared.
-    pub(super) debts: BTreeMap<usize, Vec<Debt>>,
-    /// Some write was taken in parts, so that commands of one turn have different times.
-    pub(super) in_parts: bool,
-    /// Values that were handed out.
-    values: BTreeMap<Vec<u8>, Known>,
+    /// The requests that have ended and need a clean-up, by client.
+    pub(super) clean_ups: BTreeMap<usize, Vec<PendingCleanUp>>,
+    /// A socket has accepted only a part of a write, so commands of one batch may have different send times.
+    pub(super) has_partial_writes: bool,
+    /// The tokens that clients have sent.
+    tokens: BTreeMap<Vec<u8>, SentToken>,
     /// The secret of each request, and how many attempts it made.
     secrets: BTreeMap<u64, (Vec<u8>, u64)>,
     /// The request of each secret, by its random part.
     randoms: BTreeMap<Vec<u8>, u64>,
-    /// Writes that were handed out, by request: when by the client's clock, when by true time, and whether the
-    /// server carried it out.
+    /// The writes that clients have sent, by request ID.
     pub(super) writes: BTreeMap<u64, Vec<Write>>,
-    /// The last write on each connection, if it was carried out: what a `WAIT` behind it is about.
-    made: BTreeMap<usize, (u64, u64)>,
-    /// Writes that all replicas have confirmed that had to, and those they have not.
-    pub(super) confirmed_and_not: (u64, u64),
+    /// The request ID and stamp of the last write on each connection, if it succeeded. The next `WAIT` refers to this write.
+    last_write: BTreeMap<usize, (u64, u64)>,
+    /// How many writes the required replicas have confirmed, and how many they have not.
+    pub(super) confirmed_and_unconfirmed: (u64, u64),
 }
 
-/// A request that is over.
-pub(super) struct Debt {
+/// A request that has ended and needs a clean-up.
+pub(super) struct PendingCleanUp {
     pub(super) request: u64,
-    pub(super) over: Tick,
-    /// When another command was handed out, and the clean-up with it at the latest.
-    pub(super) chance: Option<Tick>,
+    pub(super) ended_at: Tick,
+    /// When the client sent its next command. The clean-up must be sent at this time or earlier.
+    pub(super) due_at: Option<Tick>,
 }
 
-struct Known {
+struct SentToken {
     request: u64,
     client: usize,
-    /// A clear of it was handed out.
+    /// A clean-up for this token was sent.
     cleared: bool,
 }
 
 /// A write of a request.
 pub(super) struct Write {
     stamp: u64,
-    pub(super) by_client: Tick,
+    pub(super) client_time: Tick,
     pub(super) at: Tick,
-    pub(super) value: Vec<u8>,
-    pub(super) done: bool,
-    /// As many replicas as its request wants have received it.
+    pub(super) token: Vec<u8>,
+    pub(super) succeeded: bool,
+    /// The required number of replicas has confirmed the write.
     pub(super) confirmed: bool,
 }
 
 impl Traffic {
-    /// The request that a value was written for.
-    pub(super) fn request_of(&self, value: &[u8]) -> Option<u64> {
-        self.values.get(value).map(|known| known.request)
+    /// Returns the request that has sent `token`.
+    pub(super) fn request_of(&self, token: &[u8]) -> Option<u64> {
+        self.tokens.get(token).map(|known| known.request)
     }
 
-    /// The request that has the secret of a value or of an entry in a queue, as far as that was ever seen whole.
-    fn made_for(&self, value: &[u8]) -> Option<u64> {
-        let request = self.randoms.get(random(secret(value))).copied();
-        request.or_else(|| self.request_of(value))
+    /// Finds the request of a token or queue entry by its secret. Returns `None` if the request has not sent a complete write.
+    fn request_by_secret(&self, token: &[u8]) -> Option<u64> {
+        let request = self.randoms.get(random(secret(token))).copied();
+        request.or_else(|| self.request_of(token))
     }
 
-    /// A script was not known, so nothing of it was executed: the same attempt is put another way.
-    fn not_executed(&mut self, request: u64, stamp: u64, value: &[u8]) {
+    /// Forgets an attempt that had no effect. The client sends the same attempt again with another command.
+    fn forget_attempt(&mut self, request: u64, stamp: u64, token: &[u8]) {
         let writes = self.writes.entry(request).or_default();
         let before = writes.len();
         writes.retain(|write| write.stamp != stamp);
         if writes.len() < before {
-            self.values.remove(value);
+            self.tokens.remove(token);
             if let Some((_, attempts)) = self.secrets.get_mut(&request) {
                 *attempts -= 1;
             }
@@ -85,53 +84,54 @@ impl Traffic {
     }
 }
 
-/// A whole command was handed out.
+/// Checks a command that a client has sent completely.
 pub(super) fn sent(ledger: &mut Ledger, command: &Command) {
-    let broken = sent_at(ledger, command).and_then(|()| pays(ledger, command));
-    if let Err(broken) = broken {
+    let violation = check_sent(ledger, command).and_then(|()| check_clean_ups(ledger, command));
+    if let Err(violation) = violation {
         let at = command.at;
         ledger
             .violations
-            .push(format!("{at:?} {broken}: {command}"));
+            .push(format!("{at:?} {violation}: {command}"));
     }
 }
 
-/// A server has carried out a command, or refused it.
+/// Checks a command that the server has executed or refused.
 pub(super) fn executed(ledger: &mut Ledger, command: &Command, reply: &Reply) {
-    let wire = Wire::of(&command.words);
-    if let Wire::Wait { count } = wire {
-        return confirmed(ledger, command, reply, count);
+    let parsed = LockCommand::parse(&command.words);
+    if let LockCommand::Wait { count } = parsed {
+        return handle_wait(ledger, command, reply, count);
     }
-    let (Wire::Acquire { key, ms, .. } | Wire::Take { key, ms, .. } | Wire::Swap { key, ms, .. }) =
-        wire
+    let (LockCommand::Acquire { key, ms, .. }
+    | LockCommand::AcquireFair { key, ms, .. }
+    | LockCommand::Swap { key, ms, .. }) = parsed
     else {
         return;
     };
-    if let Wire::Acquire { value, .. } | Wire::Take { value, .. } = wire
-        && is_asked_again(&wire, reply)
-        // Of two copies the other may have written it.
+    if let LockCommand::Acquire { token, .. } | LockCommand::AcquireFair { token, .. } = parsed
+        && needs_resend(&parsed, reply)
+        // A clone of the process may have written the token.
         && !ledger.requests.get(&ms).is_some_and(|request| request.cloned)
     {
-        ledger.traffic.not_executed(ms, command.stamp, value);
+        ledger.traffic.forget_attempt(ms, command.stamp, token);
     }
     let is_shared = ledger.requests.get(&ms).is_some_and(Request::is_shared);
-    if wire.wrote(reply) {
+    if parsed.wrote(reply) {
         ledger.fences.granted(key, is_shared);
     }
-    if let Some(fence) = wire.fence(reply)
-        && let Err(broken) = ledger.fences.minted(ms, key, fence, is_shared)
+    if let Some(fence) = parsed.fence(reply)
+        && let Err(violation) = ledger.fences.check_issued(ms, key, fence, is_shared)
     {
         let at = command.at;
         ledger
             .violations
-            .push(format!("{at:?} {broken}: {command}"));
+            .push(format!("{at:?} {violation}: {command}"));
     }
-    // One that is carried out twice is made once.
-    let made = &mut ledger.traffic.made;
-    if made.get(&command.connection) != Some(&(ms, command.stamp)) {
-        made.remove(&command.connection);
+    // If a write is executed twice, the second result does not undo the first.
+    let last_write = &mut ledger.traffic.last_write;
+    if last_write.get(&command.connection) != Some(&(ms, command.stamp)) {
+        last_write.remove(&command.connection);
     }
-    if wire.wrote(reply)
+    if parsed.wrote(reply)
         && let Some(writes) = ledger.traffic.writes.get_mut(&ms)
     {
         let write = writes
@@ -139,25 +139,28 @@ pub(super) fn executed(ledger: &mut Ledger, command: &Command, reply: &Reply) {
             .rev()
             .find(|write| write.stamp == command.stamp);
         if let Some(write) = write {
-            write.done = true;
-            let made = (ms, command.stamp);
-            ledger.traffic.made.insert(command.connection, made);
+            write.succeeded = true;
+            let last_write = (ms, command.stamp);
+            ledger
+                .traffic
+                .last_write
+                .insert(command.connection, last_write);
         }
     }
 }
 
-/// S16: a write is confirmed by the `WAIT` right behind it, on its own connection and by no other.
-fn confirmed(ledger: &mut Ledger, command: &Command, reply: &Reply, count: u64) {
+/// S16: only the `WAIT` that follows a write on the same connection can confirm this write.
+fn handle_wait(ledger: &mut Ledger, command: &Command, reply: &Reply, count: u64) {
     let traffic = &mut ledger.traffic;
-    let Some((ms, stamp)) = traffic.made.remove(&command.connection) else {
+    let Some((ms, stamp)) = traffic.last_write.remove(&command.connection) else {
         return;
     };
-    let wanted = ledger.requests[&ms].want.replicas;
+    let wanted = ledger.requests[&ms].spec.replicas;
     let enough = wanted.is_some_and(|(n, _)| count == u64::from(n))
         && matches!(reply, Reply::Int(n) if n.unsigned_abs() >= count);
     match enough {
-        true => traffic.confirmed_and_not.0 += 1,
-        false => traffic.confirmed_and_not.1 += 1,
+        true => traffic.confirmed_and_unconfirmed.0 += 1,
+        false => traffic.confirmed_and_unconfirmed.1 += 1,
     }
     let writes = traffic.writes.get_mut(&ms).into_iter().flatten();
     for write in writes.filter(|write| write.stamp == stamp) {
@@ -165,172 +168,194 @@ fn confirmed(ledger: &mut Ledger, command: &Command, reply: &Reply, count: u64) 
     }
 }
 
-/// Whether nothing of an attempt was executed, so that the same one is put another way: the server does not know the script, or several
-/// hold the lock, whose key is a sorted set then.
-fn is_asked_again(wire: &Wire<'_>, reply: &Reply) -> bool {
-    match (wire, reply) {
+/// Returns whether the client has to send the same attempt again with another command. This happens if the server does not know the script,
+/// or if the key is the sorted set of a shared lock.
+fn needs_resend(parsed: &LockCommand<'_>, reply: &Reply) -> bool {
+    match (parsed, reply) {
         (_, Reply::Error(text)) => text.starts_with("NOSCRIPT") || text.starts_with("WRONGTYPE"),
-        (Wire::Acquire { minted: true, .. }, Reply::Int(0)) => true,
+        (
+            LockCommand::Acquire {
+                is_fenced: true, ..
+            },
+            Reply::Int(0),
+        ) => true,
         _ => false,
     }
 }
 
-/// S20: a command has the limit that its request asked for, and removes earlier attempts of no other.
-fn shares(ledger: &Ledger, wire: Wire<'_>) -> Result<(), String> {
-    let (Wire::Take { ms, limit, .. } | Wire::Swap { ms, limit, .. }) = wire else {
+/// S20: a command has the limit of its request. S3: it removes only earlier attempts of the same request.
+fn check_sharing(ledger: &Ledger, parsed: LockCommand<'_>) -> Result<(), String> {
+    let (LockCommand::AcquireFair { ms, limit, .. } | LockCommand::Swap { ms, limit, .. }) = parsed
+    else {
         return Ok(());
     };
-    let asked = ledger
+    let expected = ledger
         .requests
         .get(&ms)
-        .map(|request| match request.want.sharing {
+        .map(|request| match request.spec.sharing {
             Sharing::Exclusive => String::new(),
-            Sharing::Limited(most) => most.to_string(),
+            Sharing::Limited(max) => max.to_string(),
             Sharing::Unlimited => "*".to_owned(),
         });
-    if asked.is_some_and(|asked| asked.as_bytes() != limit) {
-        return Err("S20 a limit that its request did not ask for".to_owned());
+    if expected.is_some_and(|expected| expected.as_bytes() != limit) {
+        return Err("S20 the command does not have the limit of its request".to_owned());
     }
-    let earlier = match wire {
-        Wire::Take { earlier, .. } => earlier,
+    let earlier = match parsed {
+        LockCommand::AcquireFair { earlier, .. } => earlier,
         _ => &[],
     };
     let mut others = earlier
         .iter()
-        .filter_map(|value| ledger.traffic.made_for(value));
+        .filter_map(|token| ledger.traffic.request_by_secret(token));
     match others.any(|other| other != ms) {
-        true => Err("S3 an attempt of another request is removed".to_owned()),
+        true => Err("S3 the command removes an attempt of another request".to_owned()),
         false => Ok(()),
     }
 }
 
-fn sent_at(ledger: &mut Ledger, command: &Command) -> Result<(), String> {
-    let wire = Wire::of(&command.words);
-    shares(ledger, wire)?;
-    match wire {
-        Wire::Wait { .. } | Wire::Harmless => Ok(()),
-        Wire::Unknown => Err("S3 a command that can write over somebody else's key".to_owned()),
-        Wire::Acquire { key, value, ms, .. } | Wire::Take { key, value, ms, .. } => {
-            writes(ledger, command, key, value, ms)?;
+fn check_sent(ledger: &mut Ledger, command: &Command) -> Result<(), String> {
+    let parsed = LockCommand::parse(&command.words);
+    check_sharing(ledger, parsed)?;
+    match parsed {
+        LockCommand::Wait { .. } | LockCommand::Harmless => Ok(()),
+        LockCommand::Unknown => {
+            Err("S3 an unknown command, which could overwrite the key of another holder".to_owned())
+        }
+        LockCommand::Acquire { key, token, ms, .. }
+        | LockCommand::AcquireFair { key, token, ms, .. } => {
+            check_write(ledger, command, key, token, ms)?;
             let (_, attempts) = &ledger.traffic.secrets[&ms];
-            // One that removes its own earlier attempt takes that over.
-            let takes_over = matches!(wire, Wire::Take { earlier, .. } if !earlier.is_empty());
-            let single = !takes_over && matches!(ledger.requests[&ms].want.wait, Wait::Now);
-            if single && *attempts > 1 && !ledger.requests[&ms].cloned {
-                return Err("S9 a single try makes a second attempt".to_owned());
+            // A command that removes an earlier attempt of its request is an adoption.
+            let adopts =
+                matches!(parsed, LockCommand::AcquireFair { earlier, .. } if !earlier.is_empty());
+            let tries_once = !adopts && matches!(ledger.requests[&ms].spec.wait, Wait::Now);
+            if tries_once && *attempts > 1 && !ledger.requests[&ms].cloned {
+                return Err("S9 a request that does not wait makes a second attempt".to_owned());
             }
             Ok(())
         }
-        Wire::Swap {
+        LockCommand::Swap {
             key, old, new, ms, ..
         } => {
-            owned(ledger, command.client, old)?;
-            writes(ledger, command, key, new, ms)
+            check_own_token(ledger, command.client, old)?;
+            check_write(ledger, command, key, new, ms)
         }
-        Wire::Clear { key, value } => clears(ledger, command, key, value),
-        Wire::Pass { key, values, .. } => {
-            let mut values = values.iter();
-            values.try_for_each(|value| clears(ledger, command, key, value))
+        LockCommand::Clear { key, token } => check_clear(ledger, command, key, token),
+        LockCommand::HandOver { key, tokens, .. } => {
+            let mut tokens = tokens.iter();
+            tokens.try_for_each(|token| check_clear(ledger, command, key, token))
         }
-        Wire::KeepTaken { key, values, .. } => values
+        LockCommand::KeepTaken { key, tokens, .. } => tokens
             .iter()
-            .try_for_each(|value| clears(ledger, command, key, value)),
+            .try_for_each(|token| check_clear(ledger, command, key, token)),
     }
 }
 
-/// A write of `value`, by NX or in place of a value of one's own.
-fn writes(
+/// Checks a command that writes `token` to a free key, or in place of another token of the client.
+fn check_write(
     ledger: &mut Ledger,
     command: &Command,
     key: &[u8],
-    value: &[u8],
+    token: &[u8],
     ms: u64,
 ) -> Result<(), String> {
     let Some(request) = ledger.requests.get(&ms) else {
-        return Err("S5c a lease length that nobody asked for".to_owned());
+        return Err("S5c no request has this lease length".to_owned());
     };
     if request.client != command.client || request.key.as_bytes() != key {
-        return Err("S5c the lease length of another request".to_owned());
+        return Err("S5c the command has the lease length of another request".to_owned());
     }
     let cloned = request.cloned;
-    if !cloned && request.over.is_some_and(|over| command.stamp > over) {
-        return Err("S4 a write after the end of its request or hold".to_owned());
+    if !cloned
+        && request
+            .ended_stamp
+            .is_some_and(|ended_stamp| command.stamp > ended_stamp)
+    {
+        return Err("S4 a write after its request or lock has ended".to_owned());
     }
-    let first = !ledger.traffic.values.contains_key(value);
+    let first = !ledger.traffic.tokens.contains_key(token);
     let known = ledger
         .traffic
-        .values
-        .entry(value.to_vec())
-        .or_insert_with(|| Known {
+        .tokens
+        .entry(token.to_vec())
+        .or_insert_with(|| SentToken {
             request: ms,
             client: command.client,
             cleared: false,
         });
     if known.request != ms {
-        return Err("S5c a value with two lease lengths".to_owned());
+        return Err("S5c a token is written with two lease lengths".to_owned());
     }
     if known.cleared && !cloned {
-        return Err("S5b a value is written again after its clean-up was handed out".to_owned());
+        return Err("S5b a token is written again after its clean-up was sent".to_owned());
     }
     let Traffic {
         secrets, randoms, ..
     } = &mut ledger.traffic;
     let (own, attempts) = secrets.entry(ms).or_insert_with(|| {
-        randoms.insert(random(secret(value)).to_vec(), ms);
-        (secret(value).to_vec(), 0)
+        randoms.insert(random(secret(token)).to_vec(), ms);
+        (secret(token).to_vec(), 0)
     });
-    let rotates =
-        ledger.requests[&ms].want.rotate && matches!(Wire::of(&command.words), Wire::Swap { .. });
-    if own != secret(value) && !rotates {
+    let rotates = ledger.requests[&ms].spec.rotate
+        && matches!(LockCommand::parse(&command.words), LockCommand::Swap { .. });
+    if own != secret(token) && !rotates {
         return Err("S5 a request with two secrets".to_owned());
     }
-    let renews = matches!(Wire::of(&command.words), Wire::Swap { old, new, .. } if old == new);
-    let wire = Wire::of(&command.words);
-    let acquires = matches!(wire, Wire::Acquire { .. } | Wire::Take { .. });
+    let renews = matches!(LockCommand::parse(&command.words), LockCommand::Swap { old, new, .. } if old == new);
+    let parsed = LockCommand::parse(&command.words);
+    let acquires = matches!(
+        parsed,
+        LockCommand::Acquire { .. } | LockCommand::AcquireFair { .. }
+    );
     if acquires {
         *attempts += 1;
         if !first && !cloned {
-            return Err("S5 two attempts with one value".to_owned());
+            return Err("S5 two attempts have the same token".to_owned());
         }
     }
     if first && !renews && !cloned {
-        let newer = attempt(value);
+        let newer = attempt(token);
         let newest = ledger
             .traffic
             .writes
             .get(&ms)
             .and_then(|writes| writes.last());
-        if newest.is_some_and(|write| attempt(&write.value) >= newer) {
-            return Err("S5 attempts do not count up".to_owned());
+        if newest.is_some_and(|write| attempt(&write.token) >= newer) {
+            return Err("S5 the attempt number did not increase".to_owned());
         }
     }
     if renews && first && !cloned {
-        return Err("S3 a renewal of a value that was never an attempt".to_owned());
+        return Err("S3 a renewal of a token that no attempt has written".to_owned());
     }
     let write = Write {
         stamp: command.stamp,
-        by_client: command.by_client,
+        client_time: command.client_time,
         at: command.at,
-        value: value.to_vec(),
-        done: false,
+        token: token.to_vec(),
+        succeeded: false,
         confirmed: false,
     };
     ledger.traffic.writes.entry(ms).or_default().push(write);
     Ok(())
 }
 
-fn clears(ledger: &mut Ledger, command: &Command, key: &[u8], value: &[u8]) -> Result<(), String> {
-    let Some(known) = ledger.traffic.values.get_mut(value) else {
-        // Of an attempt that began to leave and never was whole nothing is known but whose it is.
-        return match ledger.traffic.made_for(value) {
+fn check_clear(
+    ledger: &mut Ledger,
+    command: &Command,
+    key: &[u8],
+    token: &[u8],
+) -> Result<(), String> {
+    let Some(known) = ledger.traffic.tokens.get_mut(token) else {
+        // The attempt was sent only in part, so only the owner of the token can be checked.
+        return match ledger.traffic.request_by_secret(token) {
             Some(ms) if ledger.requests[&ms].client != command.client => {
-                Err("S3 a value of another client".to_owned())
+                Err("S3 the command has a token of another client".to_owned())
             }
             _ => Ok(()),
         };
     };
     if known.client != command.client {
-        return Err("S3 a value of another client".to_owned());
+        return Err("S3 the command has a token of another client".to_owned());
     }
     known.cleared = true;
     let request = &ledger.requests[&known.request];
@@ -340,95 +365,105 @@ fn clears(ledger: &mut Ledger, command: &Command, key: &[u8], value: &[u8]) -> R
     if request.key.as_bytes() != key {
         return Err("S3 a clean-up of another key".to_owned());
     }
-    if request.silent.is_some_and(|silent| command.stamp > silent) {
-        return Err("S4 a command after the hold was abandoned".to_owned());
+    if request
+        .abandoned_stamp
+        .is_some_and(|abandoned_stamp| command.stamp > abandoned_stamp)
+    {
+        return Err("S4 a command after the lock was abandoned".to_owned());
     }
-    // Whoever lost it may still be working while the guard lives.
-    if request.guarded.as_deref() == Some(value) {
+    // While the guard exists, the work may still be running, even after a loss.
+    if request.guard_token.as_deref() == Some(token) {
         return Err("S4 a clean-up before the guard is gone".to_owned());
     }
     Ok(())
 }
 
-/// S6: whoever can send a command later than a request was over can send the clean-up of that request, and does so in the same turn.
+/// S6: if a client sends any command after a request has ended, it must send the clean-up of this request in the same batch or earlier.
 ///
-/// Whoever that is: one client of the library, which its label tells from another one on the same machine.
-fn pays(ledger: &mut Ledger, command: &Command) -> Result<(), String> {
-    let value = match Wire::of(&command.words) {
-        Wire::Acquire { value, .. } | Wire::Take { value, .. } => value,
-        Wire::Swap { new: value, .. } => value,
-        Wire::Clear { value, .. } => value,
-        Wire::Pass { entry, .. } => entry,
-        Wire::KeepTaken {
-            values: [value, ..],
+/// One simulated machine can run several clients. Their labels distinguish them.
+fn check_clean_ups(ledger: &mut Ledger, command: &Command) -> Result<(), String> {
+    let token = match LockCommand::parse(&command.words) {
+        LockCommand::Acquire { token, .. } | LockCommand::AcquireFair { token, .. } => token,
+        LockCommand::Swap { new: token, .. } => token,
+        LockCommand::Clear { token, .. } => token,
+        LockCommand::HandOver { entry, .. } => entry,
+        LockCommand::KeepTaken {
+            tokens: [token, ..],
             ..
-        } => value,
-        Wire::KeepTaken { .. } | Wire::Wait { .. } | Wire::Harmless | Wire::Unknown => {
+        } => token,
+        LockCommand::KeepTaken { .. }
+        | LockCommand::Wait { .. }
+        | LockCommand::Harmless
+        | LockCommand::Unknown => {
             return Ok(());
         }
     };
-    if ledger.traffic.in_parts {
+    if ledger.traffic.has_partial_writes {
         return Ok(());
     }
-    let Some(mut debts) = ledger.traffic.debts.remove(&command.client) else {
+    let Some(mut clean_ups) = ledger.traffic.clean_ups.remove(&command.client) else {
         return Ok(());
     };
-    let of = ledger.traffic.made_for(value);
-    let mut unpaid = None;
-    debts.retain_mut(|debt| {
-        let writes = ledger.traffic.writes.get(&debt.request);
+    let sender = ledger.traffic.request_by_secret(token);
+    let mut missed = None;
+    clean_ups.retain_mut(|clean_up| {
+        let writes = ledger.traffic.writes.get(&clean_up.request);
         let Some(write) = writes.and_then(|writes| writes.last()) else {
             return false;
         };
-        // What replicas confirm has a connection of its own.
-        let beside =
-            of.is_none_or(|of| ledger.is_replicated(debt.request) != ledger.is_replicated(of));
-        if debt.over >= command.at || label(&write.value) != label(value) || beside {
+        // Requests that wait for replicas use a separate connection.
+        let uses_other_connection = sender.is_none_or(|sender| {
+            ledger.is_replicated(clean_up.request) != ledger.is_replicated(sender)
+        });
+        if clean_up.ended_at >= command.at
+            || label(&write.token) != label(token)
+            || uses_other_connection
+        {
             return true;
         }
-        // What is due in one turn leaves together, in any order.
-        if *debt.chance.get_or_insert(command.at) == command.at {
+        // The commands of one batch can be in any order.
+        if *clean_up.due_at.get_or_insert(command.at) == command.at {
             return true;
         }
-        unpaid = unpaid
+        missed = missed
             .take()
-            .or_else(|| owes(ledger, debt.request, command.at));
+            .or_else(|| token_left_on_server(ledger, clean_up.request, command.at));
         false
     });
-    ledger.traffic.debts.insert(command.client, debts);
-    unpaid.map_or(Ok(()), |(ms, value)| {
-        let value = value.escape_ascii();
+    ledger.traffic.clean_ups.insert(command.client, clean_ups);
+    missed.map_or(Ok(()), |(ms, token)| {
+        let token = token.escape_ascii();
         Err(format!(
-            "S6 request {ms} is over, and {value} was not cleared before"
+            "S6 request {ms} has ended, but {token} was not cleaned up before this command"
         ))
     })
 }
 
-/// A value that a request has surely left on the server, if there is one.
-fn owes(ledger: &Ledger, ms: u64, now: Tick) -> Option<(u64, Vec<u8>)> {
+/// Returns the request ID and a token that this request has certainly left on the server, if there is one.
+fn token_left_on_server(ledger: &Ledger, ms: u64, now: Tick) -> Option<(u64, Vec<u8>)> {
     let request = &ledger.requests[&ms];
     if request.cloned {
         return None;
     }
-    // A clock that is too fast makes a client believe that what it left has expired.
-    if request.silent.is_some() || !ledger.assumed.has(Assumption::A2) {
+    // If its clock runs too fast, a client wrongly assumes that its token has expired.
+    if request.abandoned_stamp.is_some() || !ledger.assumed.has(Assumption::A2) {
         return None;
     }
     let writes = ledger.traffic.writes.get(&ms)?;
-    // The last write that was carried out is the one that is there.
-    let write = writes.iter().rev().find(|write| write.done)?;
-    let there = now < write.at + request.want.lease
-        && !ledger.traffic.values[&write.value].cleared
+    // The server has the token of the last successful write.
+    let write = writes.iter().rev().find(|write| write.succeeded)?;
+    let is_on_server = now < write.at + request.spec.lease
+        && !ledger.traffic.tokens[&write.token].cleared
         && !ledger.promoted_since(write.at)
         && !ledger.broken_since(&request.key, request.client, write.at);
-    there.then(|| (ms, write.value.clone()))
+    is_on_server.then(|| (ms, write.token.clone()))
 }
 
-/// S3: only values that this client has written are compared with.
-fn owned(ledger: &Ledger, client: usize, value: &[u8]) -> Result<(), String> {
-    match ledger.traffic.values.get(value) {
+/// S3: a command may only compare the key with a token that the same client has sent.
+fn check_own_token(ledger: &Ledger, client: usize, token: &[u8]) -> Result<(), String> {
+    match ledger.traffic.tokens.get(token) {
         Some(known) if known.client == client => Ok(()),
-        Some(_) => Err("S3 a value of another client".to_owned()),
-        None => Err("S3 a value that was never written".to_owned()),
+        Some(_) => Err("S3 the command has a token of another client".to_owned()),
+        None => Err("S3 the command expects a token that was never written".to_owned()),
     }
 }

@@ -1,4 +1,4 @@
-//! What a command on the wire does to a lock, read by the checker on its own.
+//! Parses commands to find their effect on a lock. The parser is independent of the client's code.
 
 use tenure_core::commands;
 
@@ -6,100 +6,103 @@ use crate::keys::Reply;
 
 /// A command of the library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wire<'a> {
-    /// Writes `value` if there is no key.
+pub(super) enum LockCommand<'a> {
+    /// Writes `token` if the key does not exist.
     Acquire {
         key: &'a [u8],
-        value: &'a [u8],
+        token: &'a [u8],
         ms: u64,
-        minted: bool,
+        is_fenced: bool,
     },
-    /// Writes `new` if the key has `old`: a renewal when they are equal, else an adoption. `limit` is that of a shared lock, or empty.
+    /// Writes `new` if the key has `old`. This is a renewal, a rotation or an adoption. `limit` is empty unless the lock is shared.
     Swap {
         key: &'a [u8],
         old: &'a [u8],
         new: &'a [u8],
         ms: u64,
-        minted: bool,
+        is_fenced: bool,
         limit: &'a [u8],
     },
-    /// Deletes the key if it has `value`.
-    Clear { key: &'a [u8], value: &'a Vec<u8> },
-    /// As an acquire, but in turn: who comes before it is passed the key, and who is refused waits with this entry. `limit` is that of a
-    /// shared lock, or empty; what `earlier` attempts have written there is removed.
-    Take {
+    /// Deletes the key if it has `token`.
+    Clear { key: &'a [u8], token: &'a Vec<u8> },
+    /// Like `Acquire`, but earlier waiters get the lock first. A refused request joins the queue with `entry`. `limit` is empty unless the
+    /// lock is shared. The tokens of `earlier` attempts are removed from a shared lock.
+    AcquireFair {
         key: &'a [u8],
-        value: &'a [u8],
+        token: &'a [u8],
         ms: u64,
         entry: &'a [u8],
-        age: u64,
-        minted: bool,
+        waited_us: u64,
+        is_fenced: bool,
         limit: &'a [u8],
         earlier: &'a [Vec<u8>],
     },
-    /// Leaves the queue, names who waits in the same process, and passes the key on if it has one of these values.
-    Pass {
+    /// Removes `entry` from the queue, and adds `next`, the next waiter of the same process. Hands the lock over if the key has one of
+    /// `tokens`.
+    HandOver {
         key: &'a [u8],
         entry: &'a [u8],
         next: &'a [u8],
-        age: u64,
-        values: &'a [Vec<u8>],
+        waited_us: u64,
+        tokens: &'a [Vec<u8>],
     },
-    /// Lets go of the key if it has one of these values: the first ones stand for a hold and are replaced for so long, the
-    /// others are deleted.
+    /// Releases the lock if the key has one of `tokens`. The first tokens belong to the held lock, and are replaced with a placeholder for
+    /// `ms`. The other tokens are deleted.
     KeepTaken {
         key: &'a [u8],
         ms: u64,
-        values: &'a [Vec<u8>],
+        tokens: &'a [Vec<u8>],
     },
-    /// Waits until so many replicas have confirmed what the connection has written.
+    /// Waits until `count` replicas have confirmed the writes of the connection.
     Wait { count: u64 },
-    /// Looks, or belongs to the handshake.
+    /// A read, or a part of the handshake.
     Harmless,
-    /// Nothing that the library has any business sending.
+    /// A command that the library must not send.
     Unknown,
 }
 
-impl<'a> Wire<'a> {
-    pub(super) fn of(words: &'a [Vec<u8>]) -> Wire<'a> {
+impl<'a> LockCommand<'a> {
+    pub(super) fn parse(words: &'a [Vec<u8>]) -> LockCommand<'a> {
         let Some((name, args)) = words.split_first() else {
-            return Wire::Unknown;
+            return LockCommand::Unknown;
         };
         match (name.as_slice(), args) {
-            (b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"PING" | b"INFO", _) => Wire::Harmless,
-            (b"WAIT", [count, _]) => Wire::Wait {
+            (b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"PING" | b"INFO", _) => {
+                LockCommand::Harmless
+            }
+            (b"WAIT", [count, _]) => LockCommand::Wait {
                 count: number(count),
             },
-            (b"GET" | b"GETRANGE" | b"PTTL" | b"TYPE" | b"SCAN", _) => Wire::Harmless,
-            (b"ZRANK" | b"ZRANGEBYSCORE", _) => Wire::Harmless,
-            (b"SET", [key, value, options @ ..]) => Wire::set(key, value, options),
-            (b"DELEX", [key, ifeq, value]) if ifeq == b"IFEQ" => Wire::Clear { key, value },
-            (b"DELIFEQ", [key, value]) => Wire::Clear { key, value },
-            (b"EVAL", [text, one, args @ ..]) if one == b"1" => Wire::script(text, args),
-            (b"EVALSHA", [sha, one, args @ ..]) if one == b"1" => Wire::script(sha, args),
+            (b"GET" | b"GETRANGE" | b"PTTL" | b"TYPE" | b"SCAN", _) => LockCommand::Harmless,
+            (b"ZRANK" | b"ZRANGEBYSCORE", _) => LockCommand::Harmless,
+            (b"SET", [key, token, options @ ..]) => LockCommand::set(key, token, options),
+            (b"DELEX", [key, ifeq, token]) if ifeq == b"IFEQ" => LockCommand::Clear { key, token },
+            (b"DELIFEQ", [key, token]) => LockCommand::Clear { key, token },
+            (b"EVAL", [text, one, args @ ..]) if one == b"1" => LockCommand::script(text, args),
+            (b"EVALSHA", [sha, one, args @ ..]) if one == b"1" => LockCommand::script(sha, args),
             (b"EVAL" | b"EVALSHA", [script, two, key, counter, args @ ..]) if two == b"2" => {
-                Wire::mint(script, key, counter, args)
+                LockCommand::acquire_fenced(script, key, counter, args)
             }
             (b"EVAL" | b"EVALSHA", [script, four, key, queue, alive, counter, args @ ..])
                 if four == b"4" && is_script(script, &commands::ACQUIRE_FAIR) =>
             {
                 let own = is_helper(queue, key, "queue") && is_helper(alive, key, "alive");
                 match args {
-                    [value, ms, entry, age, floor, rest @ ..]
+                    [token, ms, entry, waited_us, floor, rest @ ..]
                         if own && is_helper(counter, key, "fence") =>
                     {
-                        Wire::Take {
+                        LockCommand::AcquireFair {
                             key,
-                            value,
+                            token,
                             ms: number(ms),
                             entry,
-                            age: number(age),
-                            minted: !floor.is_empty(),
+                            waited_us: number(waited_us),
+                            is_fenced: !floor.is_empty(),
                             limit: rest.get(1).map_or(&[], Vec::as_slice),
                             earlier: rest.get(2..).unwrap_or_default(),
                         }
                     }
-                    _ => Wire::Unknown,
+                    _ => LockCommand::Unknown,
                 }
             }
             (b"EVAL" | b"EVALSHA", [script, three, key, queue, alive, args @ ..])
@@ -107,135 +110,154 @@ impl<'a> Wire<'a> {
             {
                 let own = is_helper(queue, key, "queue") && is_helper(alive, key, "alive");
                 match args {
-                    [entry, next, age, _, values @ ..] if own => Wire::Pass {
+                    [entry, next, waited_us, _, tokens @ ..] if own => LockCommand::HandOver {
                         key,
                         entry,
                         next,
-                        age: number(age),
-                        values,
+                        waited_us: number(waited_us),
+                        tokens,
                     },
-                    _ => Wire::Unknown,
+                    _ => LockCommand::Unknown,
                 }
             }
-            _ => Wire::Unknown,
+            _ => LockCommand::Unknown,
         }
     }
 
-    fn set(key: &'a [u8], value: &'a [u8], options: &'a [Vec<u8>]) -> Wire<'a> {
+    fn set(key: &'a [u8], token: &'a [u8], options: &'a [Vec<u8>]) -> LockCommand<'a> {
         let mut words: [&[u8]; 5] = [b""; 5];
         let Some(known) = words.get_mut(..options.len()) else {
-            return Wire::Unknown;
+            return LockCommand::Unknown;
         };
         for (to, from) in known.iter_mut().zip(options) {
             *to = from;
         }
         match &*known {
-            [b"NX", b"GET", b"PX", ms] | [b"NX", b"PX", ms] => Wire::Acquire {
+            [b"NX", b"GET", b"PX", ms] | [b"NX", b"PX", ms] => LockCommand::Acquire {
                 key,
-                value,
+                token,
                 ms: number(ms),
-                minted: false,
+                is_fenced: false,
             },
-            [b"IFEQ", old, b"GET", b"PX", ms] | [b"IFEQ", old, b"PX", ms] => Wire::Swap {
+            [b"IFEQ", old, b"GET", b"PX", ms] | [b"IFEQ", old, b"PX", ms] => LockCommand::Swap {
                 key,
                 old,
-                new: value,
+                new: token,
                 ms: number(ms),
-                minted: false,
+                is_fenced: false,
                 limit: b"",
             },
-            _ => Wire::Unknown,
+            _ => LockCommand::Unknown,
         }
     }
 
-    fn script(script: &'a [u8], args: &'a [Vec<u8>]) -> Wire<'a> {
+    fn script(script: &'a [u8], args: &'a [Vec<u8>]) -> LockCommand<'a> {
         let is = |known: &commands::Script| {
             script == known.text.as_bytes() || script == known.sha.as_bytes()
         };
         match args {
-            [key, value, ms] if is(&commands::RENEW) => Wire::Swap {
+            [key, token, ms] if is(&commands::RENEW) => LockCommand::Swap {
                 key,
-                old: value,
-                new: value,
+                old: token,
+                new: token,
                 ms: number(ms),
-                minted: false,
+                is_fenced: false,
                 limit: b"",
             },
-            [key, old, ms, new] if is(&commands::ADOPT) => Wire::Swap {
+            [key, old, ms, new] if is(&commands::ADOPT) => LockCommand::Swap {
                 key,
                 old,
                 new,
                 ms: number(ms),
-                minted: false,
+                is_fenced: false,
                 limit: b"",
             },
-            [key, old, ms, new, limit] if is(&commands::RENEW_SHARED) => Wire::Swap {
+            [key, old, ms, new, limit] if is(&commands::RENEW_SHARED) => LockCommand::Swap {
                 key,
                 old,
                 new,
                 ms: number(ms),
-                minted: false,
+                is_fenced: false,
                 limit,
             },
-            [key, value] if is(&commands::CLEAR) => Wire::Clear { key, value },
-            [key, _, ms, _, values @ ..] if is(&commands::MINIMUM_HOLD) => Wire::KeepTaken {
+            [key, token] if is(&commands::CLEAR) => LockCommand::Clear { key, token },
+            [key, _, ms, _, tokens @ ..] if is(&commands::MINIMUM_HOLD) => LockCommand::KeepTaken {
                 key,
                 ms: number(ms),
-                values,
+                tokens,
             },
-            _ => Wire::Unknown,
+            _ => LockCommand::Unknown,
         }
     }
 
-    /// As an acquire or a take-over, with a fence.
-    fn mint(script: &'a [u8], key: &'a [u8], counter: &'a [u8], args: &'a [Vec<u8>]) -> Wire<'a> {
+    /// Parses an attempt or an adoption that asks for a fence.
+    fn acquire_fenced(
+        script: &'a [u8],
+        key: &'a [u8],
+        counter: &'a [u8],
+        args: &'a [Vec<u8>],
+    ) -> LockCommand<'a> {
         let is = [commands::ACQUIRE_FENCED.text, commands::ACQUIRE_FENCED.sha]
             .iter()
             .any(|one| one.as_bytes() == script);
         let own = [b"lock:{", key, b"}:fence"].concat() == counter;
         match args {
-            [value, ms, _] if is && own => Wire::Acquire {
+            [token, ms, _] if is && own => LockCommand::Acquire {
                 key,
-                value,
+                token,
                 ms: number(ms),
-                minted: true,
+                is_fenced: true,
             },
-            [new, ms, _, old] if is && own => Wire::Swap {
+            [new, ms, _, old] if is && own => LockCommand::Swap {
                 key,
                 old,
                 new,
                 ms: number(ms),
-                minted: true,
+                is_fenced: true,
                 limit: b"",
             },
-            _ => Wire::Unknown,
+            _ => LockCommand::Unknown,
         }
     }
 
-    /// The fence that a server minted which answered so.
+    /// Returns the fence in `reply`, if there is one.
     pub(super) fn fence(&self, reply: &Reply) -> Option<u64> {
         match (self, reply) {
             (
-                Wire::Acquire { minted: true, .. }
-                | Wire::Take { minted: true, .. }
-                | Wire::Swap { minted: true, .. },
+                LockCommand::Acquire {
+                    is_fenced: true, ..
+                }
+                | LockCommand::AcquireFair {
+                    is_fenced: true, ..
+                }
+                | LockCommand::Swap {
+                    is_fenced: true, ..
+                },
                 Reply::Int(fence @ 1..),
             ) => Some(fence.unsigned_abs()),
             _ => None,
         }
     }
 
-    /// Whether a server that answered so has written the value.
+    /// Returns whether `reply` shows that the server has written the token.
     pub(super) fn wrote(&self, reply: &Reply) -> bool {
         match (self, reply) {
             (_, Reply::Ok | Reply::Int(1)) => true,
             _ if self.fence(reply).is_some() => true,
-            (Wire::Take { .. }, _) => false,
-            (Wire::Acquire { minted: true, .. } | Wire::Swap { minted: true, .. }, _) => false,
-            (Wire::Acquire { .. }, Reply::Null) => true,
-            (Wire::Swap { old, .. }, Reply::Bulk(shown)) => shown == old,
-            // A script that fails behind its write.
-            (Wire::Swap { old, new, .. }, Reply::Error(text)) if old != new => {
+            (LockCommand::AcquireFair { .. }, _) => false,
+            (
+                LockCommand::Acquire {
+                    is_fenced: true, ..
+                }
+                | LockCommand::Swap {
+                    is_fenced: true, ..
+                },
+                _,
+            ) => false,
+            (LockCommand::Acquire { .. }, Reply::Null) => true,
+            (LockCommand::Swap { old, .. }, Reply::Bulk(shown)) => shown == old,
+            // The script failed after its write.
+            (LockCommand::Swap { old, new, .. }, Reply::Error(text)) if old != new => {
                 text.starts_with("ERR Error running script")
             }
             _ => false,
@@ -251,32 +273,32 @@ fn is_helper(helper: &[u8], key: &[u8], suffix: &str) -> bool {
     [b"lock:{", key, b"}:", suffix.as_bytes()].concat() == helper
 }
 
-/// A value of ours without the number of the attempt: what all attempts of a request share.
-pub(crate) fn secret(value: &[u8]) -> &[u8] {
-    let end = value.iter().rposition(|byte| *byte == b'.');
-    &value[..end.unwrap_or(value.len())]
+/// Returns a token without its attempt number. This part is the same for all attempts of a request.
+pub(crate) fn secret(token: &[u8]) -> &[u8] {
+    let end = token.iter().rposition(|byte| *byte == b'.');
+    &token[..end.unwrap_or(token.len())]
 }
 
-/// What nobody can guess of a [`secret`]: it is the same in an entry of a queue.
+/// Returns the random part of a [`secret`]. The queue entry of the request has the same random part.
 pub(super) fn random(secret: &[u8]) -> &[u8] {
     secret.rsplit(|byte| *byte == b'.').next().unwrap_or(secret)
 }
 
-/// The label in a value of ours.
-pub(super) fn label(value: &[u8]) -> &[u8] {
-    let owner = value.splitn(4, |byte| *byte == b':').nth(3);
+/// Returns the label of a token.
+pub(super) fn label(token: &[u8]) -> &[u8] {
+    let owner = token.splitn(4, |byte| *byte == b':').nth(3);
     let owner = owner.unwrap_or_default();
     let end = owner.iter().position(|byte| *byte == b'.');
     &owner[..end.unwrap_or(owner.len())]
 }
 
-/// The number of the attempt.
-pub(super) fn attempt(value: &[u8]) -> u64 {
-    let start = value
+/// Returns the attempt number of a token.
+pub(super) fn attempt(token: &[u8]) -> u64 {
+    let start = token
         .iter()
         .rposition(|byte| *byte == b'.')
         .map_or(0, |at| at + 1);
-    number(&value[start..])
+    number(&token[start..])
 }
 
 pub(super) fn number(digits: &[u8]) -> u64 {

@@ -1,20 +1,20 @@
-//! What goes wrong around the machine.
+//! The faults of core-level histories.
 
 use std::time::Duration;
 
 use tenure_core::rng::Rng;
 
-use super::{NAMES, Node, Play};
+use super::{History, NAMES, Node};
 use crate::checker::{Assumption, Assumptions};
 use crate::history::Fault;
-use crate::keys::{Entries, Held};
+use crate::keys::{Entries, Value};
 use crate::server::ServerMode;
 
-/// The faults of this level. Bytes in any portion and late replies belong to it and are not counted.
+/// The faults that this level injects. Split and delayed bytes occur all the time, and are not counted as faults.
 pub const FAULTS: &[Fault] = &[
     Fault::Cut,
     Fault::Refuse,
-    Fault::Zombies,
+    Fault::LateCommands,
     Fault::Repeat,
     Fault::PauseProcess,
     Fault::PauseMachine,
@@ -39,17 +39,17 @@ pub const FAULTS: &[Fault] = &[
     Fault::StepBack,
     Fault::LoseTracking,
     Fault::RefuseTracking,
-    Fault::CrowdOut,
+    Fault::OverflowTracking,
 ];
 
-/// The most machines there are, copies among them.
-const MOST: usize = 5;
+/// The maximum number of nodes, including clones.
+const MAX_NODES: usize = 5;
 
-/// Half of the histories keep every assumption but the one about zombies, so that nothing is excused.
+/// Chooses the assumptions of a history. At least half of the histories keep all except A7, so that no violation is excused.
 pub(super) fn draw_assumptions(rng: &mut Rng) -> Assumptions {
     let mut assumed = Assumptions::ALL.without(Assumption::A7);
     let bits = rng.next_u64();
-    let loose = [
+    let optional = [
         Assumption::A1,
         Assumption::A2,
         Assumption::A3,
@@ -57,7 +57,7 @@ pub(super) fn draw_assumptions(rng: &mut Rng) -> Assumptions {
         Assumption::A5,
         Assumption::A6,
     ];
-    for (at, assumption) in loose.into_iter().enumerate() {
+    for (at, assumption) in optional.into_iter().enumerate() {
         if bits & 1 == 0 && bits >> (2 * at + 1) & 3 == 0 {
             assumed = assumed.without(assumption);
         }
@@ -65,24 +65,24 @@ pub(super) fn draw_assumptions(rng: &mut Rng) -> Assumptions {
     assumed
 }
 
-impl Play {
-    /// Something goes wrong, perhaps for this one.
-    pub(super) fn faults(&mut self, node: usize) {
+impl History {
+    /// Injects a random fault. If the fault affects a single node, this is `node`.
+    pub(super) fn inject_fault(&mut self, node: usize) {
         match self.below(16) {
             0..=2 => self.cut(node),
-            3..=5 => self.one_zombie(),
+            3..=5 => self.deliver_late_commands(),
             6 => {
                 self.server.forget_scripts();
-                self.met(Fault::ForgetScripts);
+                self.record_fault(Fault::ForgetScripts);
             }
             7 => {
                 self.server.script_fails = true;
-                self.met(Fault::FailScript);
+                self.record_fault(Fault::FailScript);
             }
             8 | 9 => self.server_mode(),
             10 => {
                 self.server.repeats = 1 + self.below(6) as u32;
-                self.met(Fault::Repeat);
+                self.record_fault(Fault::Repeat);
             }
             11 if self.below(10) == 0 => {
                 let now = self.local(node);
@@ -93,68 +93,68 @@ impl Play {
                     None => Some("changed".to_owned()),
                     Some(_) => None,
                 };
-                self.met(Fault::Password);
+                self.record_fault(Fault::Password);
             }
             12 if self.below(3) == 0 => {
                 self.server.keys.tracking.refused ^= true;
-                self.met(Fault::RefuseTracking);
+                self.record_fault(Fault::RefuseTracking);
             }
             13..=15 => self.break_an_assumption(node),
-            // Nobody looks after the machine for a while.
+            // Time passes while no node is polled.
             _ => {
-                self.pass_up_to(2_000);
-                self.met(Fault::PauseProcess);
+                self.advance_up_to(2_000);
+                self.record_fault(Fault::PauseProcess);
             }
         }
     }
 
-    pub(super) fn met(&mut self, fault: Fault) {
-        self.note(|| format!("FAULT {fault:?}"));
+    pub(super) fn record_fault(&mut self, fault: Fault) {
+        self.log(|| format!("FAULT {fault:?}"));
         *self.report.faults.entry(fault).or_default() += 1;
     }
 
-    /// Everything is well again.
+    /// Ends all faults.
     pub(super) fn heal(&mut self) {
-        self.calm = true;
-        self.server.server_mode = ServerMode::Well;
+        self.is_healed = true;
+        self.server.server_mode = ServerMode::Normal;
         self.server.script_fails = false;
         self.server.repeats = 0;
         self.server.password = None;
         self.server.keys.tracking.refused = false;
-        while !self.zombies.is_empty() {
-            self.one_zombie();
+        while !self.late_commands.is_empty() {
+            self.deliver_late_commands();
         }
-        let foreign = |key: &[u8], held: &Held| match held {
-            // Counters of fences stay.
+        let foreign = |key: &[u8], stored: &Value| match stored {
+            // Fence counters stay.
             _ if key.ends_with(b"}:fence") => false,
-            Held::Text(value) => !value.starts_with(b"tn1:"),
-            // Queues end by themselves.
-            Held::Sorted(_) => false,
-            Held::List(_) => true,
+            Value::Text(token) => !token.starts_with(b"tn1:"),
+            // Queues and shared locks expire.
+            Value::Sorted(_) => false,
+            Value::List(_) => true,
         };
         let keys = self.server.keys.iter();
-        let keys = keys.filter(|(key, entry)| foreign(key, &entry.held));
+        let keys = keys.filter(|(key, entry)| foreign(key, &entry.stored));
         let keys: Vec<_> = keys.map(|(key, _)| key.clone()).collect();
         keys.iter().for_each(|key| _ = self.server.keys.remove(key));
-        // What was set back is set forward, or keys would live longer than their lease.
-        let behind = std::mem::take(&mut self.behind);
-        self.server.clock.step(self.now, behind * 1_000);
-        self.ledger.clock_is_right();
+        // Undo the steps back of the clock. Otherwise keys would outlive their leases.
+        let clock_behind_ms = std::mem::take(&mut self.clock_behind_ms);
+        self.server.clock.step(self.now, clock_behind_ms * 1_000);
+        self.ledger.clock_restored();
     }
 
     fn cut(&mut self, node: usize) {
         let now = self.local(node);
         let this = &mut self.nodes[node];
         if this.connection.is_some() {
-            // What was sent may still arrive.
+            // Commands that were already sent may still arrive.
             this.machine.disconnected(now);
             self.abort(node);
-            self.met(Fault::Cut);
+            self.record_fault(Fault::Cut);
         }
     }
 
     fn server_mode(&mut self) {
-        let moods = [
+        let modes = [
             (Fault::ReadOnly, ServerMode::ReadOnly),
             (Fault::Loading, ServerMode::Loading),
             (Fault::Busy, ServerMode::Busy),
@@ -163,31 +163,31 @@ impl Play {
             (Fault::OutOfMemory, ServerMode::OutOfMemory),
             (Fault::TryAgain, ServerMode::TryAgain),
         ];
-        self.server.server_mode = ServerMode::Well;
-        if let Some((fault, server_mode)) = moods.get(self.below(11) as usize) {
+        self.server.server_mode = ServerMode::Normal;
+        if let Some((fault, server_mode)) = modes.get(self.below(11) as usize) {
             self.server.server_mode = *server_mode;
-            self.met(*fault);
+            self.record_fault(*fault);
         }
     }
 
-    /// Everything that was sent on one dead connection arrives.
-    fn one_zombie(&mut self) {
-        if self.zombies.is_empty() {
+    /// Delivers the remaining commands of one aborted connection.
+    fn deliver_late_commands(&mut self) {
+        if self.late_commands.is_empty() {
             return;
         }
-        let at = self.below(self.zombies.len() as u64) as usize;
-        let (mut written, node) = self.zombies.swap_remove(at);
-        let before = self.report.counts.zombies;
+        let at = self.below(self.late_commands.len() as u64) as usize;
+        let (mut written, node) = self.late_commands.swap_remove(at);
+        let before = self.report.counts.late_commands;
         while self.execute(&mut written, &mut false).is_some() {
-            self.report.counts.zombies += 1;
+            self.report.counts.late_commands += 1;
         }
-        if self.report.counts.zombies > before {
-            self.note(|| format!("that was of a dead connection of node {node}"));
-            self.met(Fault::Zombies);
+        if self.report.counts.late_commands > before {
+            self.log(|| format!("these commands came from an aborted connection of node {node}"));
+            self.record_fault(Fault::LateCommands);
         }
     }
 
-    /// One of those that this history does not make.
+    /// Picks a random assumption, and breaks it unless this history relies on it.
     fn break_an_assumption(&mut self, node: usize) {
         let all = [
             Assumption::A1,
@@ -207,49 +207,49 @@ impl Play {
                     0 => (Fault::StepForward, 1 + self.below(2_000) as i64),
                     _ => (Fault::StepBack, -1 - self.below(300) as i64),
                 };
-                self.ledger.broke(broken, None, None, self.now);
-                self.behind += (-millis).max(0);
+                self.ledger.assumption_broken(broken, None, None, self.now);
+                self.clock_behind_ms += (-millis).max(0);
                 self.server.clock.step(self.now, millis * 1_000);
-                self.met(fault);
+                self.record_fault(fault);
             }
             Assumption::A3 => {
-                self.ledger.broke(broken, None, None, self.now);
+                self.ledger.assumption_broken(broken, None, None, self.now);
                 match self.below(2) {
                     0 => {
                         self.server.keys.flush(false);
-                        self.met(Fault::Flush);
+                        self.record_fault(Fault::Flush);
                     }
                     _ => {
                         self.server.keys.restart(Entries::new());
                         self.server.forget_scripts();
                         (0..self.nodes.len()).for_each(|node| self.cut(node));
-                        self.met(Fault::RestartEmpty);
+                        self.record_fault(Fault::RestartEmpty);
                     }
                 }
             }
             Assumption::A4 => {
                 let now = self.now;
                 self.nodes[node].clock.stop(now);
-                self.pass_up_to(2_000);
+                self.advance_up_to(2_000);
                 let now = self.now;
                 self.nodes[node].clock.start(now);
-                self.ledger.broke(broken, None, Some(client), now);
-                self.met(Fault::PauseMachine);
+                self.ledger
+                    .assumption_broken(broken, None, Some(client), now);
+                self.record_fault(Fault::PauseMachine);
             }
-            Assumption::A5 => self.copy(node),
-            _ => self.write_as_somebody_else(),
+            Assumption::A5 => self.clone_process(node),
+            _ => self.write_as_other_program(),
         }
     }
 
-    /// The process of a node exists twice: a machine is restored from a snapshot while the original runs on. The copy finds
-    /// its connection dead.
-    fn copy(&mut self, node: usize) {
+    /// Clones the process of a node, as if a snapshot was restored while the original keeps running. The clone loses its connection.
+    fn clone_process(&mut self, node: usize) {
         let now = self.local(node);
         let original = &self.nodes[node];
-        if self.nodes.len() == MOST {
+        if self.nodes.len() == MAX_NODES {
             return;
         }
-        let Some(mut machine) = original.machine.copy() else {
+        let Some(mut machine) = original.machine.try_clone() else {
             return;
         };
         if original.connection.is_some() {
@@ -260,48 +260,48 @@ impl Play {
             machine,
             clock: original.clock.clone(),
             connection: None,
-            dialling: original.dialling,
+            is_connecting: original.is_connecting,
             leases: original.leases.clone(),
         };
         let leases = copy.machine.redis().leases();
-        for live in copy.leases.values() {
-            let Some(lease) = leases.lease(live.id) else {
+        for active in copy.leases.values() {
+            let Some(lease) = leases.lease(active.id) else {
                 continue;
             };
             let known = lease.own_attempts().chain([lease.attempt()]);
-            let values =
-                known.filter_map(|own| leases.tokens(live.id).map(|tokens| tokens.token(own)));
-            self.shared
-                .extend(values.map(|value| value.as_bytes().to_vec()));
+            let tokens =
+                known.filter_map(|own| leases.tokens(active.id).map(|tokens| tokens.token(own)));
+            self.cloned_tokens
+                .extend(tokens.map(|token| token.as_bytes().to_vec()));
         }
         self.ledger.cloned(copy.client);
         self.nodes.push(copy);
         let last = self.nodes.len() - 1;
-        self.note(|| format!("node {last} is a copy of node {node}"));
-        self.met(Fault::Clone);
+        self.log(|| format!("node {last} is a clone of node {node}"));
+        self.record_fault(Fault::Clone);
     }
 
-    fn write_as_somebody_else(&mut self) {
+    fn write_as_other_program(&mut self) {
         let name = NAMES[self.below(NAMES.len() as u64) as usize];
         self.ledger
-            .broke(Assumption::A6, Some(name), None, self.now);
+            .assumption_broken(Assumption::A6, Some(name), None, self.now);
         let key = format!("lock:{name}").into_bytes();
         let now_ms = self.server.now_ms(self.now);
         match self.below(3) {
             0 => {
                 self.server.keys.remove(&key);
-                self.met(Fault::Delete);
+                self.record_fault(Fault::Delete);
             }
             1 => {
                 let ends = now_ms + Duration::from_millis(1 + self.below(500)).as_millis() as u64;
-                let value = Held::Text(b"somebody".to_vec());
+                let value = Value::Text(b"somebody".to_vec());
                 self.server.keys.put(&key, value, Some(ends));
-                self.met(Fault::Replace);
+                self.record_fault(Fault::Replace);
             }
             _ => {
                 let ends = now_ms + 1 + self.below(300);
-                self.server.keys.put(&key, Held::List(1), Some(ends));
-                self.met(Fault::MakeList);
+                self.server.keys.put(&key, Value::List(1), Some(ends));
+                self.record_fault(Fault::MakeList);
             }
         }
     }

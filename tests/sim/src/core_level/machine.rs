@@ -1,4 +1,4 @@
-//! The machine, and how it is copied with all it remembers.
+//! A `RedisClient` that can be cloned with all its state.
 
 use std::collections::VecDeque;
 
@@ -8,36 +8,36 @@ use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
-/// A machine that can be copied: it is pure, so that a copy is the same calls once more.
+/// Wraps a `RedisClient`. The client is deterministic, so replaying its calls creates a clone.
 pub(super) struct Machine {
     redis: RedisClient,
     config: RedisConfig,
     seed: u64,
-    /// Every call that was made, if it may have to be copied.
+    /// All calls so far. `None` if this machine is never cloned.
     calls: Option<Vec<Call>>,
 }
 
 #[derive(Clone)]
 enum Call {
-    Acquire(Tick, Asked),
+    Acquire(Tick, OwnedRequest),
     RenewNow(Tick, LeaseId),
     Release(Tick, LeaseId),
     Abandon(Tick, LeaseId),
     DropGuard(Tick, LeaseId),
     Close(Tick),
     Connected(Tick),
-    DialFailed(Tick),
+    ConnectFailed(Tick),
     Disconnected(Tick),
     Received(Tick, Vec<u8>),
     Transmitted(Tick, usize),
     Timeout(Tick),
-    Stir(Option<[u8; 16]>),
+    ProvideRandom(Option<[u8; 16]>),
     Poll(Tick),
 }
 
 /// A request that owns its name.
 #[derive(Clone)]
-struct Asked {
+struct OwnedRequest {
     name: Vec<u8>,
     timing: Timing,
     wait: Wait,
@@ -46,22 +46,22 @@ struct Asked {
 }
 
 impl Machine {
-    pub(super) fn new(names: Names, seed: u64, copied: bool) -> Machine {
+    pub(super) fn new(names: Names, seed: u64, is_clonable: bool) -> Machine {
         let config = RedisConfig::new(names);
         Machine {
             redis: RedisClient::new(config.clone(), seed),
             config,
             seed,
-            calls: copied.then(Vec::new),
+            calls: is_clonable.then(Vec::new),
         }
     }
 
-    /// The same machine once more. `None` if its calls were not remembered.
-    pub(super) fn copy(&self) -> Option<Machine> {
+    /// Returns a clone, or `None` if the calls were not recorded.
+    pub(super) fn try_clone(&self) -> Option<Machine> {
         let calls = self.calls.as_ref()?;
         let mut redis = RedisClient::new(self.config.clone(), self.seed);
         for call in calls {
-            call.make(&mut redis);
+            call.apply(&mut redis);
         }
         Some(Machine {
             redis,
@@ -76,15 +76,15 @@ impl Machine {
     }
 
     pub(super) fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Option<LeaseId> {
-        self.remember(|| {
-            let asked = Asked {
+        self.record(|| {
+            let owned = OwnedRequest {
                 name: request.name.to_vec(),
                 timing: request.timing,
                 wait: request.wait,
                 options: request.options,
                 secret: request.secret,
             };
-            Call::Acquire(now, asked)
+            Call::Acquire(now, owned)
         });
         self.redis.acquire(now, request).ok()
     }
@@ -113,18 +113,18 @@ impl Machine {
         self.call(Call::Connected(now));
     }
 
-    pub(super) fn dial_failed(&mut self, now: Tick) {
-        self.call(Call::DialFailed(now));
+    pub(super) fn connect_failed(&mut self, now: Tick) {
+        self.call(Call::ConnectFailed(now));
     }
 
     pub(super) fn disconnected(&mut self, now: Tick) {
         self.call(Call::Disconnected(now));
     }
 
-    /// Takes some of what has arrived, at most so much; says how much.
-    pub(super) fn receive(&mut self, now: Tick, from: &mut VecDeque<u8>, most: usize) -> usize {
+    /// Passes up to `max` received bytes to the client, and returns their number.
+    pub(super) fn receive(&mut self, now: Tick, from: &mut VecDeque<u8>, max: usize) -> usize {
         let space = self.redis.recv_space();
-        let n = space.len().min(from.len()).min(most);
+        let n = space.len().min(from.len()).min(max);
         for (to, from) in space.iter_mut().zip(from.drain(..n)) {
             *to = from;
         }
@@ -144,20 +144,20 @@ impl Machine {
     }
 
     pub(super) fn provide_random(&mut self, fresh: Option<[u8; 16]>) {
-        self.call(Call::Stir(fresh));
+        self.call(Call::ProvideRandom(fresh));
     }
 
     pub(super) fn poll(&mut self, now: Tick) -> Output<'_> {
-        self.remember(|| Call::Poll(now));
+        self.record(|| Call::Poll(now));
         self.redis.poll_output(now)
     }
 
     fn call(&mut self, call: Call) {
-        call.make(&mut self.redis);
-        self.remember(|| call);
+        call.apply(&mut self.redis);
+        self.record(|| call);
     }
 
-    fn remember(&mut self, call: impl FnOnce() -> Call) {
+    fn record(&mut self, call: impl FnOnce() -> Call) {
         if let Some(calls) = &mut self.calls {
             calls.push(call());
         }
@@ -165,15 +165,15 @@ impl Machine {
 }
 
 impl Call {
-    fn make(&self, redis: &mut RedisClient) {
+    fn apply(&self, redis: &mut RedisClient) {
         match self {
-            Call::Acquire(now, asked) => {
+            Call::Acquire(now, owned) => {
                 let request = Request {
-                    name: &asked.name,
-                    timing: asked.timing,
-                    wait: asked.wait,
-                    secret: asked.secret,
-                    options: asked.options,
+                    name: &owned.name,
+                    timing: owned.timing,
+                    wait: owned.wait,
+                    secret: owned.secret,
+                    options: owned.options,
                     requested_at_ms: 0,
                 };
                 let _ = redis.acquire(*now, &request);
@@ -184,7 +184,7 @@ impl Call {
             Call::DropGuard(now, id) => redis.drop_guard(*now, *id),
             Call::Close(now) => redis.close(*now),
             Call::Connected(now) => redis.handle_connected(*now),
-            Call::DialFailed(now) => redis.handle_connect_failed(*now, "refused"),
+            Call::ConnectFailed(now) => redis.handle_connect_failed(*now, "refused"),
             Call::Disconnected(now) => redis.handle_disconnected(*now),
             Call::Received(now, bytes) => {
                 redis.recv_space()[..bytes.len()].copy_from_slice(bytes);
@@ -192,7 +192,7 @@ impl Call {
             }
             Call::Transmitted(now, n) => redis.transmitted(*now, *n),
             Call::Timeout(now) => redis.handle_timeout(*now),
-            Call::Stir(fresh) => redis.provide_random(*fresh),
+            Call::ProvideRandom(fresh) => redis.provide_random(*fresh),
             Call::Poll(now) => _ = redis.poll_output(*now),
         }
     }

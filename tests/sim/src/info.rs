@@ -1,4 +1,4 @@
-//! What a server says about itself: `INFO`, `CONFIG GET`, `TIME`.
+//! The commands that describe a server: `INFO`, `CONFIG GET` and `TIME`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,10 +9,10 @@ use crate::keys::{Reply, ServerModel};
 use crate::scan::matches;
 use crate::server::{Server, ServerMode};
 
-/// The settings somebody may ask for.
+/// The settings that `CONFIG GET` returns.
 pub(crate) type Settings = BTreeMap<String, String>;
 
-/// As a server has them that nobody has configured.
+/// Returns the settings of a server without a configuration file.
 pub(crate) fn defaults() -> Settings {
     let settings = [
         ("appendonly", "no"),
@@ -29,11 +29,11 @@ impl Server {
         let mut found = BTreeMap::new();
         for wanted in wanted {
             let pattern = wanted.to_ascii_lowercase();
-            let plain = !wanted.iter().any(|byte| b"*?[".contains(byte));
+            let is_literal = !wanted.iter().any(|byte| b"*?[".contains(byte));
             for (name, value) in &self.settings {
                 if matches(&pattern, name.as_bytes()) {
-                    // A plain name comes back as it was spelled.
-                    let spelled = match plain {
+                    // If the argument is not a pattern, the reply keeps its upper and lower case.
+                    let spelled = match is_literal {
                         true => String::from_utf8_lossy(wanted).into_owned(),
                         false => name.clone(),
                     };
@@ -44,7 +44,7 @@ impl Server {
         Reply::Map(found.into_values().collect())
     }
 
-    /// `INFO [section..]`: the lines that a client may look at.
+    /// `INFO [section..]`. Returns only the lines that a client may read.
     pub(crate) fn info(&self, wanted: &[Vec<u8>], now: Tick) -> Reply {
         let mut text = String::new();
         let sections = ["Server", "Memory", "Persistence", "Replication"];
@@ -78,7 +78,7 @@ impl Server {
                 let mut lines = match self.server_model {
                     ServerModel::Redis7 => vec![("redis_version", "7.0.15".to_owned())],
                     ServerModel::Redis8 => vec![("redis_version", "8.6.3".to_owned())],
-                    // For clients that look at the version of Redis and know nothing else.
+                    // Valkey also reports a Redis version, for clients that do not know Valkey.
                     ServerModel::Valkey8 | ServerModel::Valkey9 => vec![
                         ("redis_version", "7.2.4".to_owned()),
                         ("server_name", "valkey".to_owned()),
@@ -122,16 +122,16 @@ impl Server {
     pub(crate) fn time(&self, now: Tick) -> Reply {
         let micros = self.clock.read(now);
         let parts = [micros / 1_000_000, micros % 1_000_000];
-        Reply::Many(
+        Reply::Array(
             parts
                 .map(|part| Reply::Bulk(part.to_string().into_bytes()))
                 .into(),
         )
     }
 
-    /// Another one for every server, and every time it starts.
+    /// Returns an ID that differs between servers and changes at every restart.
     fn run_id(&self) -> u128 {
-        let seed = u128::from(self.number) << 64 | u128::from(self.starts);
+        let seed = u128::from(self.number) << 64 | u128::from(self.restarts);
         (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
     }
 }
@@ -148,8 +148,8 @@ mod tests {
         let clock = Clock::new(Tick::ZERO, Duration::ZERO, 0);
         let mut server = Server::new(ServerModel::Valkey9, clock);
         let now = Tick::ZERO + Duration::from_secs(70);
-        let said = |server: &Server, line: &str| match server.info(&[], now) {
-            Reply::Text(text) => text.lines().any(|said| said == line),
+        let has_line = |server: &Server, line: &str| match server.info(&[], now) {
+            Reply::Text(text) => text.lines().any(|actual| actual == line),
             _ => false,
         };
         for line in [
@@ -158,18 +158,18 @@ mod tests {
             "loading:0",
             "uptime_in_seconds:70",
         ] {
-            assert!(said(&server, line), "{line}");
+            assert!(has_line(&server, line), "{line}");
         }
         server
             .settings
             .insert("appendonly".to_owned(), "yes".to_owned());
-        assert!(said(&server, "aof_enabled:1"));
+        assert!(has_line(&server, "aof_enabled:1"));
         server.server_mode = ServerMode::ReadOnly;
-        assert!(said(&server, "role:slave"));
+        assert!(has_line(&server, "role:slave"));
         server.server_mode = ServerMode::MasterDown;
-        assert!(said(&server, "master_link_status:down"));
+        assert!(has_line(&server, "master_link_status:down"));
         let before = server.run_id();
-        server.starts += 1;
+        server.restarts += 1;
         assert_ne!(server.run_id(), before);
     }
 }

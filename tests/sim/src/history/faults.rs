@@ -1,0 +1,508 @@
+//! Injects faults into a history, and ends them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use super::{SharedHistory, clients, lock};
+use crate::checker::{Assumption, Assumptions, Scope};
+use crate::machine::Client;
+use crate::net::Link;
+use crate::server::ServerMode;
+
+/// The maximum delay of the commands of an aborted connection, in milliseconds before scaling.
+pub(super) const MAX_COMMAND_DELAY: u64 = 2_000;
+
+macro_rules! faults {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A fault that a history can inject.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[non_exhaustive]
+        pub enum Fault { $($(#[$doc])* $name,)* }
+
+        impl Fault {
+            /// All faults.
+            pub const ALL: &[Fault] = &[$(Fault::$name,)*];
+        }
+    };
+}
+
+faults! {
+    /// The latency rises to up to 200 ms.
+    Delay,
+    /// Bytes arrive in chunks of 1 to 40.
+    Split,
+    /// The network holds back all bytes for a while, and then delivers them.
+    Silence,
+    /// Commands arrive, but the network holds back the replies.
+    HoldReplies,
+    /// Every connection of a client is reset.
+    Cut,
+    /// Like `Cut`, and new connections are refused for a while.
+    Refuse,
+    /// Commands arrive after their connection was aborted.
+    LateCommands,
+    /// The socket accepts only a few bytes at a time.
+    NarrowWindow,
+    /// A command is executed twice and answered once.
+    Repeat,
+    /// A process is paused while its clock keeps running.
+    PauseProcess,
+    /// A machine is paused together with its clock. Breaks A4.
+    PauseMachine,
+    /// A process is cloned with all its memory. Breaks A5. Occurs only in [`core_level`](crate::core_level).
+    Clone,
+    /// Clocks drift by more than the margin during the whole history. Breaks A2.
+    Drift,
+    /// A process is killed, and a new one starts.
+    Kill,
+    /// The server accepts bytes, but executes nothing for a while.
+    Freeze,
+    /// The server restarts with its data.
+    Restart,
+    /// The server restarts without its data. Breaks A3.
+    RestartEmpty,
+    /// All keys are deleted. Breaks A3.
+    Flush,
+    /// Another program deletes a key. Breaks A6.
+    Delete,
+    /// Another program overwrites a key. Breaks A6.
+    Replace,
+    /// Another program replaces a key with a list. Breaks A6.
+    MakeList,
+    /// The server requires a password for a while, and some clients have to reconnect.
+    Password,
+    /// `READONLY` for a while.
+    ReadOnly,
+    /// `LOADING` for a while.
+    Loading,
+    /// `BUSY` for a while.
+    Busy,
+    /// `MASTERDOWN` for a while.
+    MasterDown,
+    /// `NOREPLICAS` for a while.
+    NoReplicas,
+    /// `OOM` for a while.
+    OutOfMemory,
+    /// `TRYAGAIN` for a while.
+    TryAgain,
+    /// The script cache is cleared, which causes `NOSCRIPT`.
+    ForgetScripts,
+    /// A script fails after it has written.
+    FailScript,
+    /// The server's clock is set forward. Breaks A1.
+    StepForward,
+    /// The server's clock is set back. Occurs only if A1 is not assumed.
+    StepBack,
+    /// The server fails over to a replica with older data and a different clock. Breaks A1 and A3.
+    FailOver,
+    /// A replica receives nothing for a while, and confirms nothing.
+    FreezeReplica,
+    /// A replica is promoted. Breaks A3 for writes that did not wait for replicas.
+    Promote,
+    /// The server silently stops sending notifications, as if a proxy had reconnected to it.
+    LoseTracking,
+    /// `CLIENT TRACKING` is refused for a while, and some clients have to reconnect.
+    RefuseTracking,
+    /// The tracking table overflows, so clients get notifications for keys that have not changed.
+    OverflowTracking,
+    /// An operator releases a lock by force. Breaks A6.
+    ForceRelease,
+}
+
+/// The faults of histories that check notifications. None of them drops a notification without the client noticing.
+pub(super) const NOTIFICATION_FAULTS: &[Fault] = &[
+    Fault::Cut,
+    Fault::Cut,
+    Fault::Delete,
+    Fault::ForceRelease,
+    Fault::Replace,
+    Fault::Flush,
+    Fault::Kill,
+    Fault::ForgetScripts,
+    Fault::OverflowTracking,
+];
+
+/// Returns the faults that can occur in histories of complete clients.
+pub fn faults() -> impl Iterator<Item = Fault> {
+    let all = Fault::ALL.iter().copied();
+    all.filter(|fault| *fault != Fault::Clone)
+}
+
+impl Fault {
+    /// Returns the assumption that this fault breaks.
+    fn breaks(self) -> Option<Assumption> {
+        match self {
+            Fault::PauseMachine => Some(Assumption::A4),
+            Fault::RestartEmpty | Fault::Flush | Fault::FailOver | Fault::Promote => {
+                Some(Assumption::A3)
+            }
+            Fault::Delete | Fault::ForceRelease | Fault::Replace | Fault::MakeList => {
+                Some(Assumption::A6)
+            }
+            Fault::StepForward | Fault::StepBack => Some(Assumption::A1),
+            Fault::Drift => Some(Assumption::A2),
+            Fault::Clone => Some(Assumption::A5),
+            _ => None,
+        }
+    }
+}
+
+/// Chooses one or more faults for a history, from those that its assumptions allow.
+pub(super) fn choose(
+    assumed: Assumptions,
+    replicas: bool,
+    below: &mut impl FnMut(u64) -> u64,
+) -> Vec<Fault> {
+    let allowed = |fault: &Fault| {
+        fault.breaks().is_none_or(|broken| !assumed.has(broken))
+            && !matches!(fault, Fault::Clone | Fault::Drift)
+            && (replicas || !matches!(fault, Fault::FreezeReplica | Fault::Promote))
+            && (*fault != Fault::FailOver || !assumed.has(Assumption::A1))
+    };
+    let allowed: Vec<Fault> = Fault::ALL.iter().copied().filter(allowed).collect();
+    let share = 1 + below(6);
+    let mut chosen: Vec<Fault> = allowed
+        .iter()
+        .copied()
+        .filter(|_| below(6) < share)
+        .collect();
+    if chosen.is_empty() {
+        chosen.push(allowed[below(allowed.len() as u64) as usize]);
+    }
+    chosen
+}
+
+/// Spawns a task that injects random faults from `kinds`.
+pub(super) fn start(
+    history: &SharedHistory,
+    kinds: Vec<Fault>,
+    fault_counts: &Arc<Mutex<BTreeMap<Fault, u64>>>,
+) {
+    let (busy, history, fault_counts) = (
+        history.task_guard("the fault injector"),
+        history.clone(),
+        Arc::clone(fault_counts),
+    );
+    let max_gap = history.up_to(1_500);
+    history.world.clone().spawn(async move {
+        let _busy = busy;
+        if history.world.chance(500) {
+            history.world.sleep(history.world.up_to(max_gap)).await;
+        }
+        loop {
+            let fault = kinds[history.world.below(kinds.len() as u64) as usize];
+            history.world.log(|| format!("FAULT {fault:?}"));
+            *lock(&fault_counts).entry(fault).or_default() += 1;
+            inject(&history, fault).await;
+            history.world.sleep(history.world.up_to(max_gap)).await;
+            if !history.is_running() {
+                return;
+            }
+        }
+    });
+}
+
+/// Spawns a task that causes one outage after another. An outage lasts at most as long as the longest lease.
+pub(super) fn start_outages(
+    history: &SharedHistory,
+    fault_counts: &Arc<Mutex<BTreeMap<Fault, u64>>>,
+) {
+    let (busy, history, fault_counts) = (
+        history.task_guard("outages"),
+        history.clone(),
+        Arc::clone(fault_counts),
+    );
+    history.world.clone().spawn(async move {
+        let _busy = busy;
+        let (world, server) = (&history.world, &history.server);
+        let max = history.scale.leases.1;
+        loop {
+            world.sleep(world.up_to(max)).await;
+            let kinds = [
+                Fault::Silence,
+                Fault::HoldReplies,
+                Fault::Cut,
+                Fault::Refuse,
+                Fault::Freeze,
+                Fault::Restart,
+            ];
+            let fault = kinds[world.below(kinds.len() as u64) as usize];
+            let duration = match fault {
+                Fault::Cut => Duration::ZERO,
+                _ => world.up_to(max),
+            };
+            let victim = random_client(&history);
+            world.log(|| format!("OUTAGE {fault:?} of {duration:?} at client {}", victim.id()));
+            *lock(&fault_counts).entry(fault).or_default() += 1;
+            let affects_all = matches!(fault, Fault::Freeze | Fault::Restart);
+            history
+                .checker
+                .outage_begins((!affects_all).then_some(&victim));
+            match fault {
+                Fault::Silence => victim.link(server, |link| link.silent = true),
+                Fault::HoldReplies => victim.link(server, |link| link.holds_replies = true),
+                Fault::Freeze => server.freeze(),
+                Fault::Restart => server.stop(),
+                _ => {
+                    victim.link(server, |link| link.refuses = fault == Fault::Refuse);
+                    victim.cut(server);
+                }
+            }
+            world.sleep(duration).await;
+            match fault {
+                Fault::Freeze => server.thaw(),
+                Fault::Restart => server.start(true),
+                _ => victim.link(server, |link| *link = Link::default()),
+            }
+            history.checker.outage_ends();
+            if !history.is_running() {
+                return;
+            }
+        }
+    });
+}
+
+async fn inject(history: &SharedHistory, fault: Fault) {
+    let (world, server) = (&history.world, &history.server);
+    let duration = |max| history.up_to(max);
+    let victim = random_client(history);
+    let name = clients::name(world.below(history.names as u64) as usize);
+    match fault {
+        Fault::Delay => {
+            let (a, b) = (duration(200), duration(200));
+            with_link_fault(history, &victim, |link| link.latency = (a.min(b), a.max(b))).await;
+        }
+        Fault::Split => {
+            let chunk = 1 + world.below(40) as usize;
+            with_link_fault(history, &victim, |link| link.max_chunk = chunk).await;
+        }
+        Fault::Silence => with_link_fault(history, &victim, |link| link.silent = true).await,
+        Fault::HoldReplies => {
+            with_link_fault(history, &victim, |link| link.holds_replies = true).await;
+            if world.chance(500) {
+                victim.cut(server);
+            }
+        }
+        Fault::Cut => {
+            history.checker.before_cut(&victim);
+            victim.cut(server);
+        }
+        Fault::Refuse => {
+            victim.cut(server);
+            with_link_fault(history, &victim, |link| link.refuses = true).await;
+        }
+        Fault::LateCommands => {
+            let late = duration(MAX_COMMAND_DELAY);
+            victim.link(server, |link| link.late_commands = Some(late));
+            with_link_fault(history, &victim, |link| link.silent = true).await;
+        }
+        Fault::NarrowWindow => {
+            let window = 1 + world.below(200) as usize;
+            with_link_fault(history, &victim, |link| link.window = window).await;
+        }
+        Fault::Repeat => server.repeat_commands(1 + world.below(12) as u32),
+        Fault::PauseProcess => {
+            // Usually slow down the link first, so that replies arrive during the pause.
+            if world.chance(600) {
+                let slow = (history.scale.ms(20), history.scale.ms(100));
+                victim.link(server, |link| link.latency = slow);
+                world.sleep(duration(300)).await;
+            }
+            victim.pause();
+            world.sleep(duration(2_000)).await;
+            victim.resume();
+            victim.link(server, |link| *link = Link::default());
+        }
+        Fault::PauseMachine => {
+            history
+                .checker
+                .assumption_broken(Assumption::A4, Scope::Client(&victim));
+            victim.pause_machine();
+            world.sleep(duration(2_000)).await;
+            victim.resume();
+            history
+                .checker
+                .assumption_broken(Assumption::A4, Scope::Client(&victim));
+        }
+        Fault::Kill => {
+            victim.kill();
+            world.sleep(duration(500)).await;
+            clients::start(history);
+        }
+        Fault::Freeze => {
+            server.freeze();
+            world.sleep(duration(1_500)).await;
+            server.thaw();
+        }
+        Fault::Restart | Fault::RestartEmpty => {
+            let with_data = fault == Fault::Restart;
+            server.stop();
+            world.sleep(duration(800)).await;
+            if !with_data {
+                history
+                    .checker
+                    .assumption_broken(Assumption::A3, Scope::Server);
+            }
+            server.start(with_data);
+        }
+        Fault::Flush => {
+            history
+                .checker
+                .assumption_broken(Assumption::A3, Scope::Server);
+            server.flush();
+        }
+        Fault::Delete => {
+            history
+                .checker
+                .assumption_broken(Assumption::A6, Scope::Name(&name));
+            server.delete(&format!("lock:{name}"));
+        }
+        Fault::ForceRelease => {
+            history
+                .checker
+                .assumption_broken(Assumption::A6, Scope::Name(&name));
+            server.force_release(&format!("lock:{name}"), "operator");
+        }
+        Fault::Replace => {
+            history
+                .checker
+                .assumption_broken(Assumption::A6, Scope::Name(&name));
+            let ttl = Some(Duration::from_millis(1) + duration(1_500));
+            server.set(&format!("lock:{name}"), "somebody", ttl);
+        }
+        Fault::MakeList => {
+            history
+                .checker
+                .assumption_broken(Assumption::A6, Scope::Name(&name));
+            server.make_list(&format!("lock:{name}"));
+            world.sleep(duration(1_000)).await;
+            history
+                .checker
+                .assumption_broken(Assumption::A6, Scope::Name(&name));
+            server.delete(&format!("lock:{name}"));
+        }
+        Fault::Password => {
+            history.checker.allow_denied();
+            server.password("changed");
+            cut_some(history);
+            world.sleep(duration(600)).await;
+            server.no_password();
+        }
+        Fault::LoseTracking => server.lose_tracking(),
+        Fault::RefuseTracking => {
+            server.refuse_tracking(true);
+            cut_some(history);
+            world.sleep(duration(1_000)).await;
+            server.refuse_tracking(false);
+        }
+        Fault::OverflowTracking => server.overflow_tracking(),
+        // Complete clients cannot be cloned, and the drift of a clock is chosen when the clock is created.
+        Fault::Clone | Fault::Drift => {}
+        Fault::ReadOnly => with_server_mode(history, ServerMode::ReadOnly).await,
+        Fault::Loading => with_server_mode(history, ServerMode::Loading).await,
+        Fault::Busy => with_server_mode(history, ServerMode::Busy).await,
+        Fault::MasterDown => with_server_mode(history, ServerMode::MasterDown).await,
+        Fault::NoReplicas => with_server_mode(history, ServerMode::NoReplicas).await,
+        Fault::OutOfMemory => with_server_mode(history, ServerMode::OutOfMemory).await,
+        Fault::TryAgain => with_server_mode(history, ServerMode::TryAgain).await,
+        Fault::ForgetScripts => server.forget_scripts(),
+        Fault::FailScript => server.fail_next_script(),
+        Fault::StepForward => step_clock(history, 1 + world.below(3_000) as i64),
+        Fault::StepBack => step_clock(history, -1 - world.below(500) as i64),
+        Fault::FailOver => {
+            let replica = server.snapshot();
+            world.sleep(duration(1_000)).await;
+            history
+                .checker
+                .assumption_broken(Assumption::A3, Scope::Server);
+            history
+                .checker
+                .assumption_broken(Assumption::A1, Scope::Server);
+            let skew = world.below(2_000) as i64 - 500;
+            record_clock_step(history, skew);
+            server.fail_over(replica, skew);
+        }
+        Fault::FreezeReplica => {
+            let replica = world.below(u64::from(history.replicas)) as usize;
+            server.freeze_replica(replica);
+            world.sleep(duration(1_500)).await;
+            // A promotion may have changed the index of the replica, so thaw all of them.
+            server.thaw_replicas();
+        }
+        Fault::Promote => {
+            let replica = world.below(u64::from(history.replicas)) as usize;
+            let lag = Duration::from_millis(1) + duration(super::MAX_LAG_MS);
+            history.checker.promoted();
+            server.fail_over(server.take_replica(replica), 0);
+            server.add_replica(lag);
+        }
+    }
+}
+
+/// Changes the link of `victim` for a random time.
+async fn with_link_fault(history: &SharedHistory, victim: &Client, change: impl FnOnce(&mut Link)) {
+    victim.link(&history.server, change);
+    let max = history.up_to(3_000);
+    history.world.sleep(history.world.up_to(max)).await;
+    victim.link(&history.server, |link| *link = Link::default());
+}
+
+/// Cuts the connections of about 70 % of the clients.
+fn cut_some(history: &SharedHistory) {
+    for client in history.clients() {
+        if history.world.chance(700) {
+            client.cut(&history.server);
+        }
+    }
+}
+
+/// Changes the mode of the server for a random time.
+async fn with_server_mode(history: &SharedHistory, server_mode: ServerMode) {
+    history.server.server_mode(server_mode);
+    let duration = history.up_to(1_200);
+    history.world.sleep(duration).await;
+    history.server.server_mode(ServerMode::Normal);
+}
+
+fn step_clock(history: &SharedHistory, millis: i64) {
+    history
+        .checker
+        .assumption_broken(Assumption::A1, Scope::Server);
+    record_clock_step(history, millis);
+    history.server.step_clock(millis);
+}
+
+fn record_clock_step(history: &SharedHistory, millis: i64) {
+    *lock(&history.clock_behind_ms) += (-millis).max(0);
+}
+
+/// Returns a random client that was not killed.
+fn random_client(history: &SharedHistory) -> Client {
+    let mut alive = history.clients();
+    alive.retain(|client| !client.is_killed());
+    alive.swap_remove(history.world.below(alive.len() as u64) as usize)
+}
+
+/// Ends all faults.
+pub(super) fn heal(history: &SharedHistory) {
+    let server = &history.server;
+    for client in history.clients() {
+        client.resume();
+        client.link(server, |link| *link = Link::default());
+    }
+    server.thaw();
+    server.thaw_replicas();
+    server.server_mode(ServerMode::Normal);
+    server.heal();
+    for (key, ..) in server.keys() {
+        let tokens = server.tokens(&key);
+        if !tokens.iter().any(|(token, _)| token.starts_with(b"tn1:")) {
+            server.delete(&key);
+        }
+    }
+    // Undo the steps back of the clock. Otherwise keys would outlive their leases.
+    let clock_behind_ms = *lock(&history.clock_behind_ms);
+    server.step_clock(clock_behind_ms);
+    history.checker.clock_restored();
+}
