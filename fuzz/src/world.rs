@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Locks, Wait};
-use tenure_sim::checker::{Assumption, Assumptions, Checker, Want};
+use tenure_sim::checker::{Assumption, Assumptions, Checker, RequestSpec};
 use tenure_sim::{Client, Link, ServerMode, ServerModel, Sim, World};
 
 use crate::Bytes;
@@ -64,12 +64,12 @@ pub fn world(data: &[u8]) {
                 }
                 4 => victim.cut(&server),
                 5 => victim.link(&server, |link| link.silent = arg & 1 > 0),
-                6 => victim.link(&server, |link| link.deaf = arg & 1 > 0),
+                6 => victim.link(&server, |link| link.holds_replies = arg & 1 > 0),
                 7 => victim.link(&server, |link| {
-                    link.piece = usize::from(arg % 40) + 1;
+                    link.max_chunk = usize::from(arg % 40) + 1;
                     link.window = usize::from(arg) + 1;
                 }),
-                8 => victim.link(&server, |link| link.zombies = Some(span)),
+                8 => victim.link(&server, |link| link.late_commands = Some(span)),
                 9 => match arg & 1 {
                     0 => victim.pause(),
                     _ => victim.resume(),
@@ -87,7 +87,7 @@ pub fn world(data: &[u8]) {
                 }
                 12 => server.server_mode(
                     [
-                        ServerMode::Well,
+                        ServerMode::Normal,
                         ServerMode::ReadOnly,
                         ServerMode::Loading,
                         ServerMode::OutOfMemory,
@@ -128,13 +128,13 @@ pub fn world(data: &[u8]) {
 async fn ask((world, checker, client, locks): (World, Checker, Client, Locks), how: u8, arg: u8) {
     let lease = MS * [300, 900][usize::from(arg & 1)];
     let want = match how & 3 {
-        0 => Want::a_try(lease),
-        1 => Want::wait(lease, Wait::For(MS * 40)),
-        _ => Want::wait(lease, Wait::For(MS * 1_500)),
+        0 => RequestSpec::try_once(lease),
+        1 => RequestSpec::wait(lease, Wait::For(MS * 40)),
+        _ => RequestSpec::wait(lease, Wait::For(MS * 1_500)),
     };
     let name = ["a", "b"][usize::from(arg >> 1 & 1)];
-    let ask = checker.ask(&client, name, want);
-    ask.begun(false);
+    let ask = checker.register(&client, name, want);
+    ask.started(false);
     match locks.lock(name).options(ask.options()).acquire().await {
         Ok(lock) => {
             let guard = ask.acquired(lock);

@@ -277,7 +277,7 @@ impl Backend for Simulated {
     fn server(&self, what: ServerEvent) -> Boxed<Result<(), Failure>> {
         let server = &self.server;
         let server_mode =
-            |server_mode, on| server.server_mode(if on { server_mode } else { ServerMode::Well });
+            |server_mode, on| server.server_mode(if on { server_mode } else { ServerMode::Normal });
         match what {
             ServerEvent::Restart { with_data } => {
                 server.stop();
@@ -307,11 +307,13 @@ impl Link for SimLink {
         match what {
             NetworkFault::Cut => client.cut(server),
             NetworkFault::Silent(on) => client.link(server, |link| link.silent = on),
-            NetworkFault::Deaf(on) => client.link(server, |link| link.deaf = on),
+            NetworkFault::Deaf(on) => client.link(server, |link| link.holds_replies = on),
             NetworkFault::Refused(on) => client.link(server, |link| link.refuses = on),
             NetworkFault::Slow(delay) => client.link(server, |link| link.latency = (delay, delay)),
             NetworkFault::InPieces(on) => {
-                client.link(server, |link| link.piece = if on { 1 } else { usize::MAX });
+                client.link(server, |link| {
+                    link.max_chunk = if on { 1 } else { usize::MAX }
+                });
             }
         }
         Ok(())

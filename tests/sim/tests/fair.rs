@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tenure_client::{Attempt, Config, Error, LockOptions, Locks};
-use tenure_sim::checker::{Ask, Assumptions, Checker, Guard, Want};
+use tenure_sim::checker::{Assumptions, CheckedRequest, Checker, Guard, RequestSpec};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 const DIALECTS: [ServerModel; 3] = [
@@ -102,16 +102,16 @@ impl TestContext {
 }
 
 impl Process {
-    fn want(&self, waiter_lease: Duration) -> Want {
+    fn want(&self, waiter_lease: Duration) -> RequestSpec {
         let asked = self.test.asked.fetch_add(1, Ordering::Relaxed);
-        Want {
+        RequestSpec {
             fair: Some(waiter_lease),
-            ..Want::wait(LONG + ms(asked), LONG)
+            ..RequestSpec::wait(LONG + ms(asked), LONG)
         }
     }
 
-    fn ask(&self, want: Want) -> (Ask, LockOptions) {
-        let ask = self.test.checker.ask(&self.machine, "n", want);
+    fn ask(&self, want: RequestSpec) -> (CheckedRequest, LockOptions) {
+        let ask = self.test.checker.register(&self.machine, "n", want);
         let options = ask.options();
         (ask, options)
     }
@@ -121,21 +121,21 @@ impl Process {
         let (ask, options) = self.ask(self.want(waiter_lease));
         let acquiring = self.locks.lock("n").options(options).acquire();
         async move {
-            ask.begun(false);
+            ask.started(false);
             ask.acquired(acquiring.await.unwrap())
         }
     }
 
     /// Waits if nobody else does, and gives the name back at once.
     fn wait_alone(&self) -> impl Future<Output = Result<(), Error>> + Send + 'static {
-        let want = Want {
+        let want = RequestSpec {
             max_waiters: Some(1),
             ..self.want(LONG)
         };
         let (ask, options) = self.ask(want);
         let acquiring = self.locks.lock("n").options(options).acquire();
         async move {
-            ask.begun(false);
+            ask.started(false);
             match acquiring.await {
                 Ok(lock) => {
                     drop(ask.acquired(lock));
@@ -151,13 +151,13 @@ impl Process {
 
     async fn tries(&self, fair: bool) -> bool {
         let want = self.want(LONG);
-        let want = Want {
+        let want = RequestSpec {
             wait: tenure_client::Wait::Now,
             fair: want.fair.filter(|_| fair),
             ..want
         };
         let (ask, options) = self.ask(want);
-        ask.begun(false);
+        ask.started(false);
         match self.locks.lock("n").options(options).try_acquire().await {
             Ok(Attempt::Acquired(lock)) => {
                 ask.acquired(lock).release().await.unwrap();
@@ -369,7 +369,7 @@ fn s19_nobody_is_overtaken_in_hundreds_of_turns() {
                 "nobody gets it any more"
             );
         }
-        let (in_turn, overtakings) = test.checker.turns_and_overtakings();
+        let (in_turn, overtakings) = test.checker.fair_grants_and_overtakes();
         assert!(
             in_turn >= TURNS && overtakings == 0,
             "{in_turn} {overtakings}"
@@ -386,13 +386,13 @@ impl Process {
             loop {
                 let world = &self.test.world;
                 let asked = self.test.asked.fetch_add(1, Ordering::Relaxed);
-                let want = Want {
+                let want = RequestSpec {
                     fair: Some(place),
-                    ..Want::wait(ms(2_000 + asked), Duration::from_secs(60))
+                    ..RequestSpec::wait(ms(2_000 + asked), Duration::from_secs(60))
                 };
                 let (ask, options) = self.ask(want);
                 let mut acquiring = Box::pin(self.locks.lock("n").options(options).acquire());
-                ask.begun(false);
+                ask.started(false);
                 let patience = match world.chance(100) {
                     true => world.up_to(ms(100)),
                     false => LONG,
@@ -464,10 +464,10 @@ fn s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
         // While a command is in flight, requests are left to the driver.
         let ask = test
             .checker
-            .ask(&process.machine, "other", process.want(LONG));
+            .register(&process.machine, "other", process.want(LONG));
         let other = process.locks.lock("other").options(ask.options());
         let mut other = Box::pin(other.acquire());
-        ask.begun(false);
+        ask.started(false);
         let mut refused: Vec<_> = (0..3).map(|_| Box::pin(process.wait_alone())).collect();
         let mut other_waits = false;
         for _ in 0..2 {

@@ -38,16 +38,16 @@ fn torture<F: Future<Output = ()> + Send + 'static>(
 
 /// Takes and gives back a lock of its own, over and over: each answer must come within a round trip.
 async fn prompt(world: World, locks: Locks, threads: Threads, name: u64) {
-    let threads = threads.prompt();
+    let threads = threads.without_delays();
     for _ in 0..60 {
         world.sleep(world.up_to(4 * MS)).await;
         let began = world.now();
         let request = locks.lock(format!("own {name}")).lease(LEASE);
-        let lock = threads.ask(request.acquire()).await.expect("a free name");
+        let lock = threads.call(request.acquire()).await.expect("a free name");
         let took = world.now() - began;
         assert!(took <= TRIP, "an acquire took {took:?}");
         let began = world.now();
-        assert!(threads.ask(lock.release()).await.expect("held").confirmed);
+        assert!(threads.call(lock.release()).await.expect("held").confirmed);
         let took = world.now() - began;
         assert!(took <= TRIP, "a release took {took:?}");
     }
@@ -57,7 +57,7 @@ async fn prompt(world: World, locks: Locks, threads: Threads, name: u64) {
 async fn idle(world: World, locks: Locks, threads: Threads, name: u64) {
     for round in 0..8 {
         let request = locks.lock(format!("idle {name} {round}")).lease(LEASE);
-        let mut asking = pin!(threads.ask(request.acquire()));
+        let mut asking = pin!(threads.call(request.acquire()));
         std::future::poll_fn(|cx| {
             let _ = asking.as_mut().poll(cx);
             Poll::Ready(())
@@ -105,7 +105,7 @@ fn lock_is_renewed_on_time_while_a_suspended_caller_reads_the_connection() {
             .expect("a free name");
         for round in 0..40 {
             let request = locks.lock(format!("idle {round}")).lease(LEASE);
-            let mut asking = pin!(threads.ask(request.acquire()));
+            let mut asking = pin!(threads.call(request.acquire()));
             std::future::poll_fn(|cx| {
                 let _ = asking.as_mut().poll(cx);
                 Poll::Ready(())
@@ -127,8 +127,8 @@ fn driver_reads_the_connection_again_when_no_request_is_in_flight() {
         // The server hangs up right after an answer that a caller has read.
         let request = locks.lock("a").lease(100 * LEASE);
         let lock = threads
-            .prompt()
-            .ask(request.acquire())
+            .without_delays()
+            .call(request.acquire())
             .await
             .expect("a free name");
         let renewed = lock.remaining();

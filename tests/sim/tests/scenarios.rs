@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use tenure_client::{Attempt, Cause, Config, Error, Locks, Reason, Request};
 use tenure_core::error::Failure;
-use tenure_sim::checker::{Ask, Assumption, Assumptions, Checker, Guard, Scope, Want};
+use tenure_sim::checker::{
+    Assumption, Assumptions, CheckedRequest, Checker, Guard, RequestSpec, Scope,
+};
 use tenure_sim::{Client, Link, ServerHandle, ServerMode, ServerModel, Sim, World};
 
 const DIALECTS: [ServerModel; 3] = [
@@ -107,7 +109,7 @@ impl TestContext {
             (
                 one.at.saturating_since(start),
                 text(&one.command),
-                one.answer,
+                one.reply,
             )
         })
         .filter(|(_, words, _)| words.iter().any(|one| one.ends_with(word)))
@@ -116,22 +118,22 @@ impl TestContext {
 }
 
 impl Process {
-    fn ask(&self, want: Want) -> (Ask, Request) {
-        let ask = self.test.checker.ask(&self.machine, "n", want);
+    fn ask(&self, want: RequestSpec) -> (CheckedRequest, Request) {
+        let ask = self.test.checker.register(&self.machine, "n", want);
         let request = self.locks.lock("n").options(ask.options());
-        ask.begun(false);
+        ask.started(false);
         (ask, request)
     }
 
     async fn acquire(&self, lease: Duration) -> Guard {
-        let (ask, request) = self.ask(Want::wait(lease, Duration::from_secs(20)));
+        let (ask, request) = self.ask(RequestSpec::wait(lease, Duration::from_secs(20)));
         let lock = request.acquire().await.unwrap();
         ask.acquired(lock)
     }
 
     /// One try: the guard, or nothing.
     async fn try_acquire(&self, lease: Duration) -> Option<Guard> {
-        let (ask, request) = self.ask(Want::a_try(lease));
+        let (ask, request) = self.ask(RequestSpec::try_once(lease));
         match request.try_acquire().await.unwrap() {
             Attempt::Acquired(lock) => Some(ask.acquired(lock)),
             Attempt::Held(_) => {
@@ -190,7 +192,7 @@ fn c2_late_clean_up_does_not_delete_a_newer_lock() {
         let guard = a.acquire(ms(1_000)).await;
         a.link(|link| {
             link.silent = true;
-            link.zombies = Some(ms(400));
+            link.late_commands = Some(ms(400));
         });
         drop(guard);
         // Reply overdue at 100 ms: the clean-up arrives at 500 ms; a second one goes out before.
@@ -198,7 +200,7 @@ fn c2_late_clean_up_does_not_delete_a_newer_lock() {
         a.link(|link| link.silent = false);
         let guard = a.acquire(ms(1_000)).await;
         test.world.sleep(ms(2_000)).await;
-        assert!(test.world.counts().zombies > 0);
+        assert!(test.world.counts().late_commands > 0);
         assert!(guard.is_held());
         assert_eq!(test.server.keys().len(), 1);
         guard.release().await.unwrap();
@@ -234,7 +236,7 @@ fn c4_late_acquire_does_not_hide_a_loss() {
         let (a, b) = (test.process().await, test.process().await);
         a.link(|link| {
             link.silent = true;
-            link.zombies = Some(ms(300));
+            link.late_commands = Some(ms(300));
         });
         let (world, link) = (test.world.clone(), a.clone());
         test.world.spawn(async move {
@@ -244,7 +246,8 @@ fn c4_late_acquire_does_not_hide_a_loss() {
         // The first attempt is under way until 400 ms; the second wins.
         let guard = a.acquire(ms(3_000)).await;
         assert!(test.executed(".1").is_empty());
-        test.checker.broke(Assumption::A6, Scope::Name("n"));
+        test.checker
+            .assumption_broken(Assumption::A6, Scope::Name("n"));
         test.server.delete("lock:n");
         b.try_acquire(ms(3_000))
             .await
@@ -297,7 +300,7 @@ fn s5d_command_stuck_in_a_dead_connection_is_never_delivered() {
     play(|test| async move {
         let a = test.process().await;
         a.link(|link| link.silent = true);
-        let (ask, request) = a.ask(Want::wait(ms(1_000), ms(300)));
+        let (ask, request) = a.ask(RequestSpec::wait(ms(1_000), ms(300)));
         let error = request.acquire().await.unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
         ask.failed(&error);
@@ -318,13 +321,13 @@ fn s5c_late_renewal_does_not_shorten_the_lease() {
         test.world.sleep(ms(200)).await;
         a.link(|link| {
             link.silent = true;
-            link.zombies = Some(ms(700));
+            link.late_commands = Some(ms(700));
         });
         // A renewal is stuck, overdue, and executed after those of the next connection.
         test.world.sleep(ms(400)).await;
         a.link(|link| link.silent = false);
         test.world.sleep(ms(3_000)).await;
-        assert!(test.world.counts().zombies > 0);
+        assert!(test.world.counts().late_commands > 0);
         assert!(guard.is_held());
         guard.release().await.unwrap();
         let writes = test.executed(&value);
@@ -344,7 +347,7 @@ fn m3_partly_sent_command_is_completed_or_its_connection_is_aborted() {
                 link.window = taken;
                 link.silent = true;
             });
-            let (ask, request) = a.ask(Want::wait(ms(1_000 + taken as u64), ms(500)));
+            let (ask, request) = a.ask(RequestSpec::wait(ms(1_000 + taken as u64), ms(500)));
             let mut acquiring = Box::pin(request.acquire());
             let world = test.world.clone();
             let pending = is_pending_after_one_poll(&mut acquiring).await;
@@ -380,7 +383,7 @@ fn m4_release_is_retried_until_the_key_must_have_expired() {
         };
         until(150).await;
         // The renewals near 200 ms are executed, and their answers lost: the key outlives what the client believes.
-        a.link(|link| link.deaf = true);
+        a.link(|link| link.holds_replies = true);
         guard.lost().await;
         drop(guard);
         until(1_050).await;
@@ -434,7 +437,7 @@ fn m6_no_lock_is_granted_when_replies_take_longer_than_the_lease() {
             test: test.clone(),
         };
         a.link(|link| link.latency = (ms(400), ms(400)));
-        let (ask, request) = a.ask(Want::a_try(ms(1_000)));
+        let (ask, request) = a.ask(RequestSpec::try_once(ms(1_000)));
         let error = request.try_acquire().await.unwrap_err();
         let slow = |reason: &Reason| {
             matches!(
@@ -474,9 +477,9 @@ fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
         let a = test.process().await;
         let mut guards = Vec::new();
         for name in ["x", "y", "z"] {
-            let want = Want::wait(Duration::from_secs(30), ms(1_000));
-            let ask = test.checker.ask(&a.machine, name, want);
-            ask.begun(false);
+            let want = RequestSpec::wait(Duration::from_secs(30), ms(1_000));
+            let ask = test.checker.register(&a.machine, name, want);
+            ask.started(false);
             let lock = a.locks.lock(name).options(ask.options()).acquire().await;
             guards.push(ask.acquired(lock.unwrap()));
         }
@@ -486,7 +489,7 @@ fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
             if replica {
                 test.server.server_mode(ServerMode::ReadOnly);
                 let _ = guards[0].renew_now().await;
-                test.server.server_mode(ServerMode::Well);
+                test.server.server_mode(ServerMode::Normal);
             } else {
                 a.machine.cut(&test.server);
             }
@@ -557,7 +560,7 @@ fn s6_client_with_a_fast_clock_still_deletes_its_key() {
             world.sleep(ms(70)).await;
             let cleared = server.executed().iter().any(|one| {
                 let last = one.command.last();
-                one.answer == "1" && last.is_some_and(|word| word.starts_with(b"tn1:"))
+                one.reply == "1" && last.is_some_and(|word| word.starts_with(b"tn1:"))
             });
             assert!(cleared, "{server_model:?}: {:?}", server.keys());
             drop(locks);

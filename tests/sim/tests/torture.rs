@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tenure_client::{Config, Locks};
-use tenure_sim::checker::{Assumption, Assumptions, Checker, Scope, Want};
+use tenure_sim::checker::{Assumption, Assumptions, Checker, RequestSpec, Scope};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, core_level, history};
 
 #[test]
@@ -17,7 +17,7 @@ fn random_histories_violate_no_guarantee() {
             "seed {seed}: {:#?}",
             report.violations
         );
-        assert_eq!(report.lacks(), None, "seed {seed}");
+        assert_eq!(report.too_small(), None, "seed {seed}");
         met.extend(report.faults.into_keys());
     }
     assert!(
@@ -36,7 +36,7 @@ fn random_histories_of_the_state_machine_violate_no_guarantee() {
             "seed {seed}: {:#?}",
             report.violations
         );
-        assert_eq!(report.lacks(), None, "seed {seed}");
+        assert_eq!(report.too_small(), None, "seed {seed}");
         met.extend(report.faults.into_keys());
     }
     let faults = core_level::FAULTS;
@@ -77,8 +77,8 @@ fn both_hold(assumed: Assumptions) -> Vec<String> {
             connect(&checker, &a, &server).await,
             connect(&checker, &b, &server).await,
         );
-        let ask = checker.ask(&a, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
+        let ask = checker.register(&a, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        ask.started(false);
         let lock = first
             .lock("n")
             .options(ask.options())
@@ -86,10 +86,10 @@ fn both_hold(assumed: Assumptions) -> Vec<String> {
             .await
             .unwrap();
         let old = ask.acquired(lock);
-        checker.broke(Assumption::A3, Scope::Server);
+        checker.assumption_broken(Assumption::A3, Scope::Server);
         server.flush();
-        let ask = checker.ask(&b, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
+        let ask = checker.register(&b, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        ask.started(false);
         let lock = second
             .lock("n")
             .options(ask.options())
@@ -132,13 +132,13 @@ fn promoted(said: Option<u8>, really: u8, lags: bool) -> Vec<String> {
     let checker = Checker::new(&world, &server, assumed);
     sim.block_on(async move {
         let locks = connect(&checker, &client, &server).await;
-        let want = Want {
+        let want = RequestSpec {
             replicas: said.map(|count| (count, Duration::from_millis(500))),
-            ..Want::a_try(Duration::from_secs(5))
+            ..RequestSpec::try_once(Duration::from_secs(5))
         };
         let empty = server.snapshot();
-        let ask = checker.ask(&client, "n", want);
-        ask.begun(false);
+        let ask = checker.register(&client, "n", want);
+        ask.started(false);
         let options = ask.options().replicas(really, Duration::from_millis(500));
         let request = locks.lock("n").options(options);
         let guard = ask.acquired(request.acquire().await.unwrap());
@@ -182,14 +182,14 @@ fn slow_clock(assumed: Assumptions) -> Vec<String> {
     sim.block_on(async move {
         let slow = connect(&checker, &a, &server).await;
         let other = connect(&checker, &b, &server).await;
-        let ask = checker.ask(&a, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
+        let ask = checker.register(&a, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        ask.started(false);
         let request = slow.lock("n").options(ask.options());
         let old = ask.acquired(request.acquire().await.unwrap());
         a.link(&server, |link| link.silent = true);
         world.sleep(Duration::from_millis(5_100)).await;
-        let ask = checker.ask(&b, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
+        let ask = checker.register(&b, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        ask.started(false);
         let request = other.lock("n").options(ask.options());
         let new = ask.acquired(request.acquire().await.unwrap());
         assert!(old.is_held() && new.is_held());
@@ -218,11 +218,11 @@ fn outage(really: Duration, said: Duration) -> Vec<String> {
     let server = world.server("db", ServerModel::Redis8);
     let client = world.client();
     let checker = Checker::new(&world, &server, Assumptions::ALL);
-    checker.only_outages();
+    checker.check_outages();
     sim.block_on(async move {
         let locks = connect(&checker, &client, &server).await;
-        let ask = checker.ask(&client, "n", Want::a_try(Duration::from_secs(3)));
-        ask.begun(false);
+        let ask = checker.register(&client, "n", RequestSpec::try_once(Duration::from_secs(3)));
+        ask.started(false);
         let request = locks.lock("n").options(ask.options());
         let guard = ask.acquired(request.acquire().await.unwrap());
         let ends = world.now() + really.max(said);
@@ -262,7 +262,7 @@ fn untold(holds: bool, told: bool) -> Vec<String> {
     let (a, b) = (world.client(), world.client());
     let assumed = Assumptions::ALL.without(Assumption::A6);
     let checker = Checker::new(&world, &server, assumed);
-    checker.only_waking();
+    checker.check_notifications();
     sim.block_on(async move {
         let first = connect(&checker, &a, &server).await;
         let config = Config::from_url("redis://db").unwrap();
@@ -270,22 +270,22 @@ fn untold(holds: bool, told: bool) -> Vec<String> {
         let config = if told { config } else { config.polling_only() };
         let second = b.connect_config(&config).await.unwrap();
         let (machine, holder) = if holds { (&b, &second) } else { (&a, &first) };
-        let ask = checker.ask(machine, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
+        let ask = checker.register(machine, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        ask.started(false);
         let request = holder.lock("n").options(ask.options());
         let guard = ask.acquired(request.acquire().await.unwrap());
         if holds {
             world.sleep(Duration::from_millis(150)).await;
-            checker.broke(Assumption::A6, Scope::Name("n"));
+            checker.assumption_broken(Assumption::A6, Scope::Name("n"));
             server.delete("lock:n");
         } else {
-            let ask = checker.ask(
+            let ask = checker.register(
                 &b,
                 "n",
-                Want::wait(Duration::from_secs(4), Duration::from_secs(9)),
+                RequestSpec::wait(Duration::from_secs(4), Duration::from_secs(9)),
             );
             let request = second.lock("n").options(ask.options());
-            ask.begun(false);
+            ask.started(false);
             let inner = world.clone();
             b.spawn(async move {
                 let guard = ask.acquired(request.acquire().await.unwrap());
@@ -319,7 +319,7 @@ fn s9_checker_reports_a_waiter_that_is_not_woken() {
 fn s9_checker_reports_a_loss_that_the_holder_learns_late() {
     let said = untold(true, false);
     assert!(
-        said.iter().any(|text| text.contains("is not told")),
+        said.iter().any(|text| text.contains("is not reported")),
         "{said:?}"
     );
     let said = untold(true, true);

@@ -119,7 +119,7 @@ fn pushes_stay_in_order_with_replies_and_can_be_split() {
     each(|world, server, [one, _]| async move {
         let mut reader = Wire::tracked(&world, &one, &server).await;
         reader.ask("GET k").await;
-        one.link(&server, |link| link.piece = 1);
+        one.link(&server, |link| link.max_chunk = 1);
         reader.send("EXISTS k");
         server.set("k", "by nobody", None);
         world.sleep(TRIP).await;
@@ -144,10 +144,10 @@ fn push_is_delayed_by_an_outage_and_lost_with_its_connection() {
         let mut reader = Wire::tracked(&world, &one, &server).await;
         let mut writer = Wire::open(&world, &two, &server).await;
         reader.ask("GET k").await;
-        one.link(&server, |link| link.deaf = true);
+        one.link(&server, |link| link.holds_replies = true);
         writer.ask("SET k v").await;
         assert_eq!(reader.within(100 * MS).await, "");
-        one.link(&server, |link| link.deaf = false);
+        one.link(&server, |link| link.holds_replies = false);
         assert_eq!(reader.within(TRIP).await, PUSH);
         // A cut connection is told nothing any more, and its successor knows of nothing.
         reader.ask("GET k").await;
@@ -268,7 +268,7 @@ fn flush_is_pushed_to_every_client_and_a_refused_write_to_none() {
         other.ask("SET k w PX 0").await;
         server.server_mode(tenure_sim::ServerMode::ReadOnly);
         other.ask("DEL k").await;
-        server.server_mode(tenure_sim::ServerMode::Well);
+        server.server_mode(tenure_sim::ServerMode::Normal);
         assert_eq!(reader.within(10 * MS).await, "");
         server.flush();
         assert_eq!(reader.within(10 * MS).await, PUSH_ALL);
@@ -282,7 +282,7 @@ fn tracking_can_be_lost_refused_or_evicted() {
     each(|world, server, [one, _]| async move {
         let mut reader = Wire::tracked(&world, &one, &server).await;
         reader.ask("GET k").await;
-        server.crowd_out_tracking();
+        server.overflow_tracking();
         assert_eq!(reader.within(TRIP).await, PUSH);
         reader.ask("GET k").await;
         server.lose_tracking();

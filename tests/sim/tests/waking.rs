@@ -128,7 +128,7 @@ impl Waiter {
 impl TestClient {
     async fn ask<F: Future>(&self, future: F) -> F::Output {
         match &self.threads {
-            Some(threads) => threads.prompt().ask(future).await,
+            Some(threads) => threads.without_delays().call(future).await,
             None => future.await,
         }
     }
@@ -341,7 +341,7 @@ fn s9_false_notifications_end_neither_a_wait_nor_a_lock() {
         let waiter = test.wait(&party, "a");
         test.world.sleep(50 * MS).await;
         for _ in 0..30 {
-            test.server.crowd_out_tracking();
+            test.server.overflow_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
             assert!(lock.is_held() && waiter.at().is_none());
         }
@@ -361,7 +361,7 @@ fn s9_client_polls_when_the_server_sends_too_many_false_notifications() {
         let waiter = test.wait(&party, "a");
         test.world.sleep(150 * MS).await;
         for _ in 0..1_000 {
-            test.server.crowd_out_tracking();
+            test.server.overflow_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
             assert!(lock.is_held() && waiter.at().is_none());
         }
@@ -387,7 +387,7 @@ fn s9_fair_waiter_also_reports_too_many_false_notifications() {
             .spawn(async move { drop(request.acquire().await) });
         test.world.sleep(150 * MS).await;
         for _ in 0..1_000 {
-            test.server.crowd_out_tracking();
+            test.server.overflow_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
         }
         assert_eq!(party.was_unwatched().len(), 1);
@@ -532,7 +532,7 @@ fn s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
                             Others::Idle => {
                                 let threads = threads.clone();
                                 let mut asking = Box::pin(async move {
-                                    drop(threads.ask(request.acquire()).await);
+                                    drop(threads.call(request.acquire()).await);
                                 });
                                 std::future::poll_fn(|cx| {
                                     let _ = asking.as_mut().poll(cx);
@@ -546,7 +546,7 @@ fn s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
                                 let lock = party.acquire(&name).await;
                                 party.release(lock).await;
                             }
-                            Others::Slow => drop(threads.ask(request.acquire()).await),
+                            Others::Slow => drop(threads.call(request.acquire()).await),
                         }
                         // At other times nobody but the driver reads.
                         world.sleep(world.up_to(20 * MS)).await;
