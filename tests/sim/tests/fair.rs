@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tenure_client::{Attempt, Config, Error, LockOptions, Locks};
-use tenure_sim::checker::{Ask, Assumptions, Checker, Guard, Want};
+use tenure_sim::checker::{Assumptions, CheckedRequest, Checker, Guard, RequestSpec};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 const SERVER_MODELS: [ServerModel; 3] = [
@@ -104,47 +104,47 @@ impl TestContext {
 }
 
 impl Process {
-    fn want(&self, waiter_lease: Duration) -> Want {
+    fn spec(&self, waiter_lease: Duration) -> RequestSpec {
         let request_count = self.test.request_count.fetch_add(1, Ordering::Relaxed);
-        Want {
+        RequestSpec {
             fair: Some(waiter_lease),
-            ..Want::wait(LONG + ms(request_count), LONG)
+            ..RequestSpec::wait(LONG + ms(request_count), LONG)
         }
     }
 
-    fn ask(&self, want: Want) -> (Ask, LockOptions) {
-        let ask = self.test.checker.ask(&self.machine, "n", want);
-        let options = ask.options();
-        (ask, options)
+    fn register(&self, spec: RequestSpec) -> (CheckedRequest, LockOptions) {
+        let checked = self.test.checker.register(&self.machine, "n", spec);
+        let options = checked.options();
+        (checked, options)
     }
 
     /// Acquires the lock with a fair request.
     fn acquire(&self, waiter_lease: Duration) -> impl Future<Output = Guard> + Send + 'static {
-        let (ask, options) = self.ask(self.want(waiter_lease));
+        let (checked, options) = self.register(self.spec(waiter_lease));
         let acquiring = self.locks.lock("n").options(options).acquire();
         async move {
-            ask.begun(false);
-            ask.acquired(acquiring.await.unwrap())
+            checked.started(false);
+            checked.acquired(acquiring.await.unwrap())
         }
     }
 
     /// Acquires the lock with `max_waiters` of 1, and drops it at once.
     fn wait_alone(&self) -> impl Future<Output = Result<(), Error>> + Send + 'static {
-        let want = Want {
+        let spec = RequestSpec {
             max_waiters: Some(1),
-            ..self.want(LONG)
+            ..self.spec(LONG)
         };
-        let (ask, options) = self.ask(want);
+        let (checked, options) = self.register(spec);
         let acquiring = self.locks.lock("n").options(options).acquire();
         async move {
-            ask.begun(false);
+            checked.started(false);
             match acquiring.await {
                 Ok(lock) => {
-                    drop(ask.acquired(lock));
+                    drop(checked.acquired(lock));
                     Ok(())
                 }
                 Err(error) => {
-                    ask.failed(&error);
+                    checked.failed(&error);
                     Err(error)
                 }
             }
@@ -152,21 +152,21 @@ impl Process {
     }
 
     async fn can_acquire(&self, fair: bool) -> bool {
-        let want = self.want(LONG);
-        let want = Want {
+        let spec = self.spec(LONG);
+        let spec = RequestSpec {
             wait: tenure_client::Wait::Now,
-            fair: want.fair.filter(|_| fair),
-            ..want
+            fair: spec.fair.filter(|_| fair),
+            ..spec
         };
-        let (ask, options) = self.ask(want);
-        ask.begun(false);
+        let (checked, options) = self.register(spec);
+        checked.started(false);
         match self.locks.lock("n").options(options).try_acquire().await {
             Ok(Attempt::Acquired(lock)) => {
-                ask.acquired(lock).release().await.unwrap();
+                checked.acquired(lock).release().await.unwrap();
                 true
             }
             Ok(Attempt::Held(_)) => {
-                ask.refused();
+                checked.refused();
                 false
             }
             Err(error) => panic!("{error}"),
@@ -371,7 +371,7 @@ fn s19_nobody_is_overtaken_in_hundreds_of_turns() {
                 "the queue makes no progress"
             );
         }
-        let (in_turn, overtakings) = test.checker.turns_and_overtakings();
+        let (in_turn, overtakings) = test.checker.fair_grants_and_overtakes();
         assert!(
             in_turn >= TURNS && overtakings == 0,
             "{in_turn} {overtakings}"
@@ -388,13 +388,13 @@ impl Process {
             loop {
                 let world = &self.test.world;
                 let request_count = self.test.request_count.fetch_add(1, Ordering::Relaxed);
-                let want = Want {
+                let spec = RequestSpec {
                     fair: Some(waiter_lease),
-                    ..Want::wait(ms(2_000 + request_count), Duration::from_secs(60))
+                    ..RequestSpec::wait(ms(2_000 + request_count), Duration::from_secs(60))
                 };
-                let (ask, options) = self.ask(want);
+                let (checked, options) = self.register(spec);
                 let mut acquiring = Box::pin(self.locks.lock("n").options(options).acquire());
-                ask.begun(false);
+                checked.started(false);
                 let timeout = match world.chance(100) {
                     true => world.up_to(ms(100)),
                     false => LONG,
@@ -409,10 +409,10 @@ impl Process {
                 .await;
                 drop(acquiring);
                 match result {
-                    None => drop(ask),
-                    Some(Err(error)) => ask.failed(&error),
+                    None => drop(checked),
+                    Some(Err(error)) => checked.failed(&error),
                     Some(Ok(lock)) => {
-                        let guard = ask.acquired(lock);
+                        let guard = checked.acquired(lock);
                         turns.fetch_add(1, Ordering::Relaxed);
                         world.sleep(world.up_to(hold_time)).await;
                         let _ = guard.release().await;
@@ -464,12 +464,12 @@ fn s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
         let first = process.wait(LONG, ms(5));
         test.world.sleep(ms(20)).await;
         // While a command is in flight, requests are left to the driver.
-        let ask = test
+        let checked = test
             .checker
-            .ask(&process.machine, "other", process.want(LONG));
-        let other = process.locks.lock("other").options(ask.options());
+            .register(&process.machine, "other", process.spec(LONG));
+        let other = process.locks.lock("other").options(checked.options());
         let mut other = Box::pin(other.acquire());
-        ask.begun(false);
+        checked.started(false);
         let mut refused: Vec<_> = (0..3).map(|_| Box::pin(process.wait_alone())).collect();
         let mut other_waits = false;
         for _ in 0..2 {
@@ -489,7 +489,11 @@ fn s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
         }
         assert!(other_waits);
         assert_eq!(refused.len(), 0, "some requests never completed");
-        ask.acquired(other.await.unwrap()).release().await.unwrap();
+        checked
+            .acquired(other.await.unwrap())
+            .release()
+            .await
+            .unwrap();
         held.release().await.unwrap();
         test.world.sleep(ms(50)).await;
         grant_time(&first);

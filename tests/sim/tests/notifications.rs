@@ -131,7 +131,7 @@ impl Waiter {
 impl TestClient {
     async fn call<F: Future>(&self, future: F) -> F::Output {
         match &self.threads {
-            Some(threads) => threads.prompt().ask(future).await,
+            Some(threads) => threads.without_delays().call(future).await,
             None => future.await,
         }
     }
@@ -352,7 +352,7 @@ fn s9_false_notifications_end_neither_a_wait_nor_a_lock() {
         let waiter = test.wait(&client, "a");
         test.world.sleep(50 * MS).await;
         for _ in 0..30 {
-            test.server.crowd_out_tracking();
+            test.server.overflow_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
             assert!(lock.is_held() && waiter.at().is_none());
         }
@@ -372,7 +372,7 @@ fn s9_client_polls_when_the_server_sends_too_many_false_notifications() {
         let waiter = test.wait(&client, "a");
         test.world.sleep(150 * MS).await;
         for _ in 0..1_000 {
-            test.server.crowd_out_tracking();
+            test.server.overflow_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
             assert!(lock.is_held() && waiter.at().is_none());
         }
@@ -399,7 +399,7 @@ fn s9_fair_waiter_also_reports_too_many_false_notifications() {
             .spawn(async move { drop(request.acquire().await) });
         test.world.sleep(150 * MS).await;
         for _ in 0..1_000 {
-            test.server.crowd_out_tracking();
+            test.server.overflow_tracking();
             test.world.sleep(test.world.up_to(4 * MS)).await;
         }
         assert_eq!(client.polling_reasons().len(), 1);
@@ -552,7 +552,7 @@ fn s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
                             OtherCallers::Idle => {
                                 let threads = threads.clone();
                                 let mut caller = Box::pin(async move {
-                                    drop(threads.ask(request.acquire()).await);
+                                    drop(threads.call(request.acquire()).await);
                                 });
                                 std::future::poll_fn(|cx| {
                                     let _ = caller.as_mut().poll(cx);
@@ -566,7 +566,7 @@ fn s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
                                 let lock = client.acquire(&name).await;
                                 client.release(lock).await;
                             }
-                            OtherCallers::Slow => drop(threads.ask(request.acquire()).await),
+                            OtherCallers::Slow => drop(threads.call(request.acquire()).await),
                         }
                         // During this pause, only the driver reads.
                         world.sleep(world.up_to(20 * MS)).await;

@@ -37,16 +37,16 @@ fn simulate<F: Future<Output = ()> + Send + 'static>(
 
 /// Acquires and releases an uncontended lock in a loop. Each call must complete within a round trip.
 async fn prompt_caller(world: World, locks: Locks, threads: Threads, name: u64) {
-    let threads = threads.prompt();
+    let threads = threads.without_delays();
     for _ in 0..60 {
         world.sleep(world.up_to(4 * MS)).await;
         let began = world.now();
         let request = locks.lock(format!("own {name}")).lease(LEASE);
-        let lock = threads.ask(request.acquire()).await.expect("a free name");
+        let lock = threads.call(request.acquire()).await.expect("a free name");
         let took = world.now() - began;
         assert!(took <= TRIP, "an acquire took {took:?}");
         let began = world.now();
-        assert!(threads.ask(lock.release()).await.expect("held").confirmed);
+        assert!(threads.call(lock.release()).await.expect("held").confirmed);
         let took = world.now() - began;
         assert!(took <= TRIP, "a release took {took:?}");
     }
@@ -56,7 +56,7 @@ async fn prompt_caller(world: World, locks: Locks, threads: Threads, name: u64) 
 async fn suspended_caller(world: World, locks: Locks, threads: Threads, name: u64) {
     for round in 0..8 {
         let request = locks.lock(format!("idle {name} {round}")).lease(LEASE);
-        let mut acquiring = pin!(threads.ask(request.acquire()));
+        let mut acquiring = pin!(threads.call(request.acquire()));
         std::future::poll_fn(|cx| {
             let _ = acquiring.as_mut().poll(cx);
             Poll::Ready(())
@@ -104,7 +104,7 @@ fn lock_is_renewed_on_time_while_a_suspended_caller_reads_the_connection() {
             .expect("a free name");
         for round in 0..40 {
             let request = locks.lock(format!("idle {round}")).lease(LEASE);
-            let mut acquiring = pin!(threads.ask(request.acquire()));
+            let mut acquiring = pin!(threads.call(request.acquire()));
             std::future::poll_fn(|cx| {
                 let _ = acquiring.as_mut().poll(cx);
                 Poll::Ready(())
@@ -129,8 +129,8 @@ fn driver_reads_the_connection_again_when_no_request_is_in_flight() {
         // The server closes the connection soon after a caller has read its reply.
         let request = locks.lock("a").lease(100 * LEASE);
         let lock = threads
-            .prompt()
-            .ask(request.acquire())
+            .without_delays()
+            .call(request.acquire())
             .await
             .expect("a free name");
         let renewed = lock.remaining();

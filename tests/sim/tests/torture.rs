@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tenure_client::{Config, Locks};
-use tenure_sim::checker::{Assumption, Assumptions, Checker, Scope, Want};
+use tenure_sim::checker::{Assumption, Assumptions, Checker, RequestSpec, Scope};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, core_level, history};
 
 #[test]
@@ -17,7 +17,7 @@ fn random_histories_violate_no_guarantee() {
             "seed {seed}: {:#?}",
             report.violations
         );
-        assert_eq!(report.lacks(), None, "seed {seed}");
+        assert_eq!(report.too_small(), None, "seed {seed}");
         injected.extend(report.faults.into_keys());
     }
     assert!(
@@ -36,7 +36,7 @@ fn random_histories_of_the_state_machine_violate_no_guarantee() {
             "seed {seed}: {:#?}",
             report.violations
         );
-        assert_eq!(report.lacks(), None, "seed {seed}");
+        assert_eq!(report.too_small(), None, "seed {seed}");
         injected.extend(report.faults.into_keys());
     }
     let faults = core_level::FAULTS;
@@ -83,26 +83,26 @@ fn both_hold(assumed: Assumptions) -> Vec<String> {
             connect(&checker, &a, &server).await,
             connect(&checker, &b, &server).await,
         );
-        let ask = checker.ask(&a, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
+        let checked = checker.register(&a, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        checked.started(false);
         let lock = first
             .lock("n")
-            .options(ask.options())
+            .options(checked.options())
             .acquire()
             .await
             .unwrap();
-        let old = ask.acquired(lock);
-        checker.broke(Assumption::A3, Scope::Server);
+        let old = checked.acquired(lock);
+        checker.assumption_broken(Assumption::A3, Scope::Server);
         server.flush();
-        let ask = checker.ask(&b, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
+        let checked = checker.register(&b, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        checked.started(false);
         let lock = second
             .lock("n")
-            .options(ask.options())
+            .options(checked.options())
             .acquire()
             .await
             .unwrap();
-        let new = ask.acquired(lock);
+        let new = checked.acquired(lock);
         assert!(old.is_held() && new.is_held());
         let violations = checker.violations();
         drop((old, new));
@@ -140,16 +140,18 @@ fn promoted(declared: Option<u8>, actual: u8, lags: bool) -> Vec<String> {
     let checker = Checker::new(&world, &server, assumed);
     sim.block_on(async move {
         let locks = connect(&checker, &client, &server).await;
-        let want = Want {
+        let spec = RequestSpec {
             replicas: declared.map(|count| (count, Duration::from_millis(500))),
-            ..Want::a_try(Duration::from_secs(5))
+            ..RequestSpec::try_once(Duration::from_secs(5))
         };
         let empty = server.snapshot();
-        let ask = checker.ask(&client, "n", want);
-        ask.begun(false);
-        let options = ask.options().replicas(actual, Duration::from_millis(500));
+        let checked = checker.register(&client, "n", spec);
+        checked.started(false);
+        let options = checked
+            .options()
+            .replicas(actual, Duration::from_millis(500));
         let request = locks.lock("n").options(options);
-        let guard = ask.acquired(request.acquire().await.unwrap());
+        let guard = checked.acquired(request.acquire().await.unwrap());
         checker.promoted();
         let replica = server.take_replica(0);
         server.fail_over(if lags { empty } else { replica }, 0);
@@ -195,16 +197,16 @@ fn slow_clock(assumed: Assumptions) -> Vec<String> {
     sim.block_on(async move {
         let slow = connect(&checker, &a, &server).await;
         let other = connect(&checker, &b, &server).await;
-        let ask = checker.ask(&a, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
-        let request = slow.lock("n").options(ask.options());
-        let old = ask.acquired(request.acquire().await.unwrap());
+        let checked = checker.register(&a, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        checked.started(false);
+        let request = slow.lock("n").options(checked.options());
+        let old = checked.acquired(request.acquire().await.unwrap());
         a.link(&server, |link| link.silent = true);
         world.sleep(Duration::from_millis(5_100)).await;
-        let ask = checker.ask(&b, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
-        let request = other.lock("n").options(ask.options());
-        let new = ask.acquired(request.acquire().await.unwrap());
+        let checked = checker.register(&b, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        checked.started(false);
+        let request = other.lock("n").options(checked.options());
+        let new = checked.acquired(request.acquire().await.unwrap());
         assert!(old.is_held() && new.is_held());
         let violations = checker.violations();
         drop((old, new));
@@ -233,13 +235,13 @@ fn outage(actual: Duration, declared: Duration) -> Vec<String> {
     let server = world.server("db", ServerModel::Redis8);
     let client = world.client();
     let checker = Checker::new(&world, &server, Assumptions::ALL);
-    checker.only_outages();
+    checker.check_outages();
     sim.block_on(async move {
         let locks = connect(&checker, &client, &server).await;
-        let ask = checker.ask(&client, "n", Want::a_try(Duration::from_secs(3)));
-        ask.begun(false);
-        let request = locks.lock("n").options(ask.options());
-        let guard = ask.acquired(request.acquire().await.unwrap());
+        let checked = checker.register(&client, "n", RequestSpec::try_once(Duration::from_secs(3)));
+        checked.started(false);
+        let request = locks.lock("n").options(checked.options());
+        let guard = checked.acquired(request.acquire().await.unwrap());
         let ends = world.now() + actual.max(declared);
         client.link(&server, |link| link.silent = !actual.is_zero());
         checker.outage_begins(Some(&client));
@@ -280,7 +282,7 @@ fn change_key(holds: bool, has_notifications: bool) -> Vec<String> {
     let (a, b) = (world.client(), world.client());
     let assumed = Assumptions::ALL.without(Assumption::A6);
     let checker = Checker::new(&world, &server, assumed);
-    checker.only_waking();
+    checker.check_notifications();
     sim.block_on(async move {
         let first = connect(&checker, &a, &server).await;
         let config = Config::from_url("redis://db").unwrap();
@@ -292,25 +294,25 @@ fn change_key(holds: bool, has_notifications: bool) -> Vec<String> {
         };
         let second = b.connect_config(&config).await.unwrap();
         let (machine, holder) = if holds { (&b, &second) } else { (&a, &first) };
-        let ask = checker.ask(machine, "n", Want::a_try(Duration::from_secs(5)));
-        ask.begun(false);
-        let request = holder.lock("n").options(ask.options());
-        let guard = ask.acquired(request.acquire().await.unwrap());
+        let checked = checker.register(machine, "n", RequestSpec::try_once(Duration::from_secs(5)));
+        checked.started(false);
+        let request = holder.lock("n").options(checked.options());
+        let guard = checked.acquired(request.acquire().await.unwrap());
         if holds {
             world.sleep(Duration::from_millis(150)).await;
-            checker.broke(Assumption::A6, Scope::Name("n"));
+            checker.assumption_broken(Assumption::A6, Scope::Name("n"));
             server.delete("lock:n");
         } else {
-            let ask = checker.ask(
+            let checked = checker.register(
                 &b,
                 "n",
-                Want::wait(Duration::from_secs(4), Duration::from_secs(9)),
+                RequestSpec::wait(Duration::from_secs(4), Duration::from_secs(9)),
             );
-            let request = second.lock("n").options(ask.options());
-            ask.begun(false);
+            let request = second.lock("n").options(checked.options());
+            checked.started(false);
             let inner = world.clone();
             b.spawn(async move {
-                let guard = ask.acquired(request.acquire().await.unwrap());
+                let guard = checked.acquired(request.acquire().await.unwrap());
                 inner.sleep(Duration::from_secs(1)).await;
                 drop(guard);
             });
@@ -343,7 +345,9 @@ fn s9_checker_reports_a_waiter_that_is_not_woken() {
 fn s9_checker_reports_a_loss_that_the_holder_learns_late() {
     let violations = change_key(true, false);
     assert!(
-        violations.iter().any(|text| text.contains("is not told")),
+        violations
+            .iter()
+            .any(|text| text.contains("is not reported")),
         "{violations:?}"
     );
     let violations = change_key(true, true);
