@@ -133,6 +133,15 @@ impl Lease {
         self.apply(Input::KeyChanged, now);
     }
 
+    /// Call this when a write by this process, whose outcome nobody awaits, ends the subscription of this waiter. The waiter makes a new
+    /// attempt. An attempt that is already under way is not enough, because the store may execute it before the write.
+    pub fn handle_unsubscribed(&mut self, now: Tick) {
+        if self.state == State::Acquiring {
+            self.watch.schedule_read(now);
+        }
+        self.handle_maybe_free(now);
+    }
+
     /// Handles a new connection. A holder renews its lease. If its settings allow no further renewal, it reads the key instead. A waiter
     /// tries to acquire the lock.
     pub fn handle_connection_up(&mut self, now: Tick) {

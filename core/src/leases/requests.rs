@@ -110,12 +110,14 @@ impl LeaseTable {
         let is_shared = |slot: &Slot| slot.sharing().is_shared();
         let waiter = match self.slot(id).is_some_and(is_shared) {
             // If a renewal is under way, the store sends no notification after it until the key is read again. The table will ignore the
-            // outcome of this renewal, so a waiter has to read the key now.
+            // outcome of this renewal, so a waiter has to read the key again.
             true => self.other_waiter(id),
             false => None,
         };
         self.update_lease(now, id, Lease::abandon);
-        self.wake(now, waiter);
+        if let Some(waiter) = waiter {
+            self.update_lease(now, self.id(waiter), Lease::handle_unsubscribed);
+        }
     }
 
     /// Ends a lease because the caller has dropped its future or guard. The lock is released. Events of this lease that the driver has not

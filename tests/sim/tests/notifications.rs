@@ -225,6 +225,32 @@ fn s9_waiter_gets_the_lock_of_a_dead_holder_when_its_lease_ends() {
     });
 }
 
+/// A renewal ends the subscription of its own connection, even if the lock is abandoned before the reply arrives.
+#[test]
+fn s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock() {
+    simulate(6, |test| async move {
+        let (operator, client) = (test.client().await, test.client().await);
+        let request = client.locks.lock("a").lease(LONG_LEASE).shared();
+        let reader = client.call(request.acquire()).await.unwrap();
+        let waiter = test.wait(&client, "a");
+        test.world.sleep(50 * MS).await;
+        // The reply to the first renewal causes an attempt of the waiter. The second renewal is sent right after this attempt.
+        client.call(reader.renew_now()).await.unwrap();
+        let held = reader.held();
+        client.machine.spawn(async move {
+            let _ = held.renew_now().await;
+        });
+        test.world.sleep(Duration::from_micros(1)).await;
+        reader.abandon();
+        test.world.sleep(50 * MS).await;
+        let freed = test.world.now();
+        let force_release = operator.locks.force_release("a");
+        operator.call(force_release).await.unwrap();
+        test.world.sleep(50 * MS).await;
+        waiter.assert_woken(freed, SOON);
+    });
+}
+
 /// The server deletes an expired key when a command reads it, and does not notify the client that has sent this command.
 #[test]
 fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
@@ -238,13 +264,14 @@ fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
             let acquired = test.world.now();
             let waiter = test.wait(&client, "a");
             test.world.sleep(lease + MS).await;
+            let locks = &client.locks;
             let was_free = match force_release {
-                true => client.call(client.locks.force_release("a")).await.unwrap() == None,
-                false => client
-                    .call(client.locks.inspect("a"))
+                true => client
+                    .call(locks.force_release("a"))
                     .await
                     .unwrap()
                     .is_none(),
+                false => client.call(locks.inspect("a")).await.unwrap().is_none(),
             };
             assert!(was_free || waiter.at().is_some());
             test.world.sleep(50 * MS).await;
