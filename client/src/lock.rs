@@ -252,9 +252,6 @@ impl Held {
     /// # Cancellation
     /// Dropping the future does not cancel the renewal.
     pub async fn renew_now(&self) -> Result<(), Error> {
-        if let Some(error) = self.store.forked_error() {
-            return Err(error);
-        }
         let renewals_before = self.lock_state.finished_renewals();
         self.store.renew(&self.lock_state);
         let mut watch = RenewalWatch {
@@ -281,7 +278,7 @@ struct RenewalWatch<'a> {
 impl Drop for RenewalWatch<'_> {
     fn drop(&mut self) {
         // In a forked process, do not use the lock state, because its mutex could stay locked forever.
-        if self.held.store.forked_error().is_none() {
+        if self.watcher_id.is_some() && self.held.store.forked_error().is_none() {
             self.held.lock_state.unwatch(self.watcher_id);
         }
     }

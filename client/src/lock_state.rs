@@ -1,7 +1,7 @@
 //! The state of one request and its lock. The store updates this state, and the caller's futures wait for its changes.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
@@ -27,6 +27,8 @@ pub struct LockState {
     /// The end of the lock's validity in microseconds, plus one, because zero means that the lock is not held.
     valid_until: AtomicU64,
     fence: AtomicU64,
+    /// How many renewals have succeeded or failed. It changes only while `inner` is locked.
+    finished_renewals: AtomicU32,
     inner: Mutex<Inner>,
 }
 
@@ -35,8 +37,6 @@ struct Inner {
     phase: Phase,
     /// The waker of the caller's future, which first acquires and later releases the lock.
     caller_waker: Option<Waker>,
-    /// How many renewals have succeeded or failed.
-    finished_renewals: u32,
     /// The time of the grant if the lock was acquired, otherwise the time of the request.
     began_at: Tick,
     /// Data that most locks do not need, so it is allocated separately.
@@ -111,11 +111,11 @@ impl LockState {
             id: AtomicU64::new(NO_ID),
             valid_until: AtomicU64::new(NOT_HELD),
             fence: AtomicU64::new(NO_FENCE),
+            finished_renewals: AtomicU32::new(0),
             inner: Mutex::new(Inner {
                 phase: Phase::Pending,
                 caller_waker: None,
                 began_at: Tick::ZERO,
-                finished_renewals: 0,
                 extras: None,
             }),
         }
@@ -201,7 +201,7 @@ impl LockState {
                 // After the release has been sent, the lock is no longer held, so ignore a late renewal.
                 if matches!(inner.phase, Phase::Held) {
                     self.set_valid_until(*valid_until);
-                    inner.finished_renewals = inner.finished_renewals.wrapping_add(1);
+                    self.finished_renewals.fetch_add(1, Ordering::Release);
                     if let Some(extras) = &mut inner.extras {
                         extras.renewal_error = None;
                     }
@@ -211,7 +211,7 @@ impl LockState {
             }
             EventKind::RenewalFailed(fault) => {
                 inner.extras().renewal_error = Some(fault.clone().into());
-                inner.finished_renewals = inner.finished_renewals.wrapping_add(1);
+                self.finished_renewals.fetch_add(1, Ordering::Release);
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 return transition(false);
             }
@@ -359,7 +359,7 @@ impl LockState {
 
     /// Returns how many renewals have succeeded or failed.
     pub(crate) fn finished_renewals(&self) -> u32 {
-        self.inner().finished_renewals
+        self.finished_renewals.load(Ordering::Acquire)
     }
 
     /// Waits until the number of finished renewals differs from `renewals_before`, or until the lock has ended. Returns the result of the
@@ -374,7 +374,7 @@ impl LockState {
         let mut inner = self.inner();
         match &inner.phase {
             Phase::Lost(lost) => Poll::Ready(Err(Error::Lost(Lost::clone(lost)))),
-            Phase::Held if inner.finished_renewals != renewals_before => {
+            Phase::Held if self.finished_renewals() != renewals_before => {
                 let extras = inner.extras.as_ref();
                 let error = extras.and_then(|extras| extras.renewal_error.clone());
                 Poll::Ready(error.map_or(Ok(()), Err))

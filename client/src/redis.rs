@@ -119,35 +119,32 @@ enum Transport<S> {
 }
 
 impl<B: Runtime, S: Stream> Redis<B, S> {
-    /// Reads until no more data is available, or until the maximum number of reads is reached.
-    fn read(&mut self, cx: &mut Context<'_>) -> Received {
-        let mut received_at = None;
+    /// Reads until no more data is available, or until the maximum number of reads is reached. If there is a `cx`, later data wakes its task.
+    fn read(&mut self, mut cx: Option<&mut Context<'_>>) -> Received {
+        let mut received = Received::default();
         for _ in 0..MAX_READS_PER_ROUND {
             let Transport::Open(stream) = &mut self.transport else {
-                return Received {
-                    received_at,
-                    may_have_more: false,
-                };
+                return received;
             };
-            let Poll::Ready(read) = stream.poll_read(cx, self.redis.recv_space()) else {
-                return Received {
-                    received_at,
-                    may_have_more: false,
-                };
+            let recv_space = self.redis.recv_space();
+            let read = match &mut cx {
+                Some(cx) => stream.poll_read(cx, recv_space),
+                None => pending_if_blocked(stream.try_read(recv_space)),
             };
+            let Poll::Ready(read) = read else {
+                return received;
+            };
+            // If the read did not fill the buffer, the socket is probably empty. Another read is then needed only to register the task. If
+            // the connection has ended, a later call reports this.
+            let is_short_read = matches!(read, Ok(count) if count < recv_space.len());
             let (now, is_open) = self.handle_read(read);
-            received_at = Some(now);
-            if !is_open {
-                return Received {
-                    received_at,
-                    may_have_more: false,
-                };
+            received.received_at = Some(now);
+            if !is_open || (is_short_read && cx.is_none()) {
+                return received;
             }
         }
-        Received {
-            received_at,
-            may_have_more: true,
-        }
+        received.may_have_more = true;
+        received
     }
 
     /// Processes the result of a read. Returns the current time, and whether the connection is still open. The clock is read after the
@@ -229,11 +226,11 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
     }
 }
 
-fn would_block(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
-    )
+fn pending_if_blocked(read: io::Result<usize>) -> Poll<io::Result<usize>> {
+    match read.as_ref().map_err(io::Error::kind) {
+        Err(io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Poll::Pending,
+        _ => Poll::Ready(read),
+    }
 }
 
 impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
@@ -311,42 +308,11 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
                 }
             }
         }
-        self.read(cx)
+        self.read(Some(cx))
     }
 
     fn receive(&mut self) -> Received {
-        let mut received_at = None;
-        for _ in 0..MAX_READS_PER_ROUND {
-            let Transport::Open(stream) = &mut self.transport else {
-                return Received {
-                    received_at,
-                    may_have_more: false,
-                };
-            };
-            let recv_buffer = self.redis.recv_space();
-            let (capacity, read) = (recv_buffer.len(), stream.try_read(recv_buffer));
-            if matches!(&read, Err(error) if would_block(error)) {
-                return Received {
-                    received_at,
-                    may_have_more: false,
-                };
-            }
-            // If the read did not fill the buffer, the socket is probably empty, so do not read again. If the connection has ended, a later
-            // read reports this.
-            let is_short_read = matches!(read, Ok(count) if count < capacity);
-            let (now, is_open) = self.handle_read(read);
-            received_at = Some(now);
-            if is_short_read || !is_open {
-                return Received {
-                    received_at,
-                    may_have_more: false,
-                };
-            }
-        }
-        Received {
-            received_at,
-            may_have_more: true,
-        }
+        self.read(None)
     }
 
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<Received> {

@@ -213,6 +213,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     /// Makes sure that the jobs of the state machine are executed. If this thread is allowed to block, it executes a few jobs itself,
     /// including jobs of other callers. If the driver has ended, this thread executes all jobs, because no other thread would process the
     /// results.
+    #[inline(always)] // Most stores have no jobs.
     fn run_jobs(&self, driver_ended: bool) {
         let Some(job_runner) = &self.job_runner else {
             return;
@@ -343,7 +344,18 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     }
 
     /// Unlocks the state, then drops the locks that have ended, and calls wakers and observers.
-    fn unlock(&self, mut state: MutexGuard<'_, ClientState<M>>, wakers: &mut Vec<Waker>) {
+    #[inline(always)] // Most calls only unlock the state.
+    fn unlock(&self, state: MutexGuard<'_, ClientState<M>>, wakers: &mut Vec<Waker>) {
+        match state.ended_locks.is_empty() {
+            true => drop(state),
+            false => self.unlock_and_drop_ended_locks(state),
+        }
+        if self.is_observed() || !wakers.is_empty() {
+            self.notify(wakers);
+        }
+    }
+
+    fn unlock_and_drop_ended_locks(&self, mut state: MutexGuard<'_, ClientState<M>>) {
         // Usually at most one lock has ended. So take it with `pop`, which keeps the memory of the vector for the next lock.
         let ended_lock = state.ended_locks.pop();
         let has_more_ended_locks = !state.ended_locks.is_empty();
@@ -352,9 +364,6 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         if has_more_ended_locks {
             let ended_locks = std::mem::take(&mut self.lock().ended_locks);
             drop(ended_locks);
-        }
-        if self.is_observed() || !wakers.is_empty() {
-            self.notify(wakers);
         }
     }
 
@@ -615,14 +624,7 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
         let mut state = self.lock();
         let in_flight = state.machine.in_flight();
         let may_continue = state.reader_selector.may_continue(permit, in_flight);
-        let driver_must_read = state.driver_must_read();
-        let driver_waker = if driver_must_read {
-            state.driver_waker.clone()
-        } else {
-            None
-        };
-        drop(state);
-        driver_waker.into_iter().for_each(Waker::wake);
+        wake_driver_if_it_must_read(state);
         may_continue
     }
 
@@ -641,14 +643,7 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
     fn return_permit(&self, permit: ReadPermit) {
         let mut state = self.lock();
         state.reader_selector.return_permit(permit);
-        let driver_must_read = state.driver_must_read();
-        let driver_waker = if driver_must_read {
-            state.driver_waker.clone()
-        } else {
-            None
-        };
-        drop(state);
-        driver_waker.into_iter().for_each(Waker::wake);
+        wake_driver_if_it_must_read(state);
     }
 
     fn pause_reading(&self) -> bool {
@@ -662,5 +657,14 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
         state
             .reader_selector
             .pause_reading(in_flight, awaits_change)
+    }
+}
+
+/// Unlocks the state, and then wakes the driver if no caller reads in its place.
+fn wake_driver_if_it_must_read<M: Machine>(state: MutexGuard<'_, ClientState<M>>) {
+    if state.driver_must_read() {
+        let driver_waker = state.driver_waker.clone();
+        drop(state);
+        driver_waker.into_iter().for_each(Waker::wake);
     }
 }
