@@ -304,10 +304,6 @@ impl CommandForm {
     }
 }
 
-fn granted_reply(fence: Option<u64>) -> ReplyMeaning {
-    ReplyMeaning::Reply(Reply::Granted { fence })
-}
-
 fn refused_reply(holder: KeyHolder<'static>) -> ReplyMeaning {
     ReplyMeaning::Reply(Reply::Refused(KeyState::new(holder)))
 }

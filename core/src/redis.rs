@@ -220,6 +220,7 @@ impl RedisClient {
 
     /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). [`poll_output`](RedisClient::poll_output) can have outputs
     /// before this time.
+    #[inline]
     pub fn deadline(&self) -> Deadline {
         let connection_deadline = match self.state {
             ConnectionState::Down(_) if !self.needs_connection() => Deadline::Never,
@@ -352,6 +353,7 @@ impl RedisClient {
     // ---- output ----
 
     /// Returns what to do next. The [module](self) describes the order of the calls.
+    #[inline(always)] // The caller's `match` then merges with the checks here, and no `Output` is copied.
     pub fn poll_output(&mut self, now: Tick) -> Output<'_> {
         while let Some(op) = self.leases.poll_cancelled() {
             self.withdraw(now, &op);

@@ -121,6 +121,7 @@ impl Call {
 
 /// Calls `on_command` with the arguments of the command that runs the script. Call this only for scripts that need helper keys or several
 /// tokens.
+#[inline(never)] // Inlining would slow down the simple commands.
 fn script_arguments(
     script: [Arg<'_>; 2],
     command: &Command<'_>,

@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use super::{
     Capabilities, CommandForm, ReplyMeaning, Script, ScriptForm, Tracking, confirm, failed_reply,
-    granted_reply, refused_reply, released_reply,
+    refused_reply, released_reply,
 };
 use crate::connection::Response;
 use crate::error::{Failure, ServerError};
@@ -129,6 +129,7 @@ impl Call {
     ///
     /// `partial` stores the earlier replies to the same call. Use one [`PartialReply`] for each connection.
     #[must_use = "the operation is not complete before the returned call was sent"]
+    #[inline(always)]
     pub fn handle_reply(
         reply: &Response<'_, Call>,
         now: Tick,
@@ -137,6 +138,14 @@ impl Call {
         partial: &mut PartialReply,
     ) -> Option<Call> {
         let call = &reply.tag;
+        // Most calls consist of one command, which succeeds. Their reply need not be combined with other replies.
+        if call.extra_replies() == 0 {
+            if let Some(grant) = call.parse_grant(&reply.value, leases, capabilities) {
+                call.subscribe_later(leases, capabilities);
+                leases.handle_reply(now, &call.op, reply.sent_at, grant);
+                return None;
+            }
+        }
         let next_form = call.next_form(reply, now, leases, capabilities, partial);
         if reply.remaining_replies == 0 {
             partial.details = ReplyDetails::default();
@@ -215,6 +224,7 @@ impl Call {
     }
 
     /// Handles a reply. Returns the form to send next, or `None` if the operation is complete or more replies follow.
+    #[inline(never)] // Inlining would slow down the handling of grants.
     fn next_form(
         &self,
         reply: &Response<'_, Call>,
@@ -271,6 +281,36 @@ impl Call {
         None
     }
 
+    /// Returns the grant if this value says that the lock was acquired or renewed.
+    #[inline(always)]
+    fn parse_grant(
+        &self,
+        value: &Value<'_>,
+        leases: &LeaseTable,
+        capabilities: &mut Capabilities,
+    ) -> Option<store::Reply<'static>> {
+        let op = &self.op;
+        let fence = match (self.form, value) {
+            (CommandForm::SetGet, Value::Null) if matches!(op.kind, OpKind::Acquire { .. }) => None,
+            (CommandForm::SetGet, Value::Bulk(token)) if self.expects_token(token, leases) => None,
+            (CommandForm::Set, Value::Simple(b"OK")) => None,
+            (CommandForm::Script(_), Value::Int(fence @ 1..)) if op.kind != OpKind::Clear => {
+                capabilities.scripts.handle_reply(Script::of(op), None);
+                (op.fenced && !renews(op.kind)).then_some(fence.unsigned_abs())
+            }
+            _ => return None,
+        };
+        Some(store::Reply::Granted { fence })
+    }
+
+    /// After a grant, schedules a read that subscribes the holder to changes of its key. Holders of a shared lock do not subscribe, because
+    /// every renewal by another holder would cause a notification.
+    fn subscribe_later(&self, leases: &mut LeaseTable, capabilities: &Capabilities) {
+        if !self.op.shared && !self.subscribes && capabilities.is_tracking() {
+            leases.request_first_read(self.op.id);
+        }
+    }
+
     /// Returns what the reply says about the operation, or `None` if a later reply decides.
     fn parse_reply(
         &self,
@@ -280,6 +320,9 @@ impl Call {
         details: &mut ReplyDetails,
     ) -> Option<ReplyMeaning> {
         let Call { op, form, .. } = *self;
+        if let Some(grant) = self.parse_grant(&reply.value, leases, capabilities) {
+            return Some(ReplyMeaning::Reply(grant));
+        }
         let (value, error) = (reply.value, reply.value.error().map(ServerError::of));
         if let CommandForm::Script(_) = form {
             capabilities.scripts.handle_reply(Script::of(&op), error);
@@ -299,10 +342,7 @@ impl Call {
             return Some(capabilities.handle_error(form, &op, error, false));
         }
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
-        let returns_fence = op.fenced && !renews(op.kind);
         Some(match (form, value) {
-            (CommandForm::SetGet, Value::Null) if is_acquire => granted_reply(None),
-            (CommandForm::Set, Value::Simple(b"OK")) => granted_reply(None),
             (CommandForm::Set, Value::Null) if is_acquire && capabilities.may_read => {
                 ReplyMeaning::Resend(CommandForm::ReadToken)
             }
@@ -331,9 +371,6 @@ impl Call {
             (CommandForm::ReadType, _) => {
                 failed_reply(Failure::Server(ServerError::WrongType), false)
             }
-            (CommandForm::SetGet, Value::Bulk(token)) if self.expects_token(token, leases) => {
-                granted_reply(None)
-            }
             (CommandForm::ReadRank, Value::Int(_)) => {
                 refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind)))
             }
@@ -355,9 +392,6 @@ impl Call {
                     true => ReplyMeaning::Resend(CommandForm::ReadAndSubscribe),
                     false => refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind))),
                 }
-            }
-            (CommandForm::Script(_), Value::Int(fence @ 1..)) => {
-                granted_reply(returns_fence.then_some(fence.unsigned_abs()))
             }
             // The script cannot use a key of this type, so find out the type.
             (CommandForm::Script(_), Value::Int(0)) if is_acquire => {
@@ -627,16 +661,8 @@ impl Call {
                 return Some(CommandForm::ReadRemoval(loss));
             }
         }
-        let is_granted = matches!(reply, store::Reply::Granted { .. });
-        // Schedule a read that subscribes the holder to changes of its key. Holders of a shared lock do not subscribe, because every
-        // renewal by another holder would cause a notification.
-        if is_granted
-            && self.writes()
-            && !op.shared
-            && !self.subscribes
-            && capabilities.is_tracking()
-        {
-            leases.request_first_read(op.id);
+        if let store::Reply::Granted { .. } = reply {
+            self.subscribe_later(leases, capabilities);
         }
         let may_have_changed = match &reply {
             // The lock was released before the subscription began, so no notification will follow. Treat this as a change.

@@ -40,6 +40,13 @@ impl LeaseCell {
         self.full = OnceCell::new();
     }
 
+    /// Replaces the compact form with the full form.
+    #[cold]
+    fn expand(&mut self) {
+        self.full.get_or_init(|| self.restore());
+        self.compact = None;
+    }
+
     fn restore(&self) -> Box<Lease> {
         match &self.compact {
             Some((compact, settings)) => Box::new(Lease::from_compact(compact, settings)),
@@ -59,11 +66,7 @@ impl Deref for LeaseCell {
 impl DerefMut for LeaseCell {
     fn deref_mut(&mut self) -> &mut Lease {
         if self.compact.is_some() {
-            let lease = self.full.take().unwrap_or_else(|| self.restore());
-            *self = LeaseCell {
-                full: OnceCell::from(lease),
-                compact: None,
-            };
+            self.expand();
         }
         match self.full.get_mut() {
             Some(lease) => lease,

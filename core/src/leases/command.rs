@@ -241,6 +241,7 @@ impl LeaseTable {
         }
     }
 
+    #[inline(never)] // Inlining would slow down the other commands.
     fn after_release<'a>(&'a self, slot: &'a Slot, op: &Op) -> AfterRelease<'a> {
         let waiter_lease = slot.lease.waiter_lease();
         match waiter_lease {

@@ -2,6 +2,7 @@
 //! changed.
 
 use alloc::vec::Vec;
+use core::mem::replace;
 
 use super::make_room;
 use crate::time::{Deadline, Reason, Tick};
@@ -37,9 +38,12 @@ impl DeadlineHeap {
             }
             (ABSENT, _) => {}
             (position, Deadline::At(tick, reason)) => {
-                self.entries[position as usize] = (tick, lease, reason);
-                self.sift_up(position as usize);
-                self.sift_down(self.positions[index] as usize);
+                let position = position as usize;
+                let (old_tick, ..) = replace(&mut self.entries[position], (tick, lease, reason));
+                match tick < old_tick {
+                    true => self.sift_up(position),
+                    false => self.sift_down(position),
+                }
             }
             (position, _) => {
                 let position = position as usize;
@@ -54,6 +58,7 @@ impl DeadlineHeap {
         }
     }
 
+    #[inline(always)]
     fn sift_up(&mut self, mut position: usize) {
         while position > 0 {
             let parent = (position - 1) / 2;
@@ -65,6 +70,7 @@ impl DeadlineHeap {
         }
     }
 
+    #[inline(always)]
     fn sift_down(&mut self, mut position: usize) {
         loop {
             let left = 2 * position + 1;

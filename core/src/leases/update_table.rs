@@ -33,12 +33,16 @@ impl LeaseTable {
 
     /// Updates the table after a lease has changed. Call this after every method that can change a lease.
     pub(super) fn update_table(&mut self, now: Tick, index: u32) {
+        let slot = &self.slots[index as usize];
+        let stays_held = slot.state.is_held() && slot.lease.state().is_held();
         let id = self.id(index);
-        while let Some(event) = self.slots[index as usize].lease.poll_event() {
-            let kind = self.event_kind(now, index, event);
-            self.events.push_back(LockEvent { id, kind });
+        if slot.lease.has_events() {
+            self.take_events(now, id);
         }
-        let also_changed = self.update_queue(now, index);
+        let also_changed = match stays_held {
+            true => None,
+            false => self.update_queue(now, index),
+        };
         let slot = &mut self.slots[index as usize];
         let lease = &mut *slot.lease;
         let state = lease.state();
@@ -69,6 +73,14 @@ impl LeaseTable {
         }
     }
 
+    fn take_events(&mut self, now: Tick, id: LeaseId) {
+        while let Some(event) = self.slots[id.index()].lease.poll_event() {
+            let kind = self.event_kind(now, id.index, event);
+            self.events.push_back(LockEvent { id, kind });
+        }
+    }
+
+    #[inline(never)] // If this is inlined, every event pays for the fields of all kinds.
     fn event_kind(&mut self, now: Tick, index: u32, event: lease::LeaseEvent) -> EventKind {
         let last_seen = self.slots[index as usize].last_seen.as_deref();
         let holder = || last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone());
@@ -163,6 +175,7 @@ impl LeaseTable {
     }
 
     /// Updates the local queue after the state of a lease has changed. Returns another lease that has changed because of this.
+    #[inline(never)] // Inlining would slow down renewals, which leave the queue unchanged.
     fn update_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
         let slot = &self.slots[index as usize];
         let (place, was_held) = (slot.place, slot.state.is_held());
