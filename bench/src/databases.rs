@@ -72,16 +72,24 @@ fn measure<C: DatabaseClient>(server: &str, url: &str) -> Outcome<()> {
     };
     let (mut tenure, mut bare, mut by_hand) =
         (Tenure::open(url)?, C::connect(url)?, C::connect(url)?);
-    let mut pairs: [Repeat; 3] = [
+    let separator = if url.contains('?') { '&' } else { '?' };
+    let mut session = Tenure::open(&format!("{url}{separator}mode=session"))?;
+    let mut pairs: [Repeat; 4] = [
         Box::new(move |times| tenure.pairs(1, times)),
+        Box::new(move |times| session.pairs(1, times)),
         Box::new(move |times| bare.round_trips(2 * times)),
         Box::new(move |times| by_hand.pairs(1, times)),
     ];
     let pairs = in_turns(ROUNDS, &mut pairs, |repeat| timed(PAIRS, || repeat(PAIRS)))?;
-    let [pair, selects, locks] = [0, 1, 2].map(|at| median(pairs[at].iter().copied()));
-    let what = "acquire and release";
-    print(what, "two `select 1`", pair, selects);
-    print(what, "a session lock", pair, locks);
+    let [lease, session, selects, by_hand] =
+        [0, 1, 2, 3].map(|at| median(pairs[at].iter().copied()));
+    for (what, pair) in [
+        ("acquire and release", lease),
+        ("the same with `mode=session`", session),
+    ] {
+        print(what, "two `select 1`", pair, selects);
+        print(what, "a session lock by hand", pair, by_hand);
+    }
 
     let (ours, theirs) = (url.to_owned(), url.to_owned());
     let mut hand_overs = [
@@ -90,7 +98,7 @@ fn measure<C: DatabaseClient>(server: &str, url: &str) -> Outcome<()> {
     ];
     let hand_overs = in_turns(3, &mut hand_overs, HandOver::several)?;
     let [ours, theirs] = [0, 1].map(|at| median(hand_overs[at].concat().into_iter()));
-    print("hand-over", "a session lock", ours, theirs);
+    print("hand-over", "a session lock by hand", ours, theirs);
 
     let mut clients: [Box<dyn Client>; 2] =
         [Box::new(Tenure::open(url)?), Box::new(C::connect(url)?)];
