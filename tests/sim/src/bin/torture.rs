@@ -71,7 +71,8 @@ impl Options {
                     options.replay = true;
                 }
                 "--all" => options.all = true,
-                "--complete" => options.complete = true,
+                "--complete" if cfg!(feature = "cells") => options.complete = true,
+                "--complete" => return Err("--complete needs `--features cells`".into()),
                 "--minutes" => {
                     let minutes: f64 = value()?.parse().map_err(|_| "--minutes takes a number")?;
                     options.limit = Some(Duration::from_secs_f64(minutes.clamp(0.0, 1e6) * 60.0));

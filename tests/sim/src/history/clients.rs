@@ -164,7 +164,7 @@ async fn random_request(
             _ => Duration::ZERO,
         },
         max_waiters: max_waiters(lease),
-        replicas: (history.replicas > 0 && (lease.as_micros() / 7).is_multiple_of(2))
+        replicas: (history.replicas > 0 && (lease.as_micros() / 29).is_multiple_of(2))
             .then_some((history.replicas, lease / 8)),
         sharing,
     };
