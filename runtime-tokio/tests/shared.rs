@@ -147,3 +147,15 @@ async fn force_release_ends_a_shared_lock_for_every_holder() {
         Ok(Attempt::Acquired(_))
     ));
 }
+
+#[tokio::test(start_paused = true)]
+async fn s20_abandoned_permit_is_free_when_its_lease_ends() {
+    let locks = tenure_tokio::memory();
+    let permit = || locks.lock("a").limit(2);
+    let _stays = permit().acquire().await.unwrap();
+    permit().lease(SECOND).acquire().await.unwrap().abandon();
+    sleep(SECOND * 99 / 100).await;
+    assert!(try_acquire(permit()).await.is_none());
+    sleep(SECOND * 2 / 100).await;
+    assert!(try_acquire(permit()).await.is_some());
+}

@@ -51,6 +51,8 @@ pub struct Counts {
     pub to_server: Flow,
     /// What the server sent.
     pub to_client: Flow,
+    /// How often bytes from the server have followed bytes from a client.
+    pub round_trips: u64,
 }
 
 /// The traffic in one direction.
@@ -224,6 +226,7 @@ struct Shared {
 struct State {
     controls: [Control; 2],
     counts: Counts,
+    last_side: Option<Side>,
     links: Vec<Link>,
     handles: Vec<JoinHandle<()>>,
     upstream: Option<SocketAddr>,
@@ -324,6 +327,9 @@ fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>) {
         };
         let seen = counter.feed(&buffer[..length]);
         let mut state = shared.lock();
+        if state.last_side.replace(side) == Some(Side::ToServer) && side == Side::ToClient {
+            state.counts.round_trips += 1;
+        }
         let flow = state.counts.flow(side);
         flow.received += length as u64;
         flow.frames += seen - frames;

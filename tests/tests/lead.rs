@@ -3,7 +3,7 @@
 //! Each step of the work is checked against a shared file, the witness.
 
 use std::env;
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -64,6 +64,7 @@ fn at_most_one_of_three_processes_leads() -> Outcome {
         for candidate in &mut candidates {
             candidate.inject(Fault::Shutdown)?;
         }
+        assert_no_failure(&witness);
         println!(
             "{kind}: the next leader began {:?} after a shutdown, and a lock was handed over in {:?}",
             median(hand_overs),
@@ -111,7 +112,7 @@ impl Candidate {
                 match self.process.wait()?.success() {
                     true => {}
                     false => {
-                        return Err("a process has seen a second leader, as shown above".into());
+                        return Err("a process has failed, as shown above".into());
                     }
                 }
             }
@@ -172,19 +173,27 @@ fn run_candidate(url: &str, witness: &Path) -> Outcome {
         let locks = tenure_tokio::connect_lazily(&config)?;
         let mut ends = stopped.clone();
         let request = locks.lock("leader").lease(LEASE);
-        let led = request.lead(ends.wait_for(|ends| *ends), |term| {
-            work(term, witness, stopped.clone())
+        let led = request.lead(ends.wait_for(|ends| *ends), async |term| {
+            // After a loss, `lead` drops the result of the work. And a killed process has no exit code. So failures go to a file.
+            if let Err(failure) = work(term, witness, stopped.clone()).await {
+                fs::write(witness.with_extension("failure"), failure.to_string()).unwrap();
+            }
         });
-        let outcome = led.await?;
+        led.await?;
         locks.close().await;
-        outcome.unwrap_or(Ok(()))
+        Ok(())
     })
 }
 
 async fn work(term: Held, witness: &Path, stop: watch::Receiver<bool>) -> Outcome {
     while !*stop.borrow() {
         step(&term, witness, false)?;
+        // A process that was frozen runs until its next `await`, even if its lock is lost. There, `lead` must cancel the work.
+        let is_lost = !term.is_held();
         tokio::time::sleep(Duration::from_millis(1)).await;
+        if is_lost {
+            return Err("the work continues after the loss of its lock".into());
+        }
     }
     step(&term, witness, true)
 }
@@ -204,7 +213,6 @@ fn step(term: &Held, witness: &Path, is_last: bool) -> Outcome {
             "process {process} works in term {number}, and {} in term {}",
             record.process, record.term
         );
-        eprintln!("{why}");
         return Err(why.into());
     }
     let now = u64::try_from(UNIX_EPOCH.elapsed()?.as_micros())?;
@@ -256,6 +264,7 @@ fn open(path: &Path) -> Result<File, Failure> {
 fn next_leader(witness: &Path, term: u64) -> Result<WitnessRecord, Failure> {
     let mut record = WitnessRecord::default();
     let has_begun = eventually(LONG, || {
+        assert_no_failure(witness);
         record = open(witness)
             .and_then(|mut file| WitnessRecord::read(&mut file))
             .unwrap_or_default();
@@ -290,6 +299,13 @@ fn plain_hand_over(server: &Server) -> Result<Duration, Failure> {
         })?);
     }
     Ok(median(times))
+}
+
+/// Panics if the work of any process has failed.
+fn assert_no_failure(witness: &Path) {
+    if let Ok(failure) = fs::read_to_string(witness.with_extension("failure")) {
+        panic!("a leader has failed: {failure}");
+    }
 }
 
 fn median(mut times: Vec<Duration>) -> Duration {

@@ -65,6 +65,13 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         ),
         None => Check::ok("persistence", "locks survive a crash of the server"),
     });
+    if info.fact("may_delete") == Some("no") {
+        checks.push(Check::warn(
+            "clean-up",
+            "this user may not delete old rows, so the tables keep growing",
+            "grant this user delete on tenure_locks, tenure_holders and tenure_queue",
+        ));
+    }
     if info.fact("notifications") == Some("no") {
         checks.push(Check::warn(
             "notifications",

@@ -1,4 +1,6 @@
-//! Tests of `schema` and `doctor` with databases. One test uses a PostgreSQL user with few privileges.
+//! Tests of `run`, `schema` and `doctor` with databases. One test uses a PostgreSQL user with few privileges.
+
+use tenure_conformance::backends::{Database, InDatabase};
 
 use crate::harness::{output_of, tenure, tenure_on};
 
@@ -76,4 +78,65 @@ fn doctor_prints_which_database_privileges_to_grant() {
     let (status, out) = doctor();
     assert_eq!(status, 0, "{out}");
     assert!(!out.contains("refused"), "{out}");
+    administrator.run("revoke delete on tenure_locks from app");
+    let (_, out) = doctor();
+    assert!(out.contains("warn  clean-up"), "{out}");
+}
+
+/// Runs `tenure run` with the options `inner`, while a run with the options `outer` holds the same lock. Returns the exit status.
+fn run_while_held(url: &str, outer: &[&str], inner: &[&str]) -> i32 {
+    let mut command = tenure_on(url, &["run", "a", "--conflict-exit-code", "99"]);
+    // Without `TENURE_HELD`, the inner run behaves like an unrelated process.
+    command
+        .args(outer)
+        .args(["-w", "20s", "--", "env", "-u", "TENURE_HELD"]);
+    command.args([env!("CARGO_BIN_EXE_tenure"), "run", "a", "--store", url]);
+    let (status, _, err) = output_of(command.args(inner).arg("true"));
+    print!("{err}");
+    status
+}
+
+#[test]
+fn run_and_doctor_work_on_every_database() {
+    for kind in Database::ALL {
+        let database = InDatabase::on_own_server(kind).unwrap();
+        let table = match kind {
+            Database::MariaDb => database.url().replace("mysql:", "mariadb:"),
+            _ => database.url(),
+        };
+        let session = format!("{table}?mode=session");
+        for url in [&table, &session] {
+            assert_eq!(run_while_held(url, &[], &[]), 75, "{url}");
+            let (status, out, err) = output_of(&mut tenure_on(
+                url,
+                &["run", "a", "-w", "20s", "echo", "ran"],
+            ));
+            assert_eq!((status, &*out), (0, "ran\n"), "{url}: {err}");
+            let (status, out, _) = output_of(&mut tenure_on(url, &["doctor"]));
+            assert_eq!(status, 0, "{out}");
+            for check in [
+                "release",
+                "inspect",
+                "fences",
+                "fair",
+                "at-least",
+                "list",
+                "force-release",
+            ] {
+                assert!(out.contains(&format!("ok    {check} ")), "{out}");
+            }
+            assert_eq!(out.contains("by session locks"), *url == session, "{out}");
+            assert!(!out.contains("clean-up"), "{out}");
+        }
+        let shared = &["--shared"];
+        assert_eq!(run_while_held(&table, shared, shared), 0, "{table}");
+        assert_eq!(run_while_held(&table, shared, &[]), 75, "{table}");
+        assert_eq!(run_while_held(&table, &[], shared), 75, "{table}");
+        assert_eq!(run_while_held(&session, shared, shared), 64, "{session}");
+        if kind != Database::PostgreSql {
+            database.run("revoke delete on `test%`.* from app").unwrap();
+            let (_, out, _) = output_of(&mut tenure_on(&table, &["doctor"]));
+            assert!(out.contains("warn  clean-up"), "{out}");
+        }
+    }
 }

@@ -21,6 +21,11 @@
 //! The store is tested with MariaDB 10.11 and MySQL 9.7. Each client has one connection. To acquire, renew or release a lock takes one
 //! round trip. Renewals that are due at the same time share one statement.
 //!
+//! If the connection has been idle for a second, a release takes two round trips. The first one checks that the connection is still open.
+//! The store cannot simply repeat the release on a new connection, because a release that is executed twice reports a lost lock. This
+//! affects shared locks and clients with [`polling_only`](tenure_client::Config::polling_only). Otherwise the client checks its locks twice
+//! a second, so the connection is not idle.
+//!
 //! # Tables
 //!
 //! The store creates the tables `tenure_locks`, `tenure_holders`, `tenure_queue` and `tenure_transactions` in the database of the URL if

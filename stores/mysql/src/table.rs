@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use mysql_async::Row;
 use mysql_async::prelude::FromValue;
+use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, StoreError};
 use tenure_core::names::ALL_HOLDERS;
 
@@ -282,6 +283,7 @@ impl Table<'_> {
 
     /// Returns the version of the server, and the settings that determine whether a crash can lose locks.
     pub(crate) fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let may_delete: &[u8] = if self.may_delete()? { b"yes" } else { b"no" };
         let facts = ["version", "innodb_flush_log_at_trx_commit", "sync_binlog"];
         let columns = facts.map(|fact| format!("cast(@@global.{fact} as char)"));
         let mut rows = self.query(format!("select {}", columns.join(", ")))?;
@@ -290,7 +292,18 @@ impl Table<'_> {
         let named = facts.iter().zip(values);
         Ok(named
             .filter_map(|(fact, value)| Some((fact.as_bytes().into(), value?)))
+            .chain([(b"may_delete".as_slice().into(), may_delete.into())])
             .collect())
+    }
+
+    /// Returns whether the user has the permission to delete rows. Deletes nothing.
+    fn may_delete(&mut self) -> Result<bool, StoreError> {
+        let tables = ["tenure_locks", "tenure_holders", "tenure_queue"];
+        let statements = tables.map(|table| format!("explain delete from {table} where false"));
+        match self.query(statements.join(";")) {
+            Err(error) if error.fault == StoreFault::Denied => Ok(false),
+            result => result.map(|_| true),
+        }
     }
 
     /// Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.

@@ -28,18 +28,20 @@ fn mysql() {
 
 fn race_for_one_and_many(test: &'static str, kind: ServerKind) {
     let server = Server::start(kind);
-    let urls = vec![server.url(); 10];
-    thread::scope(|scope| {
-        for names in [1, 1_000] {
-            let race = Race {
-                test,
-                urls: &urls,
-                names,
-                time: Duration::from_secs(10),
-            };
-            scope.spawn(move || race.run());
-        }
-    });
+    for mode in ["", "&mode=session"] {
+        let urls = vec![server.url() + mode; 10];
+        thread::scope(|scope| {
+            for names in [1, 1_000] {
+                let race = Race {
+                    test,
+                    urls: &urls,
+                    names,
+                    time: Duration::from_secs(10),
+                };
+                scope.spawn(move || race.run());
+            }
+        });
+    }
 }
 
 #[test]

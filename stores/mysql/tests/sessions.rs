@@ -4,6 +4,9 @@ mod common;
 #[path = "../../postgres/tests/common/witness.rs"]
 mod witness;
 
+use std::io::{self, Read as _, Write as _};
+use std::net::TcpListener;
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -185,5 +188,53 @@ fn locks_are_lost_when_their_session_ends() {
             });
         }
         println!("the loss was reported within {slowest:?}");
+    });
+}
+
+/// Starts a proxy that announces its own connection ids, as ProxySQL does. Returns its URL.
+fn start_pooler(server: &Server) -> String {
+    let socket = server.sql("select @@socket").remove(0);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("mysql://root@{}/tenure", listener.local_addr().unwrap());
+    thread::spawn(move || -> io::Result<()> {
+        loop {
+            let (mut client, _) = listener.accept()?;
+            let mut server = UnixStream::connect(&socket)?;
+            let mut header = [0; 4];
+            server.read_exact(&mut header)?;
+            let mut greeting = vec![0; u32::from_le_bytes(header) as usize];
+            server.read_exact(&mut greeting)?;
+            // The id follows the version of the server, which ends with a zero byte.
+            let version_end = greeting.iter().position(|byte| *byte == 0).unwrap();
+            greeting[version_end + 1] ^= 0x80;
+            client.write_all(&[&header[..], &greeting].concat())?;
+            let (mut requests, mut replies) = (client.try_clone()?, server.try_clone()?);
+            thread::spawn(move || io::copy(&mut requests, &mut server));
+            thread::spawn(move || io::copy(&mut replies, &mut client));
+        }
+    });
+    url
+}
+
+#[test]
+fn pooler_is_refused_for_session_locks_but_not_for_leases() {
+    on_both(|server| {
+        let url = start_pooler(server);
+        let locks = server.connect_by(&format!("{url}?mode=session"));
+        let error = locks
+            .lock("a")
+            .wait(LONG)
+            .acquire()
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("do not work through a proxy"), "{error}");
+        assert!(
+            server
+                .connect_by(&url)
+                .lock("a")
+                .wait(LONG)
+                .acquire()
+                .is_ok()
+        );
     });
 }

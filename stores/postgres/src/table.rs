@@ -213,7 +213,9 @@ const FREED: &str = concat!(
 /// Selects settings that matter for locks, and the size of the table.
 const FACTS: &str = "select name, setting from pg_settings where name in ('server_version', 'synchronous_commit', 'fsync',
       'full_page_writes', 'synchronous_standby_names', 'statement_timeout', 'max_connections')
-    union all select 'table_bytes', pg_total_relation_size('tenure_locks')::text";
+    union all select 'table_bytes', pg_total_relation_size('tenure_locks')::text
+    union all select 'may_delete', case when bool_and(has_table_privilege(to_regclass(name), 'delete')) then 'yes' else 'no' end
+      from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue']) name";
 
 /// Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.
 const SWEEP: &str = concat!(

@@ -12,20 +12,25 @@ use processes::{Race, compete};
 
 #[test]
 fn s14_locks_stay_exclusive_while_racing_processes_are_killed() {
-    if compete(|url| connect(url, "").unwrap()) {
+    if compete(|url| {
+        let (url, parameters) = url.split_once('?').unwrap_or((url, ""));
+        connect(url, parameters).unwrap()
+    }) {
         return;
     }
     let database = Server::shared().database();
-    let urls = vec![database.url(); 10];
-    thread::scope(|scope| {
-        for names in [1, 1_000] {
-            let race = Race {
-                test: "s14_locks_stay_exclusive_while_racing_processes_are_killed",
-                urls: &urls,
-                names,
-                time: Duration::from_secs(10),
-            };
-            scope.spawn(move || race.run());
-        }
-    });
+    for mode in ["", "?mode=session"] {
+        let urls = vec![database.url() + mode; 10];
+        thread::scope(|scope| {
+            for names in [1, 1_000] {
+                let race = Race {
+                    test: "s14_locks_stay_exclusive_while_racing_processes_are_killed",
+                    urls: &urls,
+                    names,
+                    time: Duration::from_secs(10),
+                };
+                scope.spawn(move || race.run());
+            }
+        });
+    }
 }

@@ -3,9 +3,12 @@
 mod common;
 
 use std::env;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{BufRead as _, BufReader};
+use std::pin::pin;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,7 +17,6 @@ use common::{Database, LONG, Server, Session, connect, signal, wait_until};
 use tenure_blocking::{Attempt, Cause, Config, Error, Locks};
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::Runtime;
-use tokio::time::timeout;
 
 /// Names, and the ids that the .NET library DistributedLock has for them.
 const NAMES: [(&str, i64); 4] = [
@@ -301,58 +303,73 @@ fn inspect_shows_which_session_holds_a_lock() {
 /// The server sometimes grants a lock although the statement was cancelled.
 #[test]
 fn cancelled_acquire_leaves_no_session_lock_behind() {
-    const ROUNDS: u64 = 2_000;
+    // No lease ends during the test, so only the clean-up after a cancellation can free a lock.
+    const HOUR: Duration = Duration::from_secs(3_600);
     let database = Server::shared().database();
+    // On a busy machine, a cancellation rarely arrives right after the grant. This function makes that happen for one attempt in ten.
+    database.session().run(&format!(
+        "alter database {} set search_path = public, pg_catalog;
+        create function public.pg_try_advisory_lock(id bigint) returns boolean language plpgsql as $$
+        declare is_locked boolean = pg_catalog.pg_try_advisory_lock(id);
+        begin
+          perform pg_cancel_backend(pg_backend_pid()) where random() < 0.1;
+          return is_locked;
+        end $$",
+        database.name
+    ));
     let config = Config::from_url(&format!("{}?mode=session", database.url())).unwrap();
     let runtime = Runtime::new().unwrap();
     let (locks, driver) = tenure_postgres::open(TokioRuntime::new(), &config).unwrap();
     runtime.spawn(driver);
-    let is_over = AtomicBool::new(false);
-    let (mut granted, mut cancelled, mut failed) = (0, 0, 0);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            let session = database.session();
-            while !is_over.load(Ordering::Relaxed) {
+    let session = database.session();
+    let acquire = |name: &str| locks.lock(name).lease(HOUR).acquire();
+    let completed = AtomicUsize::new(0);
+    let cancel_requests = || {
+        let _context = runtime.enter();
+        for _ in 0..200 {
+            // Each request has its own name, so that no later release frees a lock that was left behind.
+            let random = RandomState::new().hash_one(());
+            let request = pin!(acquire(&random.to_string()));
+            let first_poll = request.poll(&mut Context::from_waker(Waker::noop()));
+            completed.fetch_add(first_poll.is_ready().into(), Ordering::Relaxed);
+            thread::sleep(Duration::from_micros(random % 2_000));
+        }
+    };
+    let cancel_requests_and_statements = || {
+        thread::scope(|scope| {
+            let requesting = scope.spawn(cancel_requests);
+            while !requesting.is_finished() {
                 session.run(
                     "select pg_cancel_backend(pid) from pg_stat_activity
                     where datname = current_database() and application_name = 'tenure' and state = 'active'",
                 );
             }
         });
-        runtime.block_on(async {
-            let mut random = 1_u64;
-            // In half of the rounds, the session holds another lock, so the client cannot simply close it.
-            let mut kept = None;
-            for round in 0..ROUNDS {
-                match round % 500 {
-                    0 => kept = None,
-                    250 => kept = locks.acquire("kept").await.ok(),
-                    _ => {}
-                }
-                random = random
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1_442_695_040_888_963_407);
-                let max_wait = Duration::from_micros((random >> 33) % 5_000);
-                let acquire = locks.acquire(format!("{}", random >> 62));
-                match timeout(max_wait, acquire).await {
-                    Ok(Ok(lock)) => {
-                        granted += 1;
-                        drop(lock);
-                    }
-                    Ok(Err(_)) => failed += 1,
-                    Err(_) => cancelled += 1,
-                }
-            }
-            drop(kept);
-        });
-        is_over.store(true, Ordering::Relaxed);
+    };
+
+    // This lock keeps the session open. The end of the session would free all its locks.
+    let kept = runtime.block_on(acquire("kept")).unwrap();
+    // A request counts only if it has reached the server, and was cancelled before it completed.
+    let mut attempts = 0;
+    while attempts <= 2_000 + completed.load(Ordering::Relaxed) {
+        assert!(kept.is_held());
+        cancel_requests_and_statements();
+        attempts = database.statements(0, ": select id, pg_try_advisory_lock");
+    }
+    let interrupted = database.statements(0, "canceling statement");
+    println!(
+        "{attempts} attempts reached the server, {interrupted} statements were cancelled there"
+    );
+    // The server executes the renewal after all attempts.
+    wait_until("the lock is renewed", || {
+        runtime.block_on(kept.renew_now()).is_ok()
     });
-    println!("{granted} granted, {cancelled} cancelled, {failed} failed");
-    assert!(granted > 0 && cancelled > 0);
-    let session = database.session();
+    wait_until("only one lock is left", || count(&session) == 1);
+    assert!(runtime.block_on(kept.release()).unwrap().confirmed);
+
+    // Without a lock, the client closes its session after a cancelled statement.
+    cancel_requests_and_statements();
+    let lock = runtime.block_on(acquire("next")).unwrap();
+    assert!(runtime.block_on(lock.release()).unwrap().confirmed);
     wait_until("nothing is locked", || count(&session) == 0);
-    runtime.block_on(async {
-        let lock = locks.acquire("0").await.unwrap();
-        assert!(lock.release().await.unwrap().confirmed);
-    });
 }

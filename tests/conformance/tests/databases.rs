@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tenure_blocking::{Attempt, Cause, Config, Error, Locks, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
+use tenure_tests::{Cut, Proxy, Side, eventually};
 use tokio::runtime::Builder;
 
 /// The timeout for anything that a test expects to happen.
@@ -176,4 +177,63 @@ fn dropped_tables_end_their_locks_and_are_created_again() {
         let lock = locks.lock("a").wait(LONG).acquire().unwrap();
         assert!(lock.release().unwrap().confirmed);
     });
+}
+
+/// Connects through a proxy. The client does not check its locks in the background, so it sends only the commands of the test.
+fn connect_through_proxy(kind: Database, database: &InDatabase) -> (Proxy, Locks) {
+    let url = database.url();
+    let address = url.rsplit(['@', '/']).nth(1).unwrap();
+    let proxy = Proxy::start(address.parse().unwrap()).unwrap();
+    let config = Config::from_url(&url.replace(address, &proxy.addr().to_string())).unwrap();
+    let open = match kind {
+        Database::PostgreSql => tenure_postgres::open,
+        _ => tenure_mysql::open,
+    };
+    let locks = open_with(&config.polling_only().reply_timeout(LONG), open).unwrap();
+    locks.ready().unwrap();
+    (proxy, locks)
+}
+
+#[test]
+fn acquire_renewal_and_release_take_one_round_trip_each() {
+    on_each_database(|kind, database| {
+        let (proxy, locks) = connect_through_proxy(kind, database);
+        let plain = || locks.lock("a").lease(10 * LONG);
+        for request in [plain(), plain().fenced(), plain().fair(), plain().limit(2)] {
+            let rounds = [(); 10].map(|()| {
+                let before = proxy.counts().round_trips;
+                let lock = request.clone().acquire().unwrap();
+                let acquired = proxy.counts().round_trips;
+                lock.renew_now().unwrap();
+                let renewed = proxy.counts().round_trips;
+                lock.release().unwrap();
+                let released = proxy.counts().round_trips;
+                [acquired - before, renewed - acquired, released - renewed]
+            });
+            println!("{rounds:?}");
+            // In some rounds, the store also prepares statements or deletes old rows.
+            assert!(rounds.contains(&[1, 1, 1]), "{request:?}");
+        }
+    });
+}
+
+/// If an idle connection turns out to be closed, the store repeats the attempt. Here the server executes the first copy and refuses the
+/// second.
+#[test]
+fn s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
+    let database = InDatabase::on_own_server(Database::MariaDb).unwrap();
+    let (proxy, locks) = connect_through_proxy(Database::MariaDb, &database);
+    let taken = "select 1 from tenure_locks where until_us > (unix_timestamp() + 60) * 1000000";
+    let is_taken = || !database.run(taken).unwrap().is_empty();
+    thread::sleep(IDLE);
+    proxy.hold(Side::ToClient);
+    thread::scope(|scope| {
+        let attempt = scope.spawn(|| locks.lock("a").lease(10 * LONG).try_acquire());
+        assert!(eventually(LONG, is_taken));
+        database.run("revoke insert on `test%`.* from app").unwrap();
+        proxy.cut(Cut::Reset);
+        proxy.release(Side::ToClient);
+        attempt.join().unwrap().unwrap_err();
+    });
+    assert!(eventually(LONG, || !is_taken()), "the lock stays taken");
 }

@@ -171,3 +171,67 @@ fn s6_waiter_that_gives_up_during_an_outage_leaves_the_queue_afterwards() {
         assert!(left.is_empty(), "{left:?}");
     });
 }
+
+/// Returns whether a request with a limit of 2 is refused.
+async fn is_full(process: &Process) -> bool {
+    let attempt = process.permit(2).try_acquire().await;
+    attempt.unwrap().acquired().is_none()
+}
+
+#[test]
+fn s20_permit_that_expires_by_a_clock_step_is_granted_only_once() {
+    simulate(|test| async move {
+        let [a, b] = [test.process().await, test.process().await];
+        let stays = a.permit(2).acquire().await.unwrap();
+        let expires = a.permit(2).lease(ms(10_000)).acquire().await.unwrap();
+        test.server.step_clock(20_000);
+        let next = b.permit(2).acquire().await.unwrap();
+        assert!(expires.renew_now().await.is_err() && !expires.is_held());
+        drop(expires);
+        stays.renew_now().await.unwrap();
+        next.renew_now().await.unwrap();
+        assert!(is_full(&b).await);
+    });
+}
+
+#[test]
+fn s20_abandoned_permit_is_free_later_if_the_clock_is_set_back() {
+    simulate(|test| async move {
+        let [a, b] = [test.process().await, test.process().await];
+        let stays = a.permit(2).lease(ms(1_000)).acquire().await.unwrap();
+        let abandoned = a.permit(2).lease(ms(1_000)).acquire().await.unwrap();
+        abandoned.abandon();
+        test.server.step_clock(-2_000);
+        test.world.sleep(ms(2_950)).await;
+        assert!(is_full(&b).await);
+        test.world.sleep(ms(100)).await;
+        let next = b.permit(2).try_acquire().await.unwrap().acquired();
+        assert!(next.is_some() && stays.is_held() && is_full(&b).await);
+    });
+}
+
+#[test]
+fn s20_connection_cut_before_the_grant_takes_only_one_permit() {
+    // The cut comes while the first attempt is in flight, or while the request is in the queue.
+    for cut_after in [Duration::from_micros(500), ms(50)] {
+        simulate(|test| async move {
+            let [a, b] = [test.process().await, test.process().await];
+            let first = a.permit(2).acquire().await.unwrap();
+            let second = a.permit(2).acquire().await.unwrap();
+            let (world, server, machine) =
+                (test.world.clone(), test.server.clone(), b.machine.clone());
+            test.world.spawn(async move {
+                world.sleep(cut_after).await;
+                machine.link(&server, |link| link.refuses = true);
+                machine.cut(&server);
+                world.sleep(ms(10)).await;
+                first.release().await.unwrap();
+                second.release().await.unwrap();
+                machine.link(&server, |link| link.refuses = false);
+            });
+            let lock = b.permit(2).acquire().await.unwrap();
+            let other = a.permit(2).try_acquire().await.unwrap().acquired();
+            assert!(lock.is_held() && other.is_some() && is_full(&a).await);
+        });
+    }
+}

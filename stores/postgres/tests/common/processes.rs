@@ -23,6 +23,10 @@ const VARIABLE: &str = "TENURE_RACE";
 /// Much longer than a waiter needs to acquire an expired lock.
 const SOON: Duration = Duration::from_secs(3);
 const NEVER: Duration = Duration::from_micros(u64::MAX);
+/// The lease of session locks. It does not end during a race, so only the end of a session frees the lock of a killed process.
+const SESSION_LEASE: Duration = Duration::from_secs(600);
+/// How long after the end of a race a process may still wait for a lock that it must get.
+const MAX_OVERTIME: Duration = Duration::from_secs(120);
 
 pub(crate) struct Race<'a> {
     /// The name of the calling test. Each child process runs only this test, which must call [`compete`].
@@ -57,7 +61,10 @@ impl Race<'_> {
             }
         });
         let log = fs::read_to_string(witness).unwrap();
-        println!("{} names: {}", self.names, check_log(&log));
+        let is_session = has_session_locks(&self.urls[0]);
+        let mode = if is_session { "session" } else { "table" };
+        let summary = check_log(&log, self.urls.len() - 1, !is_session);
+        println!("{mode}, {} names: {summary}", self.names);
     }
 
     /// Runs a child process to its end. Returns whether it was killed.
@@ -88,21 +95,33 @@ pub(crate) fn compete(connect: impl Fn(&str) -> Locks) -> bool {
     let locks = connect(words[0]);
     let mut witness = File::options().append(true).open(words[1]).unwrap();
     let mut write = |line: String| witness.write_all(line.as_bytes()).unwrap();
+    let is_session = has_session_locks(words[0]);
+    let must_die = dies_at < start + time;
+    let mut has_held = false;
     loop {
         let requested_at = now();
         let left = (start + time).saturating_sub(requested_at);
-        if left.is_zero() {
+        if left.is_zero() && has_held && !must_die {
             return true;
         }
-        let name = RandomState::new().hash_one(0) % names;
+        assert!(
+            requested_at < start + time + MAX_OVERTIME,
+            "no lock is granted"
+        );
+        // Each process begins with lock 0 and dies with it. So a take-over follows every kill, even on a slow machine.
+        let random = RandomState::new().hash_one(0);
+        let name = if has_held && requested_at < dies_at {
+            random % names
+        } else {
+            0
+        };
         let request = locks
-            .lock(name.to_string())
-            .fenced()
-            .lease(LEASE)
-            .wait(left);
+            .lock(format!("{name} of {names}"))
+            .wait(left.max(LEASE));
         let request = match left < time / 2 {
-            true => request.fair(),
-            false => request,
+            _ if is_session => request.lease(SESSION_LEASE),
+            true => request.lease(LEASE).fenced().fair(),
+            false => request.lease(LEASE).fenced(),
         };
         let lock = match request.acquire() {
             Ok(lock) => lock,
@@ -110,16 +129,25 @@ pub(crate) fn compete(connect: impl Fn(&str) -> Locks) -> bool {
             Err(error) if error.is_retryable() => continue,
             Err(error) => panic!("{error:?}"),
         };
-        let hold = format!("{name}/{}", lock.fence().unwrap());
         let taken = now();
-        let ends = (requested_at + LEASE).max(taken + lock.remaining());
+        let (id, ends) = match is_session {
+            // A session lock has no fence, and is free as soon as its holder dies.
+            true => (random, taken),
+            false => (
+                lock.fence().unwrap(),
+                (requested_at + LEASE).max(taken + lock.remaining()),
+            ),
+        };
+        let hold = format!("{name}/{id}");
         let times = [requested_at, taken, ends].map(|time| time.as_micros().to_string());
         write(format!("took {hold} {}\n", times.join(" ")));
-        if taken > dies_at && lock.is_held() {
+        if must_die && name == 0 && taken > dies_at && lock.is_held() {
             kill_process(getpid(), Signal::KILL).unwrap();
         }
         write(format!("left {hold}\n"));
-        if !lock.is_held() {
+        if lock.is_held() {
+            has_held = true;
+        } else {
             // The process has stalled for a whole lease, so its lines may be out of order.
             write(format!("lost {hold}\n"));
         }
@@ -136,7 +164,7 @@ struct NameState<'a> {
 }
 
 /// Checks what the processes have written, and returns a summary.
-fn check_log(log: &str) -> String {
+fn check_log(log: &str, kills: usize, is_fenced: bool) -> String {
     let holds = |prefix| {
         log.lines()
             .filter_map(move |line| line.strip_prefix(prefix))
@@ -166,13 +194,18 @@ fn check_log(log: &str) -> String {
             delays.push(taken - free.max(requested_at));
         }
         let fence = fence.parse().unwrap();
-        assert!(fence > name.fence, "{hold} came after {}", name.fence);
+        assert!(
+            !is_fenced || fence > name.fence,
+            "{hold} came after {}",
+            name.fence
+        );
         *name = NameState {
             fence,
             held: Some((hold, ends)),
         };
         granted += 1;
     }
+    assert_eq!(delays.len(), kills, "one take-over for each kill");
     delays.sort();
     let median = delays.get(delays.len() / 2).copied().unwrap_or_default();
     let longest = delays.last().copied().unwrap_or_default();
@@ -181,7 +214,7 @@ fn check_log(log: &str) -> String {
         "locks of killed processes stay taken: {delays:?}"
     );
     format!(
-        "{granted} locks granted, {} of them after a holder was killed: half within {median:?} of the end of its lease, all within {longest:?}",
+        "{granted} locks granted, {} of them after a holder was killed: half within {median:?} of the end of its lease or session, all within {longest:?}",
         delays.len(),
     )
 }
@@ -189,6 +222,10 @@ fn check_log(log: &str) -> String {
 /// Returns the time of the wall clock, which the server uses for leases.
 fn now() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap()
+}
+
+fn has_session_locks(url: &str) -> bool {
+    url.contains("mode=session")
 }
 
 fn duration(micros: &str) -> Duration {
