@@ -54,6 +54,7 @@ pub(crate) fn create_shared<M: Machine, B: Runtime>(
             ended_locks: Vec::new(),
             driver_waker: None,
             requests_left_to_driver: 0,
+            spare_secrets: Vec::new(),
             driver_reads: true,
             reading_caller_waker: None,
             last_request_at: None,
@@ -89,7 +90,7 @@ const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
 
 /// The maximum number of callers whose requests the driver sends in one write. With larger batches, the server would be idle while the
 /// client collects requests, and the client would be idle while the server answers them.
-const MAX_REQUESTS_PER_WRITE: usize = 16;
+const MAX_REQUESTS_PER_WRITE: usize = 32;
 
 /// The parts of a client that callers and the driver share.
 pub(crate) struct Shared<M, B> {
@@ -116,6 +117,9 @@ struct ClientState<M> {
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
     requests_left_to_driver: usize,
+    /// Secrets for further requests in the same write. They are discarded before the write, so that a snapshot of a virtual machine
+    /// contains unused secrets only if it also contains unsent requests.
+    spare_secrets: Vec<[u8; 16]>,
     /// Whether new data from the server wakes the driver. `false` after a task has read a reply itself.
     driver_reads: bool,
     /// A task of a caller can read the reply to its own request, instead of the driver. This is the waker of that task.
@@ -312,6 +316,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     /// Sends as many commands as the socket accepts. If the state machine needs random bytes, this function reads them from the system
     /// immediately before sending. So a clone of a virtual machine does not use the same bytes.
     fn flush(&self, state: &mut ClientState<M>, now: Tick, wakers: &mut Vec<Waker>) {
+        state.spare_secrets.clear();
         if state.machine.needs_random() {
             let mut random_bytes = [0; 16];
             let result = self.runtime.entropy(&mut random_bytes);

@@ -1,7 +1,7 @@
 //! Tests of callers that read replies on their own threads, and of forked processes. Each test controls the clock and the connection of the
 //! client.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::future::{Future, ready};
 use std::io;
 use std::pin::{Pin, pin};
@@ -39,6 +39,36 @@ fn caller_with_the_read_permit_receives_its_reply() {
     assert!(matches!(result, Poll::Ready(Ok(_))), "{result:?}");
     // The permit is available again.
     client.acquire_permit();
+}
+
+/// Requests that are sent in one write share a system call for their secrets. No unused secret is kept for a later write.
+#[test]
+fn s5_every_request_has_a_new_secret() {
+    let mut client = TestClient::start();
+    let (mut requests, mut secrets) = (Vec::new(), HashSet::new());
+    for batch_len in 1..=20 {
+        client.advance_clock(Duration::from_micros(1));
+        let sent_before = client.sent().len();
+        for _ in 0..batch_len {
+            let mut request = Box::pin(client.acquire(&requests.len().to_string()));
+            assert!(poll(&mut request.as_mut()).is_pending());
+            requests.push(request);
+        }
+        // The driver yields once before it sends.
+        client.poll_driver();
+        client.poll_driver();
+        let sent = String::from_utf8(client.sent().split_off(sent_before)).unwrap();
+        let now = format!("{:016x}", client.now.load(Ordering::SeqCst));
+        for token in sent.lines().filter(|line| line.starts_with("tn1:")) {
+            let secret = token.rsplit('.').nth(1).unwrap();
+            assert!(
+                secret.starts_with(&now),
+                "{secret} is from an earlier write"
+            );
+            secrets.insert(secret.to_owned());
+        }
+    }
+    assert_eq!(secrets.len(), requests.len());
 }
 
 /// The request waits for a lock that this process already holds, so it has sent no command. The next reply on the connection belongs to
@@ -370,8 +400,13 @@ impl Runtime for ManualRuntime {
         Tick::from_micros(self.now.load(Ordering::SeqCst))
     }
 
+    /// Each secret consists of the time at which it was created, and a serial number.
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()> {
-        bytes.fill(7);
+        static SERIAL: AtomicU64 = AtomicU64::new(0);
+        for secret in bytes.chunks_exact_mut(16) {
+            secret[..8].copy_from_slice(&self.now.load(Ordering::SeqCst).to_be_bytes());
+            secret[8..].copy_from_slice(&SERIAL.fetch_add(1, Ordering::SeqCst).to_be_bytes());
+        }
         Ok(())
     }
 }

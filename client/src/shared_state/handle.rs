@@ -9,7 +9,7 @@ use tenure_core::leases::{EventKind, Request};
 use tenure_core::queries::Query;
 use tenure_core::time::Tick;
 
-use super::{Shared, fill_random};
+use super::{ClientState, Shared, fill_random};
 use crate::error::{Error, Lost};
 use crate::lock_state::{Ended, LockState};
 use crate::machine::Machine;
@@ -19,6 +19,9 @@ use crate::runtime::Runtime;
 use crate::store::{EndAction, PendingQuery, Store};
 use crate::token::OwnerToken;
 use crate::watchers::WaitReason;
+
+/// The maximum number of secrets that are read from the system at once.
+const SECRETS_PER_READ: usize = 16;
 
 /// The store that [`Locks`](crate::Locks) and its guards use. After the last reference to this handle is dropped, the driver ends.
 pub(crate) struct Handle<M: Machine, B: Runtime> {
@@ -40,8 +43,6 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
 
     /// Adds the request to the lease table.
     fn request(&self, options: &LockOptions, lock_state: &Arc<LockState>) -> Result<(), Error> {
-        let mut secret = [0; 16];
-        fill_random(&*self.shared.runtime, &mut secret)?;
         let requested_at_ms = self.shared.runtime.unix_ms();
         self.shared.request(|state, now, _| {
             if state.is_closed || state.driver_ended {
@@ -52,13 +53,25 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
                 timing: state.timing(&options.lease)?,
                 options: options.options,
                 wait: options.wait,
-                secret,
+                secret: self.new_secret(state)?,
                 requested_at_ms,
             };
             let id = state.machine.acquire(now, &request)?;
             state.add_lock(id, lock_state, now);
             Ok(())
         })
+    }
+
+    /// Returns the secret for a request. While requests are collected for one write, one system call provides several secrets.
+    fn new_secret(&self, state: &mut ClientState<M>) -> Result<[u8; 16], Error> {
+        if let Some(secret) = state.spare_secrets.pop() {
+            return Ok(secret);
+        }
+        let mut secrets = [[0; 16]; SECRETS_PER_READ];
+        let count = state.requests_left_to_driver.clamp(1, SECRETS_PER_READ);
+        fill_random(&*self.shared.runtime, secrets[..count].as_flattened_mut())?;
+        state.spare_secrets.extend(&secrets[1..count]);
+        Ok(secrets[0])
     }
 }
 
