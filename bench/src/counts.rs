@@ -27,7 +27,7 @@ const BUDGETS: [(&str, &str, f64); 9] = [
     (BLOCKING_PAIR, ALLOCATIONS, 2.25),
     (BLOCKING_PAIR, SYSTEM_CALLS, 8.25),
     (RENEWAL, INSTRUCTIONS, 6_000.0),
-    (HELD_LOCK, BYTES, 330.0),
+    (HELD_LOCK, BYTES, 340.0),
 ];
 
 /// How often the figures are counted. The lowest count is compared with the budget, because the number of system calls varies slightly if

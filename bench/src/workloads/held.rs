@@ -5,24 +5,19 @@ use std::time::Duration;
 use stats_alloc::Region;
 use tenure_tests::{Server, ServerKind};
 
-use super::{connect_all, row};
+use super::{ROUNDS, connect_all, rate_rows};
 use crate::Outcome;
 use crate::clients::Client;
-use crate::measure::{cost, medians};
+use crate::measure::{OneCore, cost, medians};
 use crate::table::{Row, Unit};
 
 const HELD: usize = 1_000_000;
-const PAIRS: usize = 1_000;
+const PAIRS: usize = 300;
 
 pub(super) fn measure() -> Outcome<Vec<Row>> {
+    let _one_core = OneCore::enter()?;
     let server = Server::start(ServerKind::Redis86, &[])?;
     let mut clients = connect_all(&server)?;
-    let pairs = |clients: &mut [Box<dyn Client>]| {
-        medians(7, clients, |client| {
-            cost(&server, || client.pairs(1, PAIRS).map(|()| PAIRS))
-        })
-    };
-    let empty = pairs(&mut clients)?;
     let [tenure, by_hand, _] = &mut clients[..] else {
         return Err("there are other clients".into());
     };
@@ -32,29 +27,31 @@ pub(super) fn measure() -> Outcome<Vec<Row>> {
         // A raw socket keeps nothing.
         None,
     ];
-    let full = pairs(&mut clients)?;
+    // Clients without locks take turns with the others, so that a change of the machine's speed affects all of them alike.
+    clients.extend(connect_all(&server)?);
+    let costs = medians(ROUNDS, &mut clients, |client| {
+        cost(&server, || client.pairs(1, PAIRS).map(|()| PAIRS))
+    })?;
+    let (full, empty) = costs.split_at(costs.len() / 2);
     // Releasing the locks would take a while, and is not needed, because the server ends.
     std::mem::forget(clients);
-    let factors = full.iter().zip(&empty);
+    let factors = full.iter().zip(empty);
     let factors = factors.map(|(full, empty)| Some(full.client_cpu / empty.client_cpu));
     let subject = "A pair beside 1,000,000 locks";
-    Ok(vec![
-        Row {
-            subject: "1,000,000 held locks",
-            figure: "memory of each",
-            unit: Unit::Bytes,
-            values: bytes,
-        },
-        row(subject, "client CPU", Unit::Seconds, &full, |cost| {
-            cost.client_cpu
-        }),
-        Row {
-            subject,
-            figure: "x with none held",
-            unit: Unit::Factor,
-            values: factors.collect(),
-        },
-    ])
+    let mut rows = vec![Row {
+        subject: "1,000,000 held locks",
+        figure: "memory of each",
+        unit: Unit::Bytes,
+        values: bytes,
+    }];
+    rows.extend(rate_rows(subject, full));
+    rows.push(Row {
+        subject,
+        figure: "x with none held",
+        unit: Unit::Factor,
+        values: factors.collect(),
+    });
+    Ok(rows)
 }
 
 /// Returns how many bytes of heap memory a client needs for each lock, once it has held the lock for a moment.

@@ -25,10 +25,14 @@ const WORKLOADS: [(&str, Workload); 5] = [
     ("held", held::measure),
 ];
 
+/// How often each client is measured. The speed of a shared machine changes within seconds, so many short rounds compare the clients better
+/// than a few long ones.
+const ROUNDS: usize = 101;
+
 const NOTES: &str = "\
 All values are medians, and CPU times are those of one operation. By hand: SET NX PX, DELEX and a renewing script on the
 `redis` crate; while a lock is taken it retries every 100 ms. Raw socket: prepared commands, in as few writes as possible.
-Pairs one after another, and hand-overs: clients and server share one core.";
+Pairs one after another, also beside held locks, and hand-overs: clients and server share one core.";
 
 /// Runs the workloads with these names, or all, and draws a chart of them if `--chart` is among the names.
 pub(crate) fn run(arguments: &[&str]) -> Outcome<()> {
@@ -58,14 +62,14 @@ pub(crate) fn run(arguments: &[&str]) -> Outcome<()> {
 /// Measures one acquire and release after another.
 fn pairs() -> Outcome<Vec<Row>> {
     let _one_core = OneCore::enter()?;
-    let mut rows = repeated(PAIR, "One pair after another", 3_000)?;
-    rows.extend(repeated(BLOCKING_PAIR, "The same without tokio", 3_000)?);
+    let mut rows = repeated(PAIR, "One pair after another", 300)?;
+    rows.extend(repeated(BLOCKING_PAIR, "The same without tokio", 300)?);
     Ok(rows)
 }
 
 /// Measures acquire and release in many tasks that share one client.
 fn tasks() -> Outcome<Vec<Row>> {
-    repeated(PAIR_OF_TASKS, "Pairs of 64 tasks", 40_000)
+    repeated(PAIR_OF_TASKS, "Pairs of 64 tasks", 6_400)
 }
 
 fn repeated(operation: &str, subject: &'static str, times: usize) -> Outcome<Vec<Row>> {
@@ -73,7 +77,7 @@ fn repeated(operation: &str, subject: &'static str, times: usize) -> Outcome<Vec
     let address = server.addr().to_string();
     let clients = ClientKind::ALL.map(|kind| prepare(kind.name(), operation, &address));
     let mut clients = clients.into_iter().collect::<Outcome<Vec<_>>>()?;
-    let costs = medians(7, &mut clients, |repeat| {
+    let costs = medians(ROUNDS, &mut clients, |repeat| {
         cost(&server, || repeat(times).map(|()| times))
     })?;
     Ok(rate_rows(subject, &costs))
