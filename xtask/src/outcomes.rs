@@ -136,7 +136,7 @@ impl Table {
     pub fn render(&self) -> String {
         let mut page = String::from(
             "# Outcomes\n\n\
-             This page lists what can happen to a lock. Each row says what the caller gets, and what is left on the \
+             With this page, you can look up what can happen to a lock. Each row says what the caller gets, and what is left on the \
              server.\n\n\
              The column *wait* is about a request that is allowed to wait for its lock:\n\n\
              - *within wait*: the request tries again until its wait is over.\n\

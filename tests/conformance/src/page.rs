@@ -9,6 +9,8 @@ const HEAD: &str = "\
 
 <!-- made by `cargo run -p tenure-conformance --bin runtimes` -->
 
+With this page, you can look up which tests run on your runtime and store.
+
 Every runtime gives the same guarantees on every store. The scenarios in `tests/conformance/src/scenarios` test this. Each scenario is
 written once, and runs on every runtime and on every store that has what the scenario needs.
 
