@@ -4,20 +4,20 @@ use tenure_tests::Server;
 
 use crate::measure::{cost, medians};
 use crate::operations::prepare;
-use crate::{Outcome, valgrind};
+use crate::{BenchResult, valgrind};
 
 const ROUNDS: usize = 41;
 const TIMES: usize = 200;
 
 /// Prints the cost of each contender in a group. The second name is the contender with which the first one is compared.
-pub(crate) fn print(group: &str, contenders: &[(&str, &str)], server: &Server) -> Outcome<()> {
+pub(crate) fn print(group: &str, contenders: &[(&str, &str)], server: &Server) -> BenchResult<()> {
     let address = server.addr().to_string();
     let names = || contenders.iter().map(|(name, _)| name);
     let instructions = names().map(|name| valgrind::instructions(group, name, &address));
-    let instructions = instructions.collect::<Outcome<Vec<f64>>>()?;
+    let instructions = instructions.collect::<BenchResult<Vec<f64>>>()?;
     // The clients connect only now, because a client that holds a lock must not be idle for long.
     let repeats = names().map(|name| prepare(group, name, &address));
-    let mut repeats = repeats.collect::<Outcome<Vec<_>>>()?;
+    let mut repeats = repeats.collect::<BenchResult<Vec<_>>>()?;
     let costs = medians(ROUNDS, &mut repeats, |repeat| {
         cost(server, || repeat(TIMES).map(|()| TIMES))
     })?;

@@ -1,12 +1,12 @@
 //! Counts what single operations cost, and checks the figures of Tenure against their budgets.
 
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 use crate::clients::ClientKind;
 use crate::operations::{BLOCKING_PAIR, PAIR, PAIR_OF_TASKS, RENEWAL};
-use crate::table::{self, Row, Unit};
+use crate::table::{self, FigureRow, Unit};
 use crate::workloads::bytes_per_lock;
-use crate::{Outcome, valgrind};
+use crate::{BenchResult, valgrind};
 
 const INSTRUCTIONS: &str = "user instructions";
 const ALLOCATIONS: &str = "allocations";
@@ -35,12 +35,12 @@ const BUDGETS: [(&str, &str, f64); 9] = [
 const ROUNDS: usize = 3;
 
 /// Prints the figures of Tenure and of a client written by hand.
-pub(crate) fn print() -> Outcome<()> {
-    let server = Server::start(ServerKind::Redis86, &[])?;
+pub(crate) fn print() -> BenchResult<()> {
+    let server = Server::start(ServerVersion::Redis86, &[])?;
     let clients = [ClientKind::Tenure, ClientKind::ByHand];
     let [tenure, by_hand] = clients.map(|kind| figures(kind, &server));
     let rows = tenure?.into_iter().zip(by_hand?);
-    let rows = rows.map(|((subject, figure, tenure), (.., by_hand))| Row {
+    let rows = rows.map(|((subject, figure, tenure), (.., by_hand))| FigureRow {
         subject,
         figure,
         unit: Unit::Number,
@@ -52,8 +52,8 @@ pub(crate) fn print() -> Outcome<()> {
 }
 
 /// Fails if a figure of Tenure is over its budget.
-pub(crate) fn check() -> Outcome<()> {
-    let server = Server::start(ServerKind::Redis86, &[])?;
+pub(crate) fn check() -> BenchResult<()> {
+    let server = Server::start(ServerVersion::Redis86, &[])?;
     let mut lowest = figures(ClientKind::Tenure, &server)?;
     for _ in 1..ROUNDS {
         let counted_again = figures(ClientKind::Tenure, &server)?;
@@ -85,7 +85,10 @@ pub(crate) fn check() -> Outcome<()> {
 }
 
 /// Counts all operations of a client.
-fn figures(kind: ClientKind, server: &Server) -> Outcome<Vec<(&'static str, &'static str, f64)>> {
+fn figures(
+    kind: ClientKind,
+    server: &Server,
+) -> BenchResult<Vec<(&'static str, &'static str, f64)>> {
     let address = server.addr().to_string();
     let mut figures = Vec::new();
     for operation in [PAIR, PAIR_OF_TASKS, BLOCKING_PAIR, RENEWAL] {

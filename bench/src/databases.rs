@@ -8,13 +8,13 @@ mod postgres_server;
 
 use std::time::{Duration, Instant};
 
-use xtask::servers::ServerKind;
+use xtask::servers::ServerVersion;
 
-use crate::Outcome;
-use crate::clients::mysql::MySql;
-use crate::clients::postgres::Postgres;
+use crate::BenchResult;
+use crate::clients::mysql::MySqlClient;
+use crate::clients::postgres::PostgresClient;
 use crate::clients::tenure::Tenure;
-use crate::clients::{Client, DatabaseClient};
+use crate::clients::{DatabaseClient, WorkloadClient};
 use crate::measure::{OneCore, in_turns, median};
 use crate::operations::Repeat;
 use crate::table::Unit;
@@ -25,7 +25,7 @@ const ROUNDS: usize = 15;
 const PAIRS: usize = 50;
 const HELD: usize = 1_000;
 
-pub(crate) fn compare() -> Outcome<()> {
+pub(crate) fn compare() -> BenchResult<()> {
     println!("medians, each in its turn, client and server on one core\n");
     println!("| server | what | Tenure | beside | | x |");
     println!("|---|---|--:|---|--:|--:|");
@@ -34,29 +34,29 @@ pub(crate) fn compare() -> Outcome<()> {
         let settings = ["fsync=on", &format!("synchronous_commit={setting}")];
         let server = postgres_server::Server::start(&settings);
         let url = server.database().url();
-        measure::<Postgres>(&format!("PostgreSQL, {durability}"), &url)?;
+        measure::<PostgresClient>(&format!("PostgreSQL, {durability}"), &url)?;
     }
-    for kind in ServerKind::SQL {
+    for kind in ServerVersion::SQL {
         for (durability, flush) in [("durable", 1), ("not durable", 2)] {
             let options = mysql_options(kind, flush);
             let server = mysql_server::Server::start_with(kind, options);
             let name = match kind {
-                ServerKind::MariaDb => "MariaDB",
+                ServerVersion::MariaDb => "MariaDB",
                 _ => "MySQL",
             };
-            measure::<MySql>(&format!("{name}, {durability}"), &server.url())?;
+            measure::<MySqlClient>(&format!("{name}, {durability}"), &server.url())?;
         }
     }
     Ok(())
 }
 
 /// By default, MySQL has a binary log and MariaDB has none.
-fn mysql_options(kind: ServerKind, flush: usize) -> Vec<String> {
+fn mysql_options(kind: ServerVersion, flush: usize) -> Vec<String> {
     let mut options = vec![
         "--skip-networking".to_owned(),
         format!("--innodb-flush-log-at-trx-commit={flush}"),
     ];
-    if kind == ServerKind::MySql {
+    if kind == ServerVersion::MySql {
         options.push("--log-bin=binlog".to_owned());
         options.push(format!("--sync-binlog={}", flush % 2));
     }
@@ -64,7 +64,7 @@ fn mysql_options(kind: ServerKind, flush: usize) -> Vec<String> {
 }
 
 /// Measures a server, and prints a line for each comparison.
-fn measure<C: DatabaseClient>(server: &str, url: &str) -> Outcome<()> {
+fn measure<C: DatabaseClient>(server: &str, url: &str) -> BenchResult<()> {
     let print = |what: &str, beside: &str, tenure: f64, other: f64| {
         let (shown, other_shown) = (Unit::Seconds.show(tenure), Unit::Seconds.show(other));
         let times = tenure / other;
@@ -100,7 +100,7 @@ fn measure<C: DatabaseClient>(server: &str, url: &str) -> Outcome<()> {
     let [ours, theirs] = [0, 1].map(|at| median(hand_overs[at].concat().into_iter()));
     print("hand-over", "a session lock by hand", ours, theirs);
 
-    let mut clients: [Box<dyn Client>; 2] =
+    let mut clients: [Box<dyn WorkloadClient>; 2] =
         [Box::new(Tenure::open(url)?), Box::new(C::connect(url)?)];
     for client in &mut clients {
         client.hold(HELD)?;
@@ -112,7 +112,7 @@ fn measure<C: DatabaseClient>(server: &str, url: &str) -> Outcome<()> {
 }
 
 /// Returns how many seconds one operation takes. `work` performs `times` operations.
-fn timed(times: usize, work: impl FnOnce() -> Outcome<()>) -> Outcome<f64> {
+fn timed(times: usize, work: impl FnOnce() -> BenchResult<()>) -> BenchResult<f64> {
     let began = Instant::now();
     work()?;
     Ok(began.elapsed().as_secs_f64() / times as f64)

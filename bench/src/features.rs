@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tenure_client::LockOptions;
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 use crate::clients::runtime;
 use crate::measure::OneCore;
 use crate::operations::Repeat;
-use crate::{Outcome, compare};
+use crate::{BenchResult, compare};
 
 pub(crate) const GROUP: &str = "features";
 
@@ -29,7 +29,7 @@ const CONTENDERS: &[(&str, &str)] = &[
 /// How many others hold the lock in `beside-10000-holders`.
 const HOLDERS: usize = 10_000;
 
-pub(crate) fn compare(kind: ServerKind) -> Outcome<()> {
+pub(crate) fn compare(kind: ServerVersion) -> BenchResult<()> {
     let _one_core = OneCore::enter()?;
     let primary = Server::start(kind, &[])?;
     let _replica = primary.start_replica()?;
@@ -38,7 +38,7 @@ pub(crate) fn compare(kind: ServerKind) -> Outcome<()> {
 }
 
 /// An acquire and release with these options, or a renewal of a held lock.
-pub(crate) fn prepare(who: &str, address: &str) -> Outcome<Repeat> {
+pub(crate) fn prepare(who: &str, address: &str) -> BenchResult<Repeat> {
     let plain = LockOptions::new();
     let (options, renews) = match who {
         "plain" => (plain, false),

@@ -18,9 +18,9 @@ mod workloads;
 
 use std::process::ExitCode;
 
-use tenure_tests::{Failure, ServerKind};
+use tenure_tests::{Failure, ServerVersion};
 
-type Outcome<T> = Result<T, Failure>;
+type BenchResult<T> = Result<T, Failure>;
 
 const USAGE: &str = "\
 usage: tenure-bench [COMMAND]
@@ -64,9 +64,9 @@ fn main() -> ExitCode {
 }
 
 /// Runs a comparison on the newest Redis and the newest Valkey, if the tests run on them.
-fn on_the_newest(compare: impl FnMut(ServerKind) -> Outcome<()>) -> Outcome<()> {
-    let selected = ServerKind::selected();
-    [ServerKind::Redis86, ServerKind::Valkey91]
+fn on_the_newest(compare: impl FnMut(ServerVersion) -> BenchResult<()>) -> BenchResult<()> {
+    let selected = ServerVersion::selected();
+    [ServerVersion::Redis86, ServerVersion::Valkey91]
         .into_iter()
         .filter(|kind| selected.contains(kind))
         .try_for_each(compare)

@@ -8,7 +8,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 use tenure_tests::Server;
 
-use crate::Outcome;
+use crate::BenchResult;
 
 /// The seconds that one operation takes.
 #[derive(Clone, Copy)]
@@ -19,7 +19,10 @@ pub(crate) struct Cost {
 }
 
 /// Measures `work`, which returns how many operations it has performed.
-pub(crate) fn cost(server: &Server, work: impl FnOnce() -> Outcome<usize>) -> Outcome<Cost> {
+pub(crate) fn cost(
+    server: &Server,
+    work: impl FnOnce() -> BenchResult<usize>,
+) -> BenchResult<Cost> {
     let (client_before, server_before) = (own_cpu(), server_cpu(server)?);
     let began = Instant::now();
     let operations = work()? as f64;
@@ -34,8 +37,8 @@ pub(crate) fn cost(server: &Server, work: impl FnOnce() -> Outcome<usize>) -> Ou
 pub(crate) fn medians<T>(
     rounds: usize,
     contenders: &mut [T],
-    measure: impl FnMut(&mut T) -> Outcome<Cost>,
-) -> Outcome<Vec<Cost>> {
+    measure: impl FnMut(&mut T) -> BenchResult<Cost>,
+) -> BenchResult<Vec<Cost>> {
     let costs = in_turns(rounds, contenders, measure)?;
     let medians = costs.iter().map(|costs| Cost {
         elapsed: median(costs.iter().map(|cost| cost.elapsed)),
@@ -49,8 +52,8 @@ pub(crate) fn medians<T>(
 pub(crate) fn in_turns<T, M: Clone>(
     rounds: usize,
     contenders: &mut [T],
-    mut measure: impl FnMut(&mut T) -> Outcome<M>,
-) -> Outcome<Vec<Vec<M>>> {
+    mut measure: impl FnMut(&mut T) -> BenchResult<M>,
+) -> BenchResult<Vec<Vec<M>>> {
     let mut measured = vec![Vec::new(); contenders.len()];
     for _ in 0..rounds {
         for (contender, measured) in contenders.iter_mut().zip(&mut measured) {
@@ -73,7 +76,7 @@ fn own_cpu() -> f64 {
 }
 
 /// The CPU time of all threads of the server, in seconds.
-fn server_cpu(server: &Server) -> Outcome<f64> {
+fn server_cpu(server: &Server) -> BenchResult<f64> {
     let pid = server.pid().ok_or("the server has ended")?;
     let mut nanoseconds = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {

@@ -1,11 +1,11 @@
 //! Operations that can be repeated any number of times, to be timed or counted.
 
-use crate::Outcome;
+use crate::BenchResult;
 use crate::clients::{ClientKind, blocking};
 use crate::{features, web};
 
 /// Performs an operation the given number of times.
-pub(crate) type Repeat = Box<dyn FnMut(usize) -> Outcome<()>>;
+pub(crate) type Repeat = Box<dyn FnMut(usize) -> BenchResult<()>>;
 
 /// The number of tasks that use one client at the same time.
 pub(crate) const TASKS: usize = 64;
@@ -20,7 +20,7 @@ pub(crate) const BLOCKING_PAIR: &str = "pair, blocking";
 pub(crate) const RENEWAL: &str = "renewal";
 
 /// Prepares an operation with a connected client. `who` is the name of a client, or the group `features` or `web`.
-pub(crate) fn prepare(who: &str, operation: &str, address: &str) -> Outcome<Repeat> {
+pub(crate) fn prepare(who: &str, operation: &str, address: &str) -> BenchResult<Repeat> {
     match who {
         features::GROUP => features::prepare(operation, address),
         web::GROUP => web::prepare(operation, address),
@@ -31,7 +31,7 @@ pub(crate) fn prepare(who: &str, operation: &str, address: &str) -> Outcome<Repe
     }
 }
 
-fn of_client(kind: ClientKind, operation: &str, address: &str) -> Outcome<Repeat> {
+fn of_client(kind: ClientKind, operation: &str, address: &str) -> BenchResult<Repeat> {
     if operation == BLOCKING_PAIR {
         return match kind {
             ClientKind::Tenure => blocking::tenure(address),

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tenure_tests::process::Folder;
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
-use crate::Outcome;
+use crate::BenchResult;
 use crate::measure::{Cost, cost, medians};
 
 const ROUNDS: usize = 300;
 
-pub(crate) fn compare(kind: ServerKind) -> Outcome<()> {
+pub(crate) fn compare(kind: ServerVersion) -> BenchResult<()> {
     let tenure = find_tenure()?;
     let folder = Folder::new()?;
     let server = Server::start(kind, &[])?;
@@ -52,7 +52,7 @@ pub(crate) fn compare(kind: ServerKind) -> Outcome<()> {
 }
 
 /// Returns the path of `tenure`, which must be in the same folder as this program.
-fn find_tenure() -> Outcome<PathBuf> {
+fn find_tenure() -> BenchResult<PathBuf> {
     let me = std::env::current_exe()?;
     let tenure = me.parent().unwrap_or(Path::new(".")).join("tenure");
     match tenure.exists() {

@@ -3,7 +3,7 @@
 use crate::clients::ClientKind;
 
 /// One figure of several clients, with Tenure first. The value is `None` for a client without this figure.
-pub(crate) struct Row {
+pub(crate) struct FigureRow {
     pub(crate) subject: &'static str,
     pub(crate) figure: &'static str,
     pub(crate) unit: Unit,
@@ -78,7 +78,7 @@ pub(crate) fn print_header(clients: &[ClientKind]) {
 }
 
 /// Prints rows. A subject that several of them share is printed once.
-pub(crate) fn print(rows: &[Row]) {
+pub(crate) fn print(rows: &[FigureRow]) {
     let mut subject_before = "";
     for row in rows {
         let shown = |value: Option<String>| value.unwrap_or_else(|| "–".to_owned());
@@ -105,7 +105,7 @@ fn print_line(subject: &str, figure: &str, cells: impl Iterator<Item = String>) 
     println!();
 }
 
-impl Row {
+impl FigureRow {
     /// Returns how many times better the value of Tenure is than `other`.
     fn better_than(&self, other: Option<f64>) -> Option<f64> {
         let (tenure, other) = (self.values[0]?, other?);

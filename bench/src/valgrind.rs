@@ -7,7 +7,7 @@ use std::process::Command;
 
 use stats_alloc::Region;
 
-use crate::Outcome;
+use crate::BenchResult;
 use crate::operations::prepare;
 
 /// The lengths of both runs, in operations. Both are multiples of the number of tasks.
@@ -18,14 +18,14 @@ const LONG: usize = 1_600;
 pub(crate) const REPEAT: &str = "repeat";
 
 /// What one operation costs.
-pub(crate) struct Counts {
+pub(crate) struct OperationCost {
     pub(crate) instructions: f64,
     pub(crate) allocations: f64,
     pub(crate) bytes: f64,
     pub(crate) system_calls: f64,
 }
 
-pub(crate) fn count(who: &str, operation: &str, address: &str) -> Outcome<Counts> {
+pub(crate) fn count(who: &str, operation: &str, address: &str) -> BenchResult<OperationCost> {
     let allocator = |what| {
         per_operation(|times| {
             let output = run(&[], who, operation, times, address)?.0;
@@ -40,7 +40,7 @@ pub(crate) fn count(who: &str, operation: &str, address: &str) -> Outcome<Counts
         let is_call = |line: &&str| line.contains(" sys_") && !line.contains("sys_clock_gettime");
         Ok(log.lines().filter(is_call).count() as f64)
     });
-    Ok(Counts {
+    Ok(OperationCost {
         instructions: instructions(who, operation, address)?,
         allocations: allocator("allocations")?,
         bytes: allocator("bytes")?,
@@ -49,7 +49,7 @@ pub(crate) fn count(who: &str, operation: &str, address: &str) -> Outcome<Counts
 }
 
 /// Returns the number of user instructions of one operation.
-pub(crate) fn instructions(who: &str, operation: &str, address: &str) -> Outcome<f64> {
+pub(crate) fn instructions(who: &str, operation: &str, address: &str) -> BenchResult<f64> {
     per_operation(|times| {
         let valgrind = [
             "valgrind",
@@ -66,7 +66,7 @@ pub(crate) fn instructions(who: &str, operation: &str, address: &str) -> Outcome
     })
 }
 
-fn per_operation(count: impl Fn(usize) -> Outcome<f64>) -> Outcome<f64> {
+fn per_operation(count: impl Fn(usize) -> BenchResult<f64>) -> BenchResult<f64> {
     Ok((count(LONG)? - count(SHORT)?) / (LONG - SHORT) as f64)
 }
 
@@ -77,7 +77,7 @@ fn run(
     operation: &str,
     times: usize,
     address: &str,
-) -> Outcome<(String, String)> {
+) -> BenchResult<(String, String)> {
     let program = std::env::current_exe()?.display().to_string();
     let times = times.to_string();
     let command_line = [&program, REPEAT, who, operation, &times, address];
@@ -97,7 +97,7 @@ fn run(
 }
 
 /// Repeats an operation, and prints its allocations. This runs in the separate process.
-pub(crate) fn repeat(who: &str, operation: &str, times: &str, address: &str) -> Outcome<()> {
+pub(crate) fn repeat(who: &str, operation: &str, times: &str, address: &str) -> BenchResult<()> {
     let times = times.parse()?;
     let region = Region::new(crate::ALLOCATOR);
     prepare(who, operation, address)?(times)?;

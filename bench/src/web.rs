@@ -7,13 +7,13 @@ use axum::http::{Request, StatusCode};
 use axum::routing::post;
 use redis::aio::MultiplexedConnection;
 use tenure_http::LockLayer;
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 use tower::ServiceExt as _;
 
 use crate::clients::{by_hand, runtime};
 use crate::measure::OneCore;
 use crate::operations::Repeat;
-use crate::{Outcome, compare};
+use crate::{BenchResult, compare};
 
 pub(crate) const GROUP: &str = "web";
 
@@ -24,15 +24,15 @@ const CONTENDERS: &[(&str, &str)] = &[
     ("locked", "locked-by-hand"),
 ];
 
-pub(crate) fn compare() -> Outcome<()> {
+pub(crate) fn compare() -> BenchResult<()> {
     let _one_core = OneCore::enter()?;
-    let server = Server::start(ServerKind::Redis86, &[])?;
+    let server = Server::start(ServerVersion::Redis86, &[])?;
     println!("a request through a router of axum, locks on redis-8.6");
     compare::print(GROUP, CONTENDERS, &server)
 }
 
 /// Prepares requests to a route.
-pub(crate) fn prepare(who: &str, address: &str) -> Outcome<Repeat> {
+pub(crate) fn prepare(who: &str, address: &str) -> BenchResult<Repeat> {
     let runtime = runtime()?;
     let url = format!("redis://{address}");
     let router = Router::new().route("/free/{id}", post(pay));

@@ -11,10 +11,10 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use crate::args::{StoreArgs, parse_duration};
-use crate::exit::{self, Failure};
+use crate::exit::{self, ExitError};
 use crate::interrupt::on_interrupt;
 use crate::print::{print, print_json};
-use crate::store::Store;
+use crate::store::SelectedStore;
 use histogram::Histogram;
 use measure::{acquire_and_release, hand_over, scheduling_delays};
 
@@ -57,8 +57,8 @@ struct Measurement {
     elapsed: Duration,
 }
 
-pub(crate) fn bench(args: &BenchArgs) -> Result<u8, Failure> {
-    let store = Store::find(&args.store)?;
+pub(crate) fn bench(args: &BenchArgs) -> Result<u8, ExitError> {
+    let store = SelectedStore::find(&args.store)?;
     store.connect()?;
     let stop = Arc::new(AtomicBool::new(false));
     let stop_on_interrupt = Arc::clone(&stop);

@@ -3,7 +3,7 @@
 use clap_complete::Shell;
 
 use crate::args::Args;
-use crate::exit::{self, Failure};
+use crate::exit::{self, ExitError};
 use crate::print::print;
 
 /// Print the completions for a shell
@@ -16,7 +16,7 @@ pub(crate) struct CompletionsArgs {
     shell: Shell,
 }
 
-pub(crate) fn completions(args: &CompletionsArgs) -> Result<u8, Failure> {
+pub(crate) fn completions(args: &CompletionsArgs) -> Result<u8, ExitError> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Args::definition(), "tenure", &mut script);
     let script = String::from_utf8_lossy(&script).into_owned();

@@ -5,12 +5,12 @@ mod probes;
 mod server;
 
 use serde_json::{Value, json};
-use tenure::{ConnectionFault, Error, Failure as ClientFailure, Reason};
+use tenure::{ConnectionFault, Error, Failure, Reason};
 
 use crate::args::StoreArgs;
-use crate::exit::{self, Failure};
+use crate::exit::{self, ExitError};
 use crate::print::{Color, Style, print, print_json};
-use crate::store::Store;
+use crate::store::SelectedStore;
 use server::CheckedStore;
 
 /// Check whether a store is fit for locks, and suggest fixes
@@ -60,8 +60,8 @@ enum CheckStatus {
     Fail,
 }
 
-pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, Failure> {
-    let store = Store::find(&args.store)?;
+pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
+    let store = SelectedStore::find(&args.store)?;
     let (checks, is_connected) = match CheckedStore::connect(&store) {
         Ok(store) => (store.run_checks(), true),
         Err(error) => (vec![failed_connection(&error)], false),
@@ -113,7 +113,7 @@ fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
         return None;
     };
     let Reason::Failure {
-        failure: ClientFailure::Connection(ConnectionFault::Store(_)),
+        failure: Failure::Connection(ConnectionFault::Store(_)),
         text: Some(text),
     } = reason
     else {

@@ -47,7 +47,7 @@ pub(crate) enum Ending {
 
 /// An error with its exit status.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct ExitError {
     pub(crate) status: u8,
     /// The `reason` in the `exit` event.
     pub(crate) reason: &'static str,
@@ -106,23 +106,23 @@ fn die_of_signal(signal: i32) {
     let _ = emulate_default_handler(signal);
 }
 
-impl Failure {
-    pub(crate) fn new(status: u8, reason: &'static str, text: impl Into<String>) -> Failure {
+impl ExitError {
+    pub(crate) fn new(status: u8, reason: &'static str, text: impl Into<String>) -> ExitError {
         let text = text.into();
-        Failure {
+        ExitError {
             status,
             reason,
             text,
         }
     }
 
-    pub(crate) fn usage(text: impl Into<String>) -> Failure {
-        Failure::new(USAGE, "usage", text)
+    pub(crate) fn usage(text: impl Into<String>) -> ExitError {
+        ExitError::new(USAGE, "usage", text)
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Error> for ExitError {
+    fn from(error: Error) -> ExitError {
         let (status, reason) = match &error {
             Error::TimedOut { .. } => (REFUSED, "refused"),
             Error::Denied(_) => (DENIED, "denied"),
@@ -135,11 +135,11 @@ impl From<Error> for Failure {
             Error::Lost(_) => (LOST, "lost"),
             _ => (BUG, "bug"),
         };
-        Failure::new(status, reason, error.to_string())
+        ExitError::new(status, reason, error.to_string())
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for ExitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }

@@ -6,13 +6,13 @@ use std::thread;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::exit::{Failure, OS_ERROR};
+use crate::exit::{ExitError, OS_ERROR};
 
 /// Calls `handler` on a separate thread each time this process receives INT or TERM.
 ///
 /// # Errors
 /// Fails if the system cannot start a thread.
-pub(crate) fn on_interrupt(mut handler: impl FnMut() + Send + 'static) -> Result<(), Failure> {
+pub(crate) fn on_interrupt(mut handler: impl FnMut() + Send + 'static) -> Result<(), ExitError> {
     let result = (|| {
         let mut signals = Signals::new([SIGINT, SIGTERM])?;
         let thread = thread::Builder::new().name("tenure-signals".to_owned());
@@ -20,6 +20,6 @@ pub(crate) fn on_interrupt(mut handler: impl FnMut() + Send + 'static) -> Result
     })();
     result.map(drop).map_err(|error: io::Error| {
         let text = format!("cannot start a thread: {error}");
-        Failure::new(OS_ERROR, "no-process", text)
+        ExitError::new(OS_ERROR, "no-process", text)
     })
 }

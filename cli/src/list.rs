@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use tenure::Listed;
 
 use crate::args::StoreArgs;
-use crate::exit::{self, Failure};
-use crate::lock_status::{HEADINGS, LockStatus, State};
-use crate::print::{Color, Style, Table, print, print_json};
-use crate::store::Store;
+use crate::exit::{self, ExitError};
+use crate::lock_status::{Availability, HEADINGS, LockStatus};
+use crate::print::{Color, Style, TextTable, print, print_json};
+use crate::store::SelectedStore;
 
 /// List the locks that are held, and their holders
 #[derive(Debug, clap::Args)]
@@ -44,8 +44,8 @@ pub(crate) struct ListArgs {
     color: Color,
 }
 
-pub(crate) fn list(args: &ListArgs) -> Result<u8, Failure> {
-    let locks = Store::find(&args.store)?.connect()?;
+pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
+    let locks = SelectedStore::find(&args.store)?.connect()?;
     let listed = locks.list_up_to(args.limit, args.prefix.as_bytes())?;
     if args.json {
         let locks_json = statuses(&listed).map(|status| Value::Object(status.json()));
@@ -68,7 +68,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<u8, Failure> {
 
 /// Returns a table of locks and their holders, or an empty string if no lock is held. If `max_width` is set, longer lines are cut.
 pub(crate) fn table(listed: &Listed, colored: bool, max_width: Option<usize>) -> String {
-    let mut table = Table::default();
+    let mut table = TextTable::default();
     if !listed.names.is_empty() {
         table.add_row(Style::Strong, HEADINGS);
     }
@@ -78,7 +78,7 @@ pub(crate) fn table(listed: &Listed, colored: bool, max_width: Option<usize>) ->
             .is_some_and(|inspection| !inspection.warnings.is_empty());
         let style = match status.state() {
             _ if has_warnings => Style::Warning,
-            State::ReleasedEarly => Style::Faint,
+            Availability::ReleasedEarly => Style::Faint,
             _ => Style::Plain,
         };
         table.add_row(style, status.table_row());

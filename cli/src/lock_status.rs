@@ -22,7 +22,7 @@ pub(crate) const HEADINGS: [&str; 6] = ["NAME", "HOLDER", "HELD FOR", "EXPIRES I
 
 /// Whether a lock is free or taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum Availability {
     Free,
     Held,
     /// The lock was released early, and stays taken until its minimum hold time ends.
@@ -30,11 +30,11 @@ pub(crate) enum State {
 }
 
 impl LockStatus<'_> {
-    pub(crate) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> Availability {
         match self.inspection {
-            None => State::Free,
-            Some(inspection) if inspection.released_early => State::ReleasedEarly,
-            Some(_) => State::Held,
+            None => Availability::Free,
+            Some(inspection) if inspection.released_early => Availability::ReleasedEarly,
+            Some(_) => Availability::Held,
         }
     }
 
@@ -55,7 +55,7 @@ impl LockStatus<'_> {
         };
         let holder = format!("{}{suffix}", readable_label(inspection.label.as_deref()));
         match self.state() {
-            State::ReleasedEarly => {
+            Availability::ReleasedEarly => {
                 add_line(
                     "State:",
                     "released, but stays taken until its minimum hold time ends",
@@ -106,7 +106,7 @@ impl LockStatus<'_> {
         if self.is_inherited() {
             notes.push("(this is you)");
         }
-        if self.state() == State::ReleasedEarly {
+        if self.state() == Availability::ReleasedEarly {
             notes.push("released");
         }
         let warnings = inspection.map_or(&[][..], |inspection| &inspection.warnings);
@@ -132,7 +132,7 @@ impl LockStatus<'_> {
         let mut json = Map::new();
         json.insert("name".into(), String::from_utf8_lossy(self.name).into());
         json.insert("state".into(), self.state().name().into());
-        json.insert("held".into(), (self.state() == State::Held).into());
+        json.insert("held".into(), (self.state() == Availability::Held).into());
         let Some(inspection) = self.inspection else {
             return json;
         };
@@ -164,13 +164,13 @@ impl LockStatus<'_> {
     }
 }
 
-impl State {
+impl Availability {
     /// Returns the name of the state in the output.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            State::Free => "free",
-            State::Held => "held",
-            State::ReleasedEarly => "cooling",
+            Availability::Free => "free",
+            Availability::Held => "held",
+            Availability::ReleasedEarly => "cooling",
         }
     }
 }

@@ -32,8 +32,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use args::{Args, StoreArgs, Subcommand};
 use clap::error::ErrorKind;
-use exit::{Ending, Failure};
-use store::Store;
+use exit::{Ending, ExitError};
+use store::SelectedStore;
 
 fn main() {
     run::guard_process::run_if_requested();
@@ -64,7 +64,10 @@ fn run_subcommand() -> Ending {
             // If this text cannot be printed, a message about the problem could probably not be printed either. So ignore the result.
             let _ = error.print();
             if error.kind() == ErrorKind::DisplayHelp && StoreArgs::has_store_option(&arguments) {
-                let _ = print::print(&format!("Store in use: {}\n", Store::describe_in_use()));
+                let _ = print::print(&format!(
+                    "Store in use: {}\n",
+                    SelectedStore::describe_in_use()
+                ));
             }
             match error.use_stderr() {
                 true => Ending::Status(exit::USAGE),
@@ -75,7 +78,7 @@ fn run_subcommand() -> Ending {
 }
 
 /// Returns the exit status for the result of a subcommand. Prints the error if the subcommand has failed.
-fn report_result(result: Result<u8, Failure>) -> Ending {
+fn report_result(result: Result<u8, ExitError>) -> Ending {
     Ending::Status(result.unwrap_or_else(|failure| {
         eprintln!("tenure: {failure}");
         failure.status

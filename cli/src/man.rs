@@ -6,7 +6,7 @@ use clap_mangen::Man;
 use clap_mangen::roff::{Inline, Roff, bold, roman};
 
 use crate::args::Args;
-use crate::exit::{self, Failure};
+use crate::exit::{self, ExitError};
 use crate::print::print;
 
 /// Print the manual page
@@ -20,10 +20,10 @@ pub(crate) struct ManArgs {
 }
 
 /// A term and its explanation.
-type Entry = (&'static str, &'static str);
+type Definition = (&'static str, &'static str);
 
 /// The exit statuses of `tenure run`.
-const EXIT_STATUSES: [Entry; 12] = [
+const EXIT_STATUSES: [Definition; 12] = [
     (
         "64",
         "Usage error: an option, URL, duration or name is not valid.",
@@ -62,7 +62,7 @@ const EXIT_STATUSES: [Entry; 12] = [
     ),
 ];
 
-const ENVIRONMENT: [Entry; 5] = [
+const ENVIRONMENT: [Definition; 5] = [
     ("TENURE_STORE", "URL of the store, unless --store is given."),
     (
         "TENURE_STORE_FILE",
@@ -83,7 +83,7 @@ const ENVIRONMENT: [Entry; 5] = [
 ];
 
 /// The environment variables that `tenure run` sets for the command.
-const COMMAND_ENVIRONMENT: [Entry; 5] = [
+const COMMAND_ENVIRONMENT: [Definition; 5] = [
     ("TENURE_NAME", "Set for the command: the name of the lock."),
     (
         "TENURE_LEASE_MS",
@@ -103,7 +103,7 @@ const COMMAND_ENVIRONMENT: [Entry; 5] = [
     ),
 ];
 
-const FILES: [Entry; 2] = [
+const FILES: [Definition; 2] = [
     (
         "/etc/tenure/store",
         "The URL of the store for the whole machine, on one line. Lines that start with # are comments.",
@@ -114,7 +114,7 @@ const FILES: [Entry; 2] = [
     ),
 ];
 
-const EXAMPLES: [Entry; 4] = [
+const EXAMPLES: [Definition; 4] = [
     (
         "tenure run backup -- ./backup.sh",
         "Runs a script, unless it is already running.",
@@ -130,7 +130,7 @@ const EXAMPLES: [Entry; 4] = [
     ("tenure status backup", "Shows who holds the lock."),
 ];
 
-pub(crate) fn man(args: &ManArgs) -> Result<u8, Failure> {
+pub(crate) fn man(args: &ManArgs) -> Result<u8, ExitError> {
     let mut tenure = Args::definition();
     tenure.build();
     let command = match &args.verb {
@@ -139,12 +139,12 @@ pub(crate) fn man(args: &ManArgs) -> Result<u8, Failure> {
             // After `build`, the subcommand has the name of its manual page, such as `tenure-run`.
             let subcommand = tenure.find_subcommand(verb).cloned();
             subcommand.ok_or_else(|| {
-                Failure::usage(format!("there is no command `{}`", verb.escape_debug()))
+                ExitError::usage(format!("there is no command `{}`", verb.escape_debug()))
             })?
         }
     };
     print(&render_page(command).map_err(|error| {
-        Failure::new(
+        ExitError::new(
             exit::CANNOT_WRITE,
             "no-output",
             format!("cannot create the manual page: {error}"),
@@ -206,7 +206,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
-fn add_entries(page: &mut Roff, entries: &[Entry]) {
+fn add_entries(page: &mut Roff, entries: &[Definition]) {
     for (term, meaning) in entries {
         page.control("TP", []);
         page.text([bold(*term)]).text([roman(*meaning)]);

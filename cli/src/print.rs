@@ -9,7 +9,7 @@ use serde_json::Value;
 use signal_hook::consts::SIGPIPE;
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::exit::{CANNOT_WRITE, Ending, Failure};
+use crate::exit::{CANNOT_WRITE, Ending, ExitError};
 use crate::text::{cut_to_width, pad_to_width};
 
 /// Whether to use colours.
@@ -37,7 +37,7 @@ pub(crate) enum Style {
 
 /// A table. Each column is as wide as its widest cell.
 #[derive(Default)]
-pub(crate) struct Table {
+pub(crate) struct TextTable {
     rows: Vec<(Style, Vec<String>)>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Table {
 ///
 /// # Errors
 /// Fails if the text cannot be written.
-pub(crate) fn print(text: &str) -> Result<(), Failure> {
+pub(crate) fn print(text: &str) -> Result<(), ExitError> {
     let mut out = io::stdout().lock();
     let write_result = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     match write_result {
@@ -54,7 +54,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
         }
         write_result => write_result.map_err(|error| {
             let text = format!("cannot write the output: {error}");
-            Failure::new(CANNOT_WRITE, "no-output", text)
+            ExitError::new(CANNOT_WRITE, "no-output", text)
         }),
     }
 }
@@ -63,7 +63,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails if the document cannot be written.
-pub(crate) fn print_json(value: &Value) -> Result<(), Failure> {
+pub(crate) fn print_json(value: &Value) -> Result<(), ExitError> {
     print(&format!("{}\n", json_line(value)))
 }
 
@@ -112,7 +112,7 @@ impl Style {
     }
 }
 
-impl Table {
+impl TextTable {
     pub(crate) fn add_row<T: Into<String>>(
         &mut self,
         style: Style,
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn table_columns_are_aligned_without_trailing_spaces() {
-        let mut table = Table::default();
+        let mut table = TextTable::default();
         table.add_row(Style::Strong, ["NAME", "HOLDER", ""]);
         table.add_row(Style::Plain, ["a", "web-1:4711", "odd"]);
         assert_eq!(

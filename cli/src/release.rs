@@ -10,10 +10,10 @@ use tenure::blocking::Locks;
 use tenure::{OwnerToken, Removed};
 
 use crate::args::StoreArgs;
-use crate::exit::{self, Failure};
-use crate::lock_status::{LockStatus, State, removed_json};
+use crate::exit::{self, ExitError};
+use crate::lock_status::{Availability, LockStatus, removed_json};
 use crate::print::{print, print_json};
-use crate::store::Store;
+use crate::store::SelectedStore;
 use crate::text::{readable, readable_label};
 
 /// Release a lock that another process holds
@@ -65,13 +65,13 @@ enum ReleaseResult {
 /// The maximum number of bytes to read from standard input. Every valid token is shorter.
 const MAX_INPUT_LENGTH: u64 = 1024;
 
-pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, Failure> {
+pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
     // Read the token before connecting, so that an invalid token is reported even if the store cannot be reached.
     let token = match args.force {
         true => None,
         false => Some(read_token(args)?),
     };
-    let locks = Store::find(&args.store)?.connect()?;
+    let locks = SelectedStore::find(&args.store)?.connect()?;
     let name = args.name.as_bytes();
     let result = match token {
         Some(token) => release_by_token(&locks, name, &token)?,
@@ -97,7 +97,7 @@ fn release_by_token(
     locks: &Locks,
     name: &[u8],
     token: &OwnerToken,
-) -> Result<ReleaseResult, Failure> {
+) -> Result<ReleaseResult, ExitError> {
     let removed = locks.release_by_token(name, token)?;
     Ok(match removed {
         Some(removed) => ReleaseResult::Released(removed),
@@ -106,13 +106,13 @@ fn release_by_token(
     })
 }
 
-fn release_by_force(locks: &Locks, name: &[u8]) -> Result<ReleaseResult, Failure> {
+fn release_by_force(locks: &Locks, name: &[u8]) -> Result<ReleaseResult, ExitError> {
     let inspection = locks.inspect(name)?;
     let status = LockStatus {
         name,
         inspection: inspection.as_ref(),
     };
-    if status.state() == State::Free {
+    if status.state() == Availability::Free {
         return Ok(ReleaseResult::AlreadyFree);
     }
     eprint!("{}", status.details());
@@ -133,21 +133,21 @@ fn ask_for_confirmation() -> bool {
 }
 
 /// Reads the token from an environment variable or from standard input. Error messages do not contain the token.
-fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, Failure> {
+fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
     let text = match &args.token_env {
         Some(variable) => env::var(variable).map_err(|_| {
             let variable = readable(variable.as_bytes());
-            Failure::usage(format!("the variable {variable} does not contain a token"))
+            ExitError::usage(format!("the variable {variable} does not contain a token"))
         })?,
         None => {
             let mut text = String::new();
             let result = io::stdin().take(MAX_INPUT_LENGTH).read_to_string(&mut text);
-            result.map_err(|_| Failure::usage("standard input does not contain a token"))?;
+            result.map_err(|_| ExitError::usage("standard input does not contain a token"))?;
             text
         }
     };
     OwnerToken::new(text.trim()).ok_or_else(|| {
-        Failure::usage(
+        ExitError::usage(
             "this is not an owner token; `tenure run` passes the token to its command in TENURE_TOKEN",
         )
     })

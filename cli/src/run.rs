@@ -1,6 +1,6 @@
 //! `tenure run` and `tenure lead`: run a command under a lock.
 //!
-//! The main thread handles all [`Event`]s, which arrive on one channel: signals, replies of the store, and the loss of a lock.
+//! The main thread handles all [`RunEvent`]s, which arrive on one channel: signals, replies of the store, and the loss of a lock.
 
 mod command;
 mod events;
@@ -26,8 +26,8 @@ use tenure::blocking::Attempt;
 use tenure::{Error, Inspection, LockOptions, Lost, Released, Wait};
 
 use crate::args::{RunArgs, WaitLimit};
-use crate::exit::{self, Ending, Failure};
-use crate::store::Store;
+use crate::exit::{self, Ending, ExitError};
+use crate::store::SelectedStore;
 use crate::text::readable;
 use events::EventLog;
 use messages::Messages;
@@ -36,7 +36,7 @@ use supervise::Supervisor;
 use waiting::WaitResult;
 
 /// An event that the main thread handles.
-enum Event {
+enum RunEvent {
     /// This process has received a signal.
     Signal(i32),
     /// The result of the request for the lock.
@@ -110,10 +110,10 @@ fn run_with_lock(
     args: &RunArgs,
     messages: &Messages,
     event_log: &EventLog,
-) -> Result<RunResult, Failure> {
+) -> Result<RunResult, ExitError> {
     let (sender, inbox) = channel();
     signals::start_receiving(sender.clone()).map_err(|error| start_failure(&error))?;
-    let store = Store::find(&args.store)?;
+    let store = SelectedStore::find(&args.store)?;
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
     }
@@ -132,9 +132,9 @@ fn run_once(
     args: &RunArgs,
     messages: &Messages,
     event_log: &EventLog,
-    store: &Store,
-    (sender, inbox): (&Sender<Event>, &Receiver<Event>),
-) -> Result<RunResult, Failure> {
+    store: &SelectedStore,
+    (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
+) -> Result<RunResult, ExitError> {
     let store_observer = Arc::new(StoreObserver(sender.clone()));
     let locks = store.connect_lazily(args.label.as_deref(), store_observer)?;
     let wait_result = waiting::acquire_all(args, &locks, sender, inbox, messages)?;
@@ -143,7 +143,7 @@ fn run_once(
             for lock in extra_locks.iter().chain([&lock]) {
                 let (loss_sender, name) =
                     (sender.clone(), OsStr::from_bytes(lock.name()).to_owned());
-                lock.on_lost(move |lost| drop(loss_sender.send(Event::Lost(name, lost))));
+                lock.on_lost(move |lost| drop(loss_sender.send(RunEvent::Lost(name, lost))));
             }
             let supervisor = Supervisor {
                 args,
@@ -182,8 +182,8 @@ fn run_once(
 /// Runs `work` on a separate thread, and waits until the work is done or the timeout ends. A signal shortens the timeout to
 /// [`RELEASE_TIMEOUT_AFTER_SIGNAL`].
 fn do_final_work(
-    sender: &Sender<Event>,
-    inbox: &Receiver<Event>,
+    sender: &Sender<RunEvent>,
+    inbox: &Receiver<RunEvent>,
     timeout: Duration,
     work: impl FnOnce() + Send + 'static,
 ) -> FinalWorkResult {
@@ -192,19 +192,19 @@ fn do_final_work(
     let thread = thread::Builder::new().name("tenure-end".to_owned());
     let spawned = thread.spawn(move || {
         work();
-        let _ = sender.send(Event::FinalWorkDone);
+        let _ = sender.send(RunEvent::FinalWorkDone);
     });
     let mut result = FinalWorkResult::default();
     let mut deadline = started_at + timeout;
     while spawned.is_ok() {
         match inbox.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-            Ok(Event::Released(released)) => result.released = Some(released),
-            Ok(Event::Signal(SIGCHLD | SIGCONT | SIGTSTP)) => {}
-            Ok(Event::Signal(signal)) => {
+            Ok(RunEvent::Released(released)) => result.released = Some(released),
+            Ok(RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP)) => {}
+            Ok(RunEvent::Signal(signal)) => {
                 result.interrupted_by = result.interrupted_by.or(Some(signal));
                 deadline = deadline.min(started_at + RELEASE_TIMEOUT_AFTER_SIGNAL);
             }
-            Ok(Event::FinalWorkDone) => {
+            Ok(RunEvent::FinalWorkDone) => {
                 result.interrupted_by = None;
                 break;
             }
@@ -245,9 +245,9 @@ fn lock_options(args: &RunArgs) -> LockOptions {
     options
 }
 
-fn start_failure(error: &std::io::Error) -> Failure {
+fn start_failure(error: &std::io::Error) -> ExitError {
     let text = format!("cannot start a process or thread: {error}");
-    Failure::new(exit::OS_ERROR, "no-process", text)
+    ExitError::new(exit::OS_ERROR, "no-process", text)
 }
 
 impl RunResult {
@@ -260,8 +260,8 @@ impl RunResult {
     }
 }
 
-impl From<Failure> for RunResult {
-    fn from(failure: Failure) -> RunResult {
+impl From<ExitError> for RunResult {
+    fn from(failure: ExitError) -> RunResult {
         RunResult {
             ending: Ending::Status(failure.status),
             reason: failure.reason,

@@ -3,9 +3,9 @@
 use tenure::DatabaseUrl;
 
 use crate::args::StoreArgs;
-use crate::exit::{self, Failure};
+use crate::exit::{self, ExitError};
 use crate::print::print;
-use crate::store::Store;
+use crate::store::SelectedStore;
 
 /// Print the SQL that creates the tables of a database
 #[derive(Debug, clap::Args)]
@@ -21,8 +21,8 @@ pub(crate) struct SchemaArgs {
     store: StoreArgs,
 }
 
-pub(crate) fn schema(args: &SchemaArgs) -> Result<u8, Failure> {
-    let store = Store::find_configured(&args.store)?;
+pub(crate) fn schema(args: &SchemaArgs) -> Result<u8, ExitError> {
+    let store = SelectedStore::find_configured(&args.store)?;
     let database = store.as_ref().and_then(|store| store.config().database());
     let database = database.filter(|url| !url.has_session_locks());
     let sql = match database.map(DatabaseUrl::kind) {
@@ -43,7 +43,7 @@ pub(crate) fn schema(args: &SchemaArgs) -> Result<u8, Failure> {
         ),
         Some(kind) => {
             let text = format!("this program was compiled without the feature `{kind}`");
-            return Err(Failure::usage(text));
+            return Err(ExitError::usage(text));
         }
         None => "-- This store needs no tables. For the tables of a database, use --store postgres:// or --store mysql://\n".to_owned(),
     };

@@ -6,10 +6,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use serde_json::Value;
 
 use crate::args::StoreArgs;
-use crate::exit::{self, Failure};
-use crate::lock_status::{LockStatus, State};
+use crate::exit::{self, ExitError};
+use crate::lock_status::{Availability, LockStatus};
 use crate::print::{print, print_json};
-use crate::store::Store;
+use crate::store::SelectedStore;
 
 /// Show who holds a lock, since when, and when it expires
 #[derive(Debug, clap::Args)]
@@ -31,8 +31,8 @@ pub(crate) struct StatusArgs {
     json: bool,
 }
 
-pub(crate) fn status(args: &StatusArgs) -> Result<u8, Failure> {
-    let locks = Store::find(&args.store)?.connect()?;
+pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
+    let locks = SelectedStore::find(&args.store)?.connect()?;
     let name = args.name.as_bytes();
     let inspection = locks.inspect(name)?;
     let status = LockStatus {
@@ -50,9 +50,9 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, Failure> {
 /// Returns advice for a user who needs this lock, or an empty string if the lock is free.
 fn advice(status: &LockStatus<'_>) -> &'static str {
     match status.state() {
-        State::Free => "",
-        State::ReleasedEarly => "\nTo wait for the lock, use `tenure run --wait`.\n",
-        State::Held => {
+        Availability::Free => "",
+        Availability::ReleasedEarly => "\nTo wait for the lock, use `tenure run --wait`.\n",
+        Availability::Held => {
             "\nTo wait for the lock, use `tenure run --wait`. If its holder is gone, use `tenure release --force`.\n"
         }
     }

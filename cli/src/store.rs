@@ -14,47 +14,47 @@ use tenure::blocking::{Locks, connect_config, connect_lazily};
 use tenure::{Config, Observer};
 
 use crate::args::StoreArgs;
-use crate::exit::{self, Failure};
+use crate::exit::{self, ExitError};
 use crate::text::readable;
-use setting::{Source, find_setting};
+use setting::{StoreSource, find_setting};
 
 /// The store that this run uses. The URL can contain a password, so the URL is never printed, and this type does not implement `Debug`.
-pub(crate) struct Store {
+pub(crate) struct SelectedStore {
     url: String,
     config: Config,
-    source: Source,
+    source: StoreSource,
 }
 
 /// The maximum length of a label after escaping, in bytes.
 const MAX_LABEL_LENGTH: usize = 128;
 
-impl Store {
+impl SelectedStore {
     /// Returns the configured store, or the default store if none is configured. The default store is a file of this user.
-    pub(crate) fn find(args: &StoreArgs) -> Result<Store, Failure> {
+    pub(crate) fn find(args: &StoreArgs) -> Result<SelectedStore, ExitError> {
         check_open_file_limit()?;
-        match Store::find_configured(args)? {
+        match SelectedStore::find_configured(args)? {
             Some(store) => Ok(store),
             None if cfg!(feature = "sqlite") => {
-                Store::new(default_file::create_and_get_url()?, Source::Default)
+                SelectedStore::new(default_file::create_and_get_url()?, StoreSource::Default)
             }
-            None => Err(Failure::usage(
+            None => Err(ExitError::usage(
                 "no store is configured; use --store URL or set TENURE_STORE, for example to redis://localhost/",
             )),
         }
     }
 
     /// Returns the store that is set on the command line, in the environment, or in the settings of this machine. Does not open the store.
-    pub(crate) fn find_configured(args: &StoreArgs) -> Result<Option<Store>, Failure> {
+    pub(crate) fn find_configured(args: &StoreArgs) -> Result<Option<SelectedStore>, ExitError> {
         let setting = find_setting(args)?;
         setting
-            .map(|(url, source)| Store::new(url, source))
+            .map(|(url, source)| SelectedStore::new(url, source))
             .transpose()
     }
 
     /// For help texts, describes the store that `tenure` uses if the option `--store` is not set. Does not open the store.
     pub(crate) fn describe_in_use() -> String {
         let description =
-            Store::find_configured(&StoreArgs { store: None }).map(|store| match store {
+            SelectedStore::find_configured(&StoreArgs { store: None }).map(|store| match store {
                 Some(store) => store.description(),
                 None => match default_file::path() {
                     Some(path) => format!("the file {} (default)", path.display()),
@@ -68,20 +68,20 @@ impl Store {
         })
     }
 
-    fn new(url: String, source: Source) -> Result<Store, Failure> {
+    fn new(url: String, source: StoreSource) -> Result<SelectedStore, ExitError> {
         let config = match Config::from_url(&url) {
-            Ok(config) if is_in_memory(&config) => Err(Failure::usage(
+            Ok(config) if is_in_memory(&config) => Err(ExitError::usage(
                 "`memory:` cannot lock a command, because each run has its own memory; use sqlite:PATH for processes on one machine",
             )),
-            result => result.map_err(Failure::from),
+            result => result.map_err(ExitError::from),
         };
         let config = config.map_err(|mut failure| {
-            if !matches!(source, Source::CommandLine | Source::Default) {
+            if !matches!(source, StoreSource::CommandLine | StoreSource::Default) {
                 failure.text = format!("{source}: {}", failure.text);
             }
             failure
         })?;
-        Ok(Store {
+        Ok(SelectedStore {
             url,
             config,
             source,
@@ -93,7 +93,7 @@ impl Store {
         &self,
         label: Option<&str>,
         observer: Arc<dyn Observer>,
-    ) -> Result<Locks, Failure> {
+    ) -> Result<Locks, ExitError> {
         let mut config = self.config.clone().observe(observer);
         if let Some(label) = label {
             config = config.label(full_label(label));
@@ -102,7 +102,7 @@ impl Store {
     }
 
     /// Connects to the store, and waits until the connection works or has failed.
-    pub(crate) fn connect(&self) -> Result<Locks, Failure> {
+    pub(crate) fn connect(&self) -> Result<Locks, ExitError> {
         Ok(connect_config(&self.config)?)
     }
 
@@ -148,13 +148,13 @@ fn is_in_memory(config: &Config) -> bool {
 
 /// Fails if this process cannot open as many files as the client, the guard process and the command need. Without this check, `tenure`
 /// could fail while it already holds the lock.
-fn check_open_file_limit() -> Result<(), Failure> {
+fn check_open_file_limit() -> Result<(), ExitError> {
     const REQUIRED_OPEN_FILES: usize = 9;
     let open_files: io::Result<Vec<File>> = (0..REQUIRED_OPEN_FILES)
         .map(|_| File::open("/dev/null"))
         .collect();
     match open_files.map_err(|error| Errno::from_io_error(&error)) {
-        Err(Some(errno @ (Errno::MFILE | Errno::NFILE))) => Err(Failure::new(
+        Err(Some(errno @ (Errno::MFILE | Errno::NFILE))) => Err(ExitError::new(
             exit::OS_ERROR,
             "no-process",
             format!("cannot open enough files: {errno}; raise the limit (ulimit -n)"),
@@ -192,11 +192,13 @@ mod tests {
 
     use super::*;
 
-    fn store(url: &str) -> Store {
+    fn store(url: &str) -> SelectedStore {
         let args = StoreArgs {
             store: Some(url.to_owned()),
         };
-        Store::find(&args).map_err(|error| error.text).unwrap()
+        SelectedStore::find(&args)
+            .map_err(|error| error.text)
+            .unwrap()
     }
 
     #[test]
@@ -242,7 +244,7 @@ mod tests {
             let args = StoreArgs {
                 store: Some(url.to_owned()),
             };
-            let error = Store::find(&args).err().expect(url);
+            let error = SelectedStore::find(&args).err().expect(url);
             assert_eq!(error.status, crate::exit::USAGE, "{url}");
             assert!(!error.text.contains(":s3cret"), "{url}: {}", error.text);
         }

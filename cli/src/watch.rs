@@ -14,13 +14,13 @@ use tenure::blocking::Locks;
 use tenure::{Error, Inspection, Listed};
 
 use crate::args::{StoreArgs, parse_duration};
-use crate::exit::{self, Failure};
+use crate::exit::{self, ExitError};
 use crate::interrupt::on_interrupt;
 use crate::list::table;
 use crate::lock_status::LockStatus;
 use crate::output::Timestamp;
 use crate::print::{Color, print, print_json};
-use crate::store::Store;
+use crate::store::SelectedStore;
 use crate::text::{cut_to_width, raw_label, readable, readable_label};
 
 /// Show locks as they are acquired and released
@@ -72,8 +72,8 @@ const MAX_NAMES: usize = 10_000;
 /// The shortest pause between two requests to the store.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 
-pub(crate) fn watch(args: &WatchArgs) -> Result<u8, Failure> {
-    let locks = Store::find(&args.store)?.connect()?;
+pub(crate) fn watch(args: &WatchArgs) -> Result<u8, ExitError> {
+    let locks = SelectedStore::find(&args.store)?.connect()?;
     let (sender, events) = channel();
     let interrupt_sender = sender.clone();
     on_interrupt(move || drop(interrupt_sender.send(WatchEvent::Interrupted)))?;
@@ -98,7 +98,7 @@ fn poll(locks: &Locks, prefix: &[u8], pause: Duration, sender: &Sender<WatchEven
 }
 
 /// Prints a table of the locks. After each poll, a new table replaces the previous one.
-fn redraw_table(events: &Receiver<WatchEvent>, colored: bool) -> Result<(), Failure> {
+fn redraw_table(events: &Receiver<WatchEvent>, colored: bool) -> Result<(), ExitError> {
     let mut latest = Listed::default();
     let mut printed_lines = 0;
     for event in events {
@@ -154,7 +154,7 @@ fn terminal_size() -> (usize, usize) {
 }
 
 /// Prints a line for each change.
-fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), Failure> {
+fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitError> {
     let mut tracker = ChangeTracker::default();
     for event in events {
         let new_changes = match event {
@@ -173,7 +173,7 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), Failur
 }
 
 /// Returns the error if it is temporary, such as a lost connection. Fails if the error is permanent, such as missing permissions.
-fn check_temporary(error: Error) -> Result<Error, Failure> {
+fn check_temporary(error: Error) -> Result<Error, ExitError> {
     match error.is_retryable() {
         true => Ok(error),
         false => Err(error.into()),

@@ -29,22 +29,22 @@ pub struct LockState {
     fence: AtomicU64,
     /// How many renewals have succeeded or failed. It changes only while `inner` is locked.
     finished_renewals: AtomicU32,
-    inner: Mutex<Inner>,
+    inner: Mutex<MutableLockState>,
 }
 
 /// The part of the state that is behind the mutex.
-struct Inner {
-    phase: Phase,
+struct MutableLockState {
+    phase: LockPhase,
     /// The waker of the caller's future, which first acquires and later releases the lock.
     caller_waker: Option<Waker>,
     /// The time of the grant if the lock was acquired, otherwise the time of the request.
     began_at: Tick,
     /// Data that most locks do not need, so it is allocated separately.
-    extras: Option<Box<Extras>>,
+    extras: Option<Box<LockExtras>>,
 }
 
 #[derive(Default)]
-struct Extras {
+struct LockExtras {
     /// The futures that wait for a renewal or for the end of the lock.
     watchers: Watchers,
     renewal_error: Option<Error>,
@@ -52,8 +52,8 @@ struct Extras {
     details: Option<Arc<LockDetails>>,
 }
 
-impl Inner {
-    fn extras(&mut self) -> &mut Extras {
+impl MutableLockState {
+    fn extras(&mut self) -> &mut LockExtras {
         self.extras.get_or_insert_default()
     }
 
@@ -65,9 +65,9 @@ impl Inner {
     }
 }
 
-/// The phase of a request or lock. Large variants are boxed, because every held lock contains a `Phase`.
+/// The phase of a request or lock. Large variants are boxed, because every held lock contains a `LockPhase`.
 #[derive(Clone, Debug)]
-enum Phase {
+enum LockPhase {
     Pending,
     Refused(Box<Holder>),
     Failed(Box<Error>),
@@ -112,8 +112,8 @@ impl LockState {
             valid_until: AtomicU64::new(NOT_HELD),
             fence: AtomicU64::new(NO_FENCE),
             finished_renewals: AtomicU32::new(0),
-            inner: Mutex::new(Inner {
-                phase: Phase::Pending,
+            inner: Mutex::new(MutableLockState {
+                phase: LockPhase::Pending,
                 caller_waker: None,
                 began_at: Tick::ZERO,
                 extras: None,
@@ -161,10 +161,10 @@ impl LockState {
     pub fn fail(&self, error: Error) {
         let waker = {
             let mut inner = self.inner();
-            if !matches!(inner.phase, Phase::Pending) {
+            if !matches!(inner.phase, LockPhase::Pending) {
                 return;
             }
-            inner.phase = Phase::Failed(Box::new(error));
+            inner.phase = LockPhase::Failed(Box::new(error));
             inner.caller_waker.take()
         };
         waker.into_iter().for_each(Waker::wake);
@@ -180,7 +180,7 @@ impl LockState {
         };
         match kind {
             EventKind::Acquired { valid_until, fence } => {
-                inner.phase = Phase::Held;
+                inner.phase = LockPhase::Held;
                 inner.began_at = now;
                 self.fence
                     .store(fence.unwrap_or(NO_FENCE), Ordering::Release);
@@ -189,17 +189,19 @@ impl LockState {
                 return transition(false);
             }
             EventKind::HeldByOther(holder) => {
-                inner.phase = Phase::Refused(Box::new(holder.clone()))
+                inner.phase = LockPhase::Refused(Box::new(holder.clone()))
             }
             EventKind::TimedOut(holder) => {
-                inner.phase = Phase::Failed(Box::new(Error::TimedOut {
+                inner.phase = LockPhase::Failed(Box::new(Error::TimedOut {
                     holder: holder.clone(),
                 }))
             }
-            EventKind::Failed(fault) => inner.phase = Phase::Failed(Box::new(fault.clone().into())),
+            EventKind::Failed(fault) => {
+                inner.phase = LockPhase::Failed(Box::new(fault.clone().into()))
+            }
             EventKind::Renewed { valid_until } => {
                 // After the release has been sent, the lock is no longer held, so ignore a late renewal.
-                if matches!(inner.phase, Phase::Held) {
+                if matches!(inner.phase, LockPhase::Held) {
                     self.set_valid_until(*valid_until);
                     self.finished_renewals.fetch_add(1, Ordering::Release);
                     if let Some(extras) = &mut inner.extras {
@@ -223,18 +225,18 @@ impl LockState {
             EventKind::Lost { lost, by } => {
                 self.valid_until.store(NOT_HELD, Ordering::Release);
                 // If the lock was held, the caller still has its guard. The store must not forget the lock until this guard is dropped.
-                let has_ended = !matches!(inner.phase, Phase::Held);
-                inner.phase = Phase::Lost(Box::new(Lost::new(*lost, by.clone())));
+                let has_ended = !matches!(inner.phase, LockPhase::Held);
+                inner.phase = LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())));
                 wakers.extend(inner.caller_waker.take());
                 inner.take_wakers(WaitReason::End, wakers);
                 return transition(has_ended);
             }
             EventKind::Released { confirmed } => {
-                inner.phase = Phase::Released {
+                inner.phase = LockPhase::Released {
                     confirmed: *confirmed,
                 };
             }
-            EventKind::Abandoned => inner.phase = Phase::Abandoned,
+            EventKind::Abandoned => inner.phase = LockPhase::Abandoned,
         }
         wakers.extend(inner.caller_waker.take());
         transition(true)
@@ -245,26 +247,26 @@ impl LockState {
         let mut inner = self.inner();
         self.valid_until.store(NOT_HELD, Ordering::Release);
         match inner.phase {
-            Phase::Pending => Ended::Request(inner.began_at),
-            Phase::Held => {
-                inner.phase = Phase::Ending;
+            LockPhase::Pending => Ended::Request(inner.began_at),
+            LockPhase::Held => {
+                inner.phase = LockPhase::Ending;
                 // Wake the futures that wait for a renewal, because no renewal will be reported from now on.
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 Ended::Lock(inner.began_at)
             }
-            Phase::Lost(_) => Ended::Lost,
+            LockPhase::Lost(_) => Ended::Lost,
             _ => Ended::Nothing,
         }
     }
 
     /// Returns whether the request has no result yet.
     pub(crate) fn is_pending(&self) -> bool {
-        matches!(self.inner().phase, Phase::Pending)
+        matches!(self.inner().phase, LockPhase::Pending)
     }
 
     /// Returns whether a release has been sent but not confirmed.
     pub(crate) fn is_ending(&self) -> bool {
-        matches!(self.inner().phase, Phase::Ending)
+        matches!(self.inner().phase, LockPhase::Ending)
     }
 
     /// Returns the time until which the lock is valid, or `None` if the lock is not held.
@@ -288,12 +290,12 @@ impl LockState {
         let _dropped_after_unlock;
         let mut inner = self.inner();
         Poll::Ready(match &inner.phase {
-            Phase::Pending => {
+            LockPhase::Pending => {
                 _dropped_after_unlock = watchers::replace_waker(&mut inner.caller_waker, cx);
                 return Poll::Pending;
             }
-            Phase::Refused(holder) => Ok(Some(Holder::clone(holder))),
-            Phase::Failed(error) => Err(Error::clone(error)),
+            LockPhase::Refused(holder) => Ok(Some(Holder::clone(holder))),
+            LockPhase::Failed(error) => Err(Error::clone(error)),
             // If the lock is already lost when the caller polls, return the guard anyway. The guard reports the loss.
             _ => Ok(None),
         })
@@ -304,13 +306,13 @@ impl LockState {
         let _dropped_after_unlock;
         let mut inner = self.inner();
         Poll::Ready(match &inner.phase {
-            Phase::Released { confirmed } => Ok(*confirmed),
-            Phase::Lost(lost) => Err(Lost::clone(lost)),
-            Phase::Ending | Phase::Held | Phase::Pending => {
+            LockPhase::Released { confirmed } => Ok(*confirmed),
+            LockPhase::Lost(lost) => Err(Lost::clone(lost)),
+            LockPhase::Ending | LockPhase::Held | LockPhase::Pending => {
                 _dropped_after_unlock = watchers::replace_waker(&mut inner.caller_waker, cx);
                 return Poll::Pending;
             }
-            Phase::Refused(_) | Phase::Failed(_) | Phase::Abandoned => Ok(false),
+            LockPhase::Refused(_) | LockPhase::Failed(_) | LockPhase::Abandoned => Ok(false),
         })
     }
 
@@ -318,10 +320,10 @@ impl LockState {
     pub(crate) fn check(&self, now: Tick) -> Result<(), Error> {
         let inner = self.inner();
         match (&inner.phase, self.valid_until()) {
-            (Phase::Lost(lost), _) => Err(Error::Lost(Lost::clone(lost))),
-            (Phase::Held, Some(until)) if now < until => Ok(()),
+            (LockPhase::Lost(lost), _) => Err(Error::Lost(Lost::clone(lost))),
+            (LockPhase::Held, Some(until)) if now < until => Ok(()),
             // The lock has expired, but the driver has not reported it yet.
-            (Phase::Held, Some(until)) => {
+            (LockPhase::Held, Some(until)) => {
                 let late_by = now.saturating_since(until);
                 Err(Error::Lost(Lost {
                     cause: Cause::Expired { late_by },
@@ -330,7 +332,7 @@ impl LockState {
                 }))
             }
             // The key was deleted or has another token. The event `Lost` will report the exact cause.
-            (Phase::Held, None) => Err(Error::Lost(Lost {
+            (LockPhase::Held, None) => Err(Error::Lost(Lost {
                 cause: Cause::Gone,
                 by: None,
                 stop_by: now,
@@ -347,7 +349,7 @@ impl LockState {
     ) -> Poll<Lost> {
         let _dropped_after_unlock;
         let mut inner = self.inner();
-        if let Phase::Lost(lost) = &inner.phase {
+        if let LockPhase::Lost(lost) = &inner.phase {
             return Poll::Ready(Lost::clone(lost));
         }
         _dropped_after_unlock = inner
@@ -373,13 +375,13 @@ impl LockState {
         let _dropped_after_unlock;
         let mut inner = self.inner();
         match &inner.phase {
-            Phase::Lost(lost) => Poll::Ready(Err(Error::Lost(Lost::clone(lost)))),
-            Phase::Held if self.finished_renewals() != renewals_before => {
+            LockPhase::Lost(lost) => Poll::Ready(Err(Error::Lost(Lost::clone(lost)))),
+            LockPhase::Held if self.finished_renewals() != renewals_before => {
                 let extras = inner.extras.as_ref();
                 let error = extras.and_then(|extras| extras.renewal_error.clone());
                 Poll::Ready(error.map_or(Ok(()), Err))
             }
-            Phase::Held => {
+            LockPhase::Held => {
                 _dropped_after_unlock =
                     inner
                         .extras()
@@ -404,7 +406,7 @@ impl LockState {
         self.valid_until.store(micros, Ordering::Release);
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, MutableLockState> {
         // No code panics halfway through a change, so the state is valid even if the mutex is poisoned.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tenure_core::error::ConfigError;
-use tenure_core::leases::{self, LeaseId, LeaseTable, Request};
+use tenure_core::leases::{self, LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::queries::{Query, QueryId, QueryResult};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
@@ -16,7 +16,7 @@ use crate::store::EndAction;
 /// implementation for Redis, one for memory, and one for engines.
 pub(crate) trait Machine: Send + 'static {
     fn leases(&self) -> &LeaseTable;
-    fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Result<LeaseId, ConfigError>;
+    fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError>;
     fn end(&mut self, now: Tick, id: LeaseId, end_action: EndAction);
     fn renew_now(&mut self, now: Tick, id: LeaseId);
     fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError>;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_core::error::ConfigError;
-use tenure_core::leases::{LeaseId, LeaseTable, Request};
+use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::memory::MemoryStore;
 use tenure_core::names::Names;
 use tenure_core::queries::{Queries, Query, QueryId};
@@ -61,7 +61,7 @@ impl Machine for Memory {
         &self.leases
     }
 
-    fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Result<LeaseId, ConfigError> {
+    fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError> {
         if request.options.replicas.is_some() {
             return Err(ConfigError::NoReplicas);
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tenure_core::error::ConfigError;
-use tenure_core::leases::{LeaseId, LeaseTable, Request};
+use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::queries::{Query, QueryId};
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
@@ -52,12 +52,13 @@ pub fn connect_with<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, D
     #[cfg(feature = "tls")]
     if let Some(tls) = &config.tls {
         let connector = Arc::new(crate::tls::Connector::new(tls, &endpoint)?);
-        let dial = move |runtime: &B, endpoint: &Endpoint| -> Dial<_> {
+        let dial = move |runtime: &B, endpoint: &Endpoint| -> ConnectFuture<_> {
             Box::pin(Arc::clone(&connector).connect(runtime.dial(endpoint)))
         };
         return open_redis(runtime, config, endpoint, Arc::new(dial));
     }
-    let dial = |runtime: &B, endpoint: &Endpoint| -> Dial<_> { Box::pin(runtime.dial(endpoint)) };
+    let dial =
+        |runtime: &B, endpoint: &Endpoint| -> ConnectFuture<_> { Box::pin(runtime.dial(endpoint)) };
     open_redis(runtime, config, endpoint, Arc::new(dial))
 }
 
@@ -106,15 +107,15 @@ pub(crate) struct Redis<B, S> {
 }
 
 /// An attempt to connect.
-type Dial<S> = Pin<Box<dyn Future<Output = io::Result<S>> + Send>>;
+type ConnectFuture<S> = Pin<Box<dyn Future<Output = io::Result<S>> + Send>>;
 /// Uses the runtime to connect to the server, and makes the TLS handshake if TLS is used.
-type DialFn<B, S> = dyn Fn(&B, &Endpoint) -> Dial<S> + Send + Sync;
+type DialFn<B, S> = dyn Fn(&B, &Endpoint) -> ConnectFuture<S> + Send + Sync;
 
 enum Transport<S> {
     Closed,
     /// The state machine needs a connection. The driver will open it.
     MustDial,
-    Dialling(Dial<S>),
+    Dialling(ConnectFuture<S>),
     Open(S),
 }
 
@@ -238,7 +239,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
         self.redis.leases()
     }
 
-    fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Result<LeaseId, ConfigError> {
+    fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError> {
         self.redis.acquire(now, request)
     }
 

@@ -12,7 +12,7 @@ use tenure_client::engine::{
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::error::{ConnectionFault, Failure};
 use tenure_core::lease::Cause;
-use tenure_core::leases::{EventKind, LeaseId, LeaseTable, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
 use tenure_core::time::Tick;
 
@@ -221,7 +221,7 @@ impl Process {
 
     fn request(&mut self, name: &str, wait: Wait) -> LeaseId {
         self.request_count = self.request_count.wrapping_add(1);
-        let request = Request {
+        let request = LeaseRequest {
             name: name.as_bytes(),
             timing: LeaseConfig::new(LEASE).build().unwrap(),
             wait,
@@ -437,7 +437,7 @@ fn commands_of_the_same_kind_share_one_sql_statement() {
     let now = process.now();
     let leases = &mut process.leases;
     let mut acquire = |name: u8| {
-        let request = Request {
+        let request = LeaseRequest {
             name: &[name],
             timing,
             wait: Wait::Now,

@@ -23,14 +23,15 @@
 //! If the user has no permission to read, the client sends the commands without `GET`. It then cannot report who holds a lock. It also
 //! cannot distinguish a missing key from a key with another token.
 //!
-//! A [`Call`] contains one operation and the form in which it is sent. If your program has its own connection, send the commands of each
-//! call, and pass the replies to [`Call::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages the connection.
+//! An [`Exchange`] contains one operation and the form in which it is sent. If your program has its own connection, send the commands of
+//! each exchange, and pass the replies to [`Exchange::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages the
+//! connection.
 
 mod arguments;
-mod call;
 mod confirm;
+mod exchange;
 mod info;
-mod query_call;
+mod query_exchange;
 mod scripts;
 
 use alloc::borrow::Cow;
@@ -40,9 +41,9 @@ use crate::error::{Failure, ServerError};
 use crate::lease::{KeyLoss, OpKind};
 use crate::leases::Op;
 use crate::store::{KeyHolder, KeyState, Reply};
-pub use call::{Call, PartialReply};
+pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
-pub use query_call::QueryCall;
+pub use query_exchange::QueryExchange;
 pub use scripts::{
     ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, CLEAR, HAND_OVER, MINIMUM_HOLD, REMOVE, RENEW,
     RENEW_SHARED, Script, ScriptForm,

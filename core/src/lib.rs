@@ -34,10 +34,10 @@
 //! ```
 //! use core::time::Duration;
 //! use tenure_core::config::{LeaseConfig, Wait};
-//! use tenure_core::leases::{EventKind, LeaseTable, Options, Request};
+//! use tenure_core::leases::{EventKind, LeaseTable, Options, LeaseRequest};
 //! use tenure_core::memory::MemoryStore;
 //! use tenure_core::names::Names;
-//! use tenure_core::time::{Deadline, Reason, Tick};
+//! use tenure_core::time::{Deadline, DeadlineReason, Tick};
 //!
 //! let mut leases = LeaseTable::new(Names::new("lock:", "web-1")?, 1);
 //! let mut server = MemoryStore::default();
@@ -47,7 +47,7 @@
 //! let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
 //! let secret = [7; 16]; // 16 new random bytes for every request
 //! let options = Options::default();
-//! let lock = leases.acquire(now, &Request { name: b"order:42", timing, wait: Wait::Forever, options, secret, requested_at_ms: 0 })?;
+//! let lock = leases.acquire(now, &LeaseRequest { name: b"order:42", timing, wait: Wait::Forever, options, secret, requested_at_ms: 0 })?;
 //!
 //! // The driver executes the commands, and passes the replies back.
 //! while let Some(op) = leases.poll_op(now) {
@@ -59,7 +59,7 @@
 //! // The lock is held, and has to be renewed in about 6 s.
 //! assert!(matches!(leases.poll_event().unwrap().kind, EventKind::Acquired { .. }));
 //! assert!(leases.holds_at(lock, now));
-//! assert!(matches!(leases.deadline(), Deadline::At(_, Reason::RenewDue)));
+//! assert!(matches!(leases.deadline(), Deadline::At(_, DeadlineReason::RenewDue)));
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
 //!

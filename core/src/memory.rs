@@ -2,21 +2,18 @@
 //!
 //! The documentation of [`store`](crate::store) has an example.
 
-use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::ToString as _;
 use core::time::Duration;
 
 use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
-use crate::record::Record;
+use crate::record::{Bytes, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
 /// When the store has this many records, it removes unneeded records for the first time. After that, it removes unneeded records whenever
 /// the number of records has doubled.
 const MIN_SWEEP_LEN: usize = 1024;
-
-type Bytes = Box<[u8]>;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.
 #[derive(Clone, Debug, Default)]
@@ -133,7 +130,7 @@ mod tests {
     use super::*;
     use crate::config::{LeaseConfig, Sharing, Wait};
     use crate::error::Failure;
-    use crate::leases::{LeaseId, LeaseTable, Op, Options, Request};
+    use crate::leases::{LeaseId, LeaseRequest, LeaseTable, Op, Options};
     use crate::names::Names;
 
     /// A process with its store.
@@ -171,7 +168,7 @@ mod tests {
             options: Options,
         ) -> LeaseId {
             self.request_count = self.request_count.wrapping_add(1);
-            let request = Request {
+            let request = LeaseRequest {
                 name: name.as_bytes(),
                 timing: LeaseConfig::new(lease).build().unwrap(),
                 wait,

@@ -41,7 +41,7 @@ use core::time::Duration;
 use crate::error::{ConfigError, ConnectionFault, Failure};
 use crate::leases::ErrorReport;
 use crate::names::{Names, Token, escape_text};
-use crate::time::{Deadline, Reason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use progress::Progress;
 
@@ -140,7 +140,7 @@ pub enum Ttl {
 }
 
 #[derive(Clone, Debug)]
-struct PendingQuery {
+struct ActiveQuery {
     progress: Progress,
     /// The known facts about the key that is being read.
     key_info: Option<LockInfo>,
@@ -156,7 +156,7 @@ struct PendingQuery {
 #[derive(Clone, Debug)]
 pub struct Queries {
     names: Names,
-    pending: BTreeMap<QueryId, PendingQuery>,
+    pending: BTreeMap<QueryId, ActiveQuery>,
     deadlines: BTreeSet<(Tick, QueryId)>,
     ready_queries: VecDeque<QueryId>,
     results: VecDeque<QueryResult>,
@@ -197,7 +197,7 @@ impl Queries {
     /// Returns when to call [`handle_timeout`](Queries::handle_timeout).
     pub fn timer(&self) -> Deadline {
         match self.deadlines.first() {
-            Some((deadline, _)) => Deadline::At(*deadline, Reason::WaitEnds),
+            Some((deadline, _)) => Deadline::At(*deadline, DeadlineReason::WaitEnds),
             None => Deadline::Never,
         }
     }
@@ -223,7 +223,7 @@ impl Queries {
         self.last_id += 1;
         let id = QueryId(self.last_id);
         let deadline = now + self.timeout;
-        let pending = PendingQuery {
+        let pending = ActiveQuery {
             progress,
             key_info: None,
             deadline,
@@ -477,7 +477,7 @@ impl Queries {
         }
     }
 
-    fn remove_pending(&mut self, id: QueryId) -> Option<PendingQuery> {
+    fn remove_pending(&mut self, id: QueryId) -> Option<ActiveQuery> {
         let pending = self.pending.remove(&id)?;
         self.deadlines.remove(&(pending.deadline, id));
         Some(pending)

@@ -25,7 +25,8 @@ const NOTE_LIFETIME_LIMITS_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 /// The largest number of waiters that one command adds to the holders of a shared lock.
 const MAX_ADMITTED_WAITERS: usize = 100;
 
-type Bytes = Box<[u8]>;
+/// The bytes of a key or a token.
+pub type Bytes = Box<[u8]>;
 
 /// The data that a store keeps for one lock. All times are Unix time in microseconds, by the clock of the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

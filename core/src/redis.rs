@@ -18,7 +18,7 @@
 //! ```
 //! use core::time::Duration;
 //! use tenure_core::config::{LeaseConfig, Wait};
-//! use tenure_core::leases::{EventKind, Options, Request};
+//! use tenure_core::leases::{EventKind, Options, LeaseRequest};
 //! use tenure_core::redis::{ConnectionEvent, RedisClient, RedisConfig, Output};
 //! use tenure_core::names::Names;
 //! use tenure_core::time::Tick;
@@ -29,7 +29,7 @@
 //! config.notifications = false;
 //! let mut redis = RedisClient::new(config, 1);
 //! let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-//! redis.acquire(now, &Request { name: b"a", timing, wait: Wait::Forever, options: Options::default(), secret: [1; 16], requested_at_ms: 0 })?;
+//! redis.acquire(now, &LeaseRequest { name: b"a", timing, wait: Wait::Forever, options: Options::default(), secret: [1; 16], requested_at_ms: 0 })?;
 //!
 //! # let mut greeted = false;
 //! let acquired = loop {
@@ -65,16 +65,16 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::commands::{Call, Capabilities, PartialReply, QueryCall};
+use crate::commands::{Capabilities, Exchange, PartialReply, QueryExchange};
 use crate::connection::{Connection, Incoming, Response, ServerInfo, UnansweredRequest};
 use crate::error::{ConfigError, ConnectionFault, Failure, ServerError};
 use crate::lease::OpKind;
-use crate::leases::{self, LeaseId, LeaseTable, Op, Request};
+use crate::leases::{self, LeaseId, LeaseRequest, LeaseTable, Op};
 use crate::names::escape_text;
 use crate::queries::{Queries, QueryResult};
 use crate::resp::encode_to;
 use crate::rng::Rng;
-use crate::time::{Deadline, Reason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick};
 pub use config::RedisConfig;
 pub use events::{ConnectionEvent, NoNotifications};
 use events::{handle_push, report_no_notifications};
@@ -225,7 +225,7 @@ impl RedisClient {
         let connection_deadline = match self.state {
             ConnectionState::Down(_) if !self.needs_connection() => Deadline::Never,
             ConnectionState::Down(due_at) | ConnectionState::Opening(due_at) => {
-                Deadline::At(due_at, Reason::Reconnect)
+                Deadline::At(due_at, DeadlineReason::Reconnect)
             }
             ConnectionState::Up => self.connection.deadline(),
         };
@@ -241,7 +241,11 @@ impl RedisClient {
     ///
     /// # Errors
     /// The errors of [`LeaseTable::acquire`]. In this case, no command is sent.
-    pub fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Result<LeaseId, ConfigError> {
+    pub fn acquire(
+        &mut self,
+        now: Tick,
+        request: &LeaseRequest<'_>,
+    ) -> Result<LeaseId, ConfigError> {
         self.leases.acquire(now, request)
     }
 
@@ -428,12 +432,14 @@ impl RedisClient {
                     }
                     // Only a successful write shows that the server can grant leases. A replica answers reads, but refuses writes.
                     let is_write = || match reply.tag {
-                        RequestTag::Lease(call)
-                            if reply.remaining_replies < call.extra_replies() =>
+                        RequestTag::Lease(exchange)
+                            if reply.remaining_replies < exchange.extra_replies() =>
                         {
                             false
                         }
-                        RequestTag::Lease(call) => !matches!(call.op.kind, OpKind::Check { .. }),
+                        RequestTag::Lease(exchange) => {
+                            !matches!(exchange.op.kind, OpKind::Check { .. })
+                        }
                         RequestTag::Query(_) | RequestTag::Check(_) => false,
                     };
                     let awaits_write = self.failed_connections > 0
@@ -449,20 +455,20 @@ impl RedisClient {
                         }
                     }
                     match reply.tag {
-                        RequestTag::Lease(call) => {
+                        RequestTag::Lease(exchange) => {
                             let was_tracking = self.capabilities.is_tracking();
                             let (leases, capabilities) = (&mut self.leases, &mut self.capabilities);
                             let (reply, partial_reply) =
-                                (with_tag(call, &reply), &mut self.partial_reply);
-                            let next_call = Call::handle_reply(
+                                (with_tag(exchange, &reply), &mut self.partial_reply);
+                            let next_exchange = Exchange::handle_reply(
                                 &reply,
                                 now,
                                 leases,
                                 capabilities,
                                 partial_reply,
                             );
-                            if let Some(next_call) = next_call {
-                                self.submit(&next_call);
+                            if let Some(next_exchange) = next_exchange {
+                                self.submit(&next_exchange);
                             }
                             let reason = if self.leases.take_missed_notification() {
                                 Some(NoNotifications::MissedNotification)
@@ -482,14 +488,14 @@ impl RedisClient {
                                 );
                             }
                         }
-                        RequestTag::Query(query_call) => {
-                            let reply = with_tag(query_call, &reply);
+                        RequestTag::Query(query_exchange) => {
+                            let reply = with_tag(query_exchange, &reply);
                             let (queries, capabilities) =
                                 (&mut self.queries, &mut self.capabilities);
-                            if let Some(key) = QueryCall::deleted_key(&reply, queries) {
+                            if let Some(key) = QueryExchange::deleted_key(&reply, queries) {
                                 self.leases.handle_changed(now, key);
                             }
-                            QueryCall::handle_reply(&reply, now, queries, capabilities);
+                            QueryExchange::handle_reply(&reply, now, queries, capabilities);
                         }
                         RequestTag::Check(section) => {
                             let (events, value) = (&mut self.connection_events, &reply.value);
@@ -516,22 +522,22 @@ impl RedisClient {
     #[inline(never)] // Most calls of `poll_output` have nothing to encode.
     fn encode_next_request(&mut self, now: Tick) {
         if let Some(op) = self.leases.poll_op(now) {
-            self.submit(&Call::new(&self.capabilities, op));
+            self.submit(&Exchange::new(&self.capabilities, op));
         } else if !self.submit_query_step() {
             self.submit_check();
         }
     }
 
-    fn submit(&mut self, call: &Call) {
-        let replica_delay = self.replica_delay(call.replicas);
-        let Some(command) = &self.leases.command(&call.op) else {
+    fn submit(&mut self, exchange: &Exchange) {
+        let replica_delay = self.replica_delay(exchange.replicas);
+        let Some(command) = &self.leases.command(&exchange.op) else {
             return;
         };
-        let timeout = self.leases.reply_timeout(&call.op) + replica_delay;
+        let timeout = self.leases.reply_timeout(&exchange.op) + replica_delay;
         if self.connection.is_ready() {
             self.connection
-                .submit(RequestTag::Lease(*call), timeout, |out| {
-                    call.commands(command, |args| encode_to(args, out))
+                .submit(RequestTag::Lease(*exchange), timeout, |out| {
+                    exchange.commands(command, |args| encode_to(args, out))
                 });
         }
     }
@@ -539,10 +545,10 @@ impl RedisClient {
     /// Removes an operation that is no longer needed from the transmit buffer, unless its first byte was sent.
     #[cold]
     fn withdraw(&mut self, now: Tick, op: &Op) {
-        let is_same = |call: &Call| call.op.id == op.id && call.op.seq == op.seq;
+        let is_same = |exchange: &Exchange| exchange.op.id == op.id && exchange.op.seq == op.seq;
         if self
             .connection
-            .remove_unsent(|tag| matches!(tag, RequestTag::Lease(call) if is_same(call)))
+            .remove_unsent(|tag| matches!(tag, RequestTag::Lease(exchange) if is_same(exchange)))
         {
             self.leases.handle_unsent(now, *op);
         }
@@ -578,8 +584,8 @@ impl RedisClient {
             (&mut self.leases, &mut self.queries, &mut self.partial_reply);
         self.connection
             .end(|request: UnansweredRequest<RequestTag>| match request.tag {
-                RequestTag::Lease(call) => {
-                    call.handle_no_reply(
+                RequestTag::Lease(exchange) => {
+                    exchange.handle_no_reply(
                         now,
                         leases,
                         partial_reply,
@@ -587,8 +593,8 @@ impl RedisClient {
                         failure,
                     );
                 }
-                RequestTag::Query(query_call) => {
-                    queries.handle_no_reply(query_call.id, request.maybe_executed, fault)
+                RequestTag::Query(query_exchange) => {
+                    queries.handle_no_reply(query_exchange.id, request.maybe_executed, fault)
                 }
                 RequestTag::Check(_) => {}
             });

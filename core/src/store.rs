@@ -13,7 +13,7 @@
 //! ```
 //! use core::time::Duration;
 //! use tenure_core::config::{LeaseConfig, Wait};
-//! use tenure_core::leases::{LeaseTable, EventKind, Options, Request};
+//! use tenure_core::leases::{LeaseTable, EventKind, Options, LeaseRequest};
 //! use tenure_core::memory::MemoryStore;
 //! use tenure_core::names::Names;
 //! use tenure_core::time::Tick;
@@ -22,7 +22,7 @@
 //! let mut store = MemoryStore::default();
 //! let now = Tick::from_micros(0);
 //! let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-//! let request = Request { name: b"order:42", timing, wait: Wait::Now, options: Options::default(), secret: [7; 16], requested_at_ms: 0 };
+//! let request = LeaseRequest { name: b"order:42", timing, wait: Wait::Now, options: Options::default(), secret: [7; 16], requested_at_ms: 0 };
 //! leases.acquire(now, &request)?;
 //!
 //! while let Some(op) = leases.poll_op(now) {

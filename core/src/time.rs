@@ -6,13 +6,13 @@
 //!
 //! ```
 //! use core::time::Duration;
-//! use tenure_core::time::{Deadline, Reason, Tick};
+//! use tenure_core::time::{Deadline, DeadlineReason, Tick};
 //!
 //! let start = Tick::from_micros(0);
 //! let due = start + Duration::from_millis(3);
 //! assert_eq!(due.saturating_since(start), Duration::from_millis(3));
 //!
-//! let deadline = Deadline::At(due, Reason::RenewDue).or_earlier(Deadline::Never);
+//! let deadline = Deadline::At(due, DeadlineReason::RenewDue).or_earlier(Deadline::Never);
 //! assert!(!deadline.is_due(start));
 //! assert!(deadline.is_due(due));
 //! ```
@@ -100,7 +100,7 @@ pub enum Deadline {
     /// There are outputs that the driver has to take before it sleeps.
     Now,
     /// Call `handle_timeout` at this tick.
-    At(Tick, Reason),
+    At(Tick, DeadlineReason),
     /// There is nothing to do until the next input.
     Never,
 }
@@ -139,7 +139,7 @@ impl Deadline {
 /// The reason for a deadline. It is meant for logs and tests; a driver does not need it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Reason {
+pub enum DeadlineReason {
     /// The next renewal of a held lock.
     RenewDue,
     /// The loss of a held lock, because no renewal has been confirmed in time.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::lease::Lease;
-use tenure_core::leases::{EventKind, LeaseId, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
@@ -41,7 +41,7 @@ impl World {
         let mut name = [b'n'; 16];
         name[..4].copy_from_slice(&number.to_be_bytes());
         let timing = LeaseConfig::new(Duration::from_secs(30)).build().unwrap();
-        let request = Request {
+        let request = LeaseRequest {
             name: &name,
             timing,
             wait: Wait::Forever,

@@ -719,7 +719,7 @@ impl Client {
 
     fn record_event(&mut self, event: LeaseEvent) -> CheckResult {
         if self.has_dropped_guard {
-            return Err(format!("told after the drop: {event:?}"));
+            return Err(format!("event after the drop: {event:?}"));
         }
         match event {
             LeaseEvent::Acquired { .. } => self.grants += 1,

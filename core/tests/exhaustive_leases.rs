@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tenure_core::config::{LeaseConfig, Timing, Wait};
 use tenure_core::error::{ConnectionFault, Failure, ServerError};
 use tenure_core::lease::{OpKind, Outcome};
-use tenure_core::leases::{EventKind, LeaseId, LeaseTable, LockEvent, Op, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, LockEvent, Op, Options};
 use tenure_core::names::Names;
 use tenure_core::time::{Deadline, Tick};
 
@@ -284,7 +284,7 @@ impl World {
         match step {
             Step::Start(index) => {
                 let (process, wait) = REQUESTS[index];
-                let request = Request {
+                let request = LeaseRequest {
                     name: b"n",
                     timing: timing()?,
                     wait,
@@ -557,7 +557,7 @@ impl World {
             while let Some(LockEvent { id, kind }) = leases.poll_event() {
                 // An event with an unknown ID belongs to a request for which `acquire` has not returned yet.
                 let request = request_of(callers, Some(id)).or_else(|| request_of(callers, None));
-                let request = request.ok_or("told to nobody")?;
+                let request = request.ok_or("event for an unknown request")?;
                 callers[request].record_event(&kind)?;
             }
             if let Some(op) = leases.poll_cancelled() {
@@ -732,7 +732,7 @@ impl Process {
 impl Caller {
     fn record_event(&mut self, kind: &EventKind) -> CheckResult {
         if self.has_dropped_guard {
-            return Err(format!("told after the drop: {kind:?}"));
+            return Err(format!("event after the drop: {kind:?}"));
         }
         match kind {
             EventKind::Acquired { .. } => self.grants += 1,

@@ -16,15 +16,15 @@ use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::time::Duration;
 
-use tenure_core::commands::{Call, Capabilities, PartialReply};
+use tenure_core::commands::{Capabilities, Exchange, PartialReply};
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::connection::{Response, ServerInfo};
 use tenure_core::error::{ConnectionFault, Failure};
 use tenure_core::lease::State;
-use tenure_core::leases::{LeaseId, LeaseTable, Options, Request};
+use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
 use tenure_core::resp::{Arg, Value};
-use tenure_core::time::{Deadline, Reason, Tick};
+use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 const KEY: &[u8] = b"lock:a";
 const CONNECTION_CLOSED: Failure = Failure::Connection(ConnectionFault::Closed);
@@ -92,22 +92,22 @@ enum ReplyValue {
 /// A message from the server.
 #[derive(Debug)]
 enum Message {
-    /// The call to which the reply belongs, the number of replies that follow for this call, and the value.
-    Reply(Call, u8, ReplyValue),
+    /// The exchange to which the reply belongs, the number of replies that follow for this exchange, and the value.
+    Reply(Exchange, u8, ReplyValue),
     /// The notification that the key has changed.
     KeyChanged,
 }
 
-/// The arguments of a command, the call to which it belongs, and the number of commands that follow in this call.
-type Command = (Vec<Vec<u8>>, Call, u8);
+/// The arguments of a command, the exchange to which it belongs, and the number of commands that follow in this exchange.
+type Command = (Vec<Vec<u8>>, Exchange, u8);
 
 struct Process {
     leases: LeaseTable,
     capabilities: Capabilities,
     partial_reply: PartialReply,
     is_connected: bool,
-    /// Calls that have no complete reply yet, in the order in which they were sent.
-    calls: VecDeque<Call>,
+    /// Exchanges that have no complete reply yet, in the order in which they were sent.
+    exchanges: VecDeque<Exchange>,
     to_server: VecDeque<Command>,
     to_client: VecDeque<Message>,
     /// Whether the server will notify this process of the next change of the key.
@@ -143,7 +143,7 @@ impl World {
                 capabilities,
                 partial_reply: PartialReply::default(),
                 is_connected: true,
-                calls: VecDeque::new(),
+                exchanges: VecDeque::new(),
                 to_server: VecDeque::new(),
                 to_client: VecDeque::new(),
                 is_subscribed: false,
@@ -156,7 +156,7 @@ impl World {
         let mut secret = 0;
         let requests = PROCESS_OF_REQUEST.map(|process| {
             secret += 1;
-            let request = Request {
+            let request = LeaseRequest {
                 name: b"a",
                 timing,
                 wait: Wait::Forever,
@@ -264,11 +264,11 @@ impl World {
                 let Process {
                     leases,
                     partial_reply,
-                    calls,
+                    exchanges,
                     ..
                 } = process;
-                for call in calls.drain(..) {
-                    call.handle_no_reply(now, leases, partial_reply, true, CONNECTION_CLOSED);
+                for exchange in exchanges.drain(..) {
+                    exchange.handle_no_reply(now, leases, partial_reply, true, CONNECTION_CLOSED);
                 }
                 *partial_reply = PartialReply::default();
                 process.leases.handle_connection_down(now);
@@ -295,8 +295,8 @@ impl World {
                 let Some(op) = process.leases.poll_op(now) else {
                     break;
                 };
-                let call = Call::new(&process.capabilities, op);
-                process.send(call);
+                let exchange = Exchange::new(&process.capabilities, op);
+                process.send(exchange);
             }
         }
         // If the lock is lost, the caller drops its guard.
@@ -309,7 +309,7 @@ impl World {
     }
 
     fn execute(&mut self, index: usize) {
-        let (arguments, call, remaining_replies) = self.processes[index]
+        let (arguments, exchange, remaining_replies) = self.processes[index]
             .to_server
             .pop_front()
             .expect("a command");
@@ -375,7 +375,7 @@ impl World {
         };
         let process = &mut self.processes[index];
         process.next_read_subscribes = arguments[0] == b"CLIENT";
-        let reply = Message::Reply(call, remaining_replies, reply_value);
+        let reply = Message::Reply(exchange, remaining_replies, reply_value);
         // If the command itself has caused a notification, the notification comes after the reply.
         match process.to_client.back() {
             Some(Message::KeyChanged)
@@ -411,7 +411,7 @@ impl World {
         match process.to_client.pop_front().expect("a message") {
             Message::KeyChanged if bug == Some(Bug::IgnoresNotifications) => {}
             Message::KeyChanged => process.leases.handle_changed(now, KEY),
-            Message::Reply(call, remaining_replies, reply_value) => {
+            Message::Reply(exchange, remaining_replies, reply_value) => {
                 let value = match &reply_value {
                     ReplyValue::Null => Value::Null,
                     ReplyValue::Ok => Value::Simple(b"OK"),
@@ -420,23 +420,23 @@ impl World {
                     ReplyValue::SyntaxError => Value::Error(b"ERR syntax error"),
                 };
                 let reply = Response {
-                    tag: call,
+                    tag: exchange,
                     value,
                     sent_at: now,
                     remaining_replies,
                 };
                 if remaining_replies == 0 {
-                    process.calls.pop_front();
+                    process.exchanges.pop_front();
                 }
-                let next_call = Call::handle_reply(
+                let next_exchange = Exchange::handle_reply(
                     &reply,
                     now,
                     &mut process.leases,
                     &mut process.capabilities,
                     &mut process.partial_reply,
                 );
-                if let Some(call) = next_call {
-                    process.send(call);
+                if let Some(exchange) = next_exchange {
+                    process.send(exchange);
                 }
             }
         }
@@ -445,11 +445,10 @@ impl World {
     /// Returns the time of the next timer of this process, if the timer is due soon.
     fn next_timer(&self, index: usize) -> Option<Tick> {
         match self.processes[index].leases.timer() {
-            Deadline::At(at, Reason::Retry | Reason::CleanUpRetry | Reason::ReadDue)
-                if at <= self.now + MAX_TIMER_DELAY =>
-            {
-                Some(at)
-            }
+            Deadline::At(
+                at,
+                DeadlineReason::Retry | DeadlineReason::CleanUpRetry | DeadlineReason::ReadDue,
+            ) if at <= self.now + MAX_TIMER_DELAY => Some(at),
             _ => None,
         }
     }
@@ -504,7 +503,7 @@ impl World {
                 leases,
                 partial_reply,
                 is_connected,
-                calls,
+                exchanges,
                 to_server,
                 to_client,
                 is_subscribed,
@@ -513,7 +512,7 @@ impl World {
             } = process;
             write!(
                 hash,
-                "{leases:?}{partial_reply:?}{is_connected}{calls:?}{to_server:?}{to_client:?}{is_subscribed}{next_read_subscribes}{capabilities:?}"
+                "{leases:?}{partial_reply:?}{is_connected}{exchanges:?}{to_server:?}{to_client:?}{is_subscribed}{next_read_subscribes}{capabilities:?}"
             )
             .expect("hashing");
         }
@@ -530,22 +529,22 @@ impl World {
 }
 
 impl Process {
-    fn send(&mut self, call: Call) {
+    fn send(&mut self, exchange: Exchange) {
         let mut commands = Vec::new();
-        let Some(command) = self.leases.command(&call.op) else {
+        let Some(command) = self.leases.command(&exchange.op) else {
             return;
         };
-        call.commands(&command, |args| {
+        exchange.commands(&command, |args| {
             commands.push(args.iter().map(Arg::to_vec).collect::<Vec<_>>());
         });
         if commands.is_empty() {
             return;
         }
-        self.calls.push_back(call);
+        self.exchanges.push_back(exchange);
         let last_index = commands.len() - 1;
         for (index, arguments) in commands.into_iter().enumerate() {
             self.to_server
-                .push_back((arguments, call, (last_index - index) as u8));
+                .push_back((arguments, exchange, (last_index - index) as u8));
         }
     }
 }

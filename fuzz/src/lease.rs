@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::error::{ConnectionFault, Failure, ServerError};
 use tenure_core::lease::{OpKind, Outcome};
-use tenure_core::leases::{EventKind, LeaseId, LeaseTable, Op, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, Op, Options};
 use tenure_core::names::Names;
 use tenure_core::time::Tick;
 
@@ -56,7 +56,7 @@ pub fn lease_ops(data: &[u8]) {
                     Wait::For(MS * 50),
                     Wait::For(MS * 900),
                 ][usize::from(arg & 3)];
-                let request = Request {
+                let request = LeaseRequest {
                     name: [&b"a"[..], b"b", b"c"][usize::from(arg >> 5) % 3],
                     timing,
                     wait,

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tenure_client::{Attempt, Error, Lock, Request};
 
-use crate::layer::Settings;
+use crate::layer::LayerSettings;
 use crate::rejection::Rejection;
 
 /// Acquires the lock with this name, and waits for it if the settings allow that.
-pub(crate) async fn acquire(settings: &Settings, name: String) -> Result<Lock, Rejection> {
+pub(crate) async fn acquire(settings: &LayerSettings, name: String) -> Result<Lock, Rejection> {
     let request = request(settings, name);
-    let Some(_waiter) = Waiter::join(settings) else {
+    let Some(_waiter) = WaitingSlot::join(settings) else {
         // Enough requests wait already, but this one need not wait if its lock is free.
         let error = match request.try_acquire().await {
             Ok(Attempt::Acquired(lock)) => return Ok(lock),
@@ -23,7 +23,7 @@ pub(crate) async fn acquire(settings: &Settings, name: String) -> Result<Lock, R
     lock.map_err(|error| Rejection::not_acquired(settings, error, true))
 }
 
-fn request(settings: &Settings, name: String) -> Request {
+fn request(settings: &LayerSettings, name: String) -> Request {
     let mut request = settings.locks.lock(name);
     if let Some(options) = &settings.options {
         request = request.options(options.clone());
@@ -41,11 +41,11 @@ fn request(settings: &Settings, name: String) -> Request {
 }
 
 /// A request that may wait, as counted for [`max_waiting`](crate::LockLayer::max_waiting).
-struct Waiter<'a>(&'a AtomicUsize);
+struct WaitingSlot<'a>(&'a AtomicUsize);
 
-impl Waiter<'_> {
+impl WaitingSlot<'_> {
     /// Returns `None` if the request may not wait.
-    fn join(settings: &Settings) -> Option<Waiter<'_>> {
+    fn join(settings: &LayerSettings) -> Option<WaitingSlot<'_>> {
         let limit = match settings.wait.is_zero() {
             true => 0,
             false => settings.max_waiting,
@@ -53,11 +53,11 @@ impl Waiter<'_> {
         let joined = |waiting| (waiting < limit).then_some(waiting + 1);
         let count = &settings.waiting;
         let joined = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, joined);
-        joined.ok().map(|_| Waiter(count))
+        joined.ok().map(|_| WaitingSlot(count))
     }
 }
 
-impl Drop for Waiter<'_> {
+impl Drop for WaitingSlot<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
-use crate::guard::Guard;
+use crate::guard::ResponseGuard;
 
 /// The error of [`ResponseBody`].
 pub(crate) type BoxError = Box<dyn StdError + Send + Sync>;
@@ -25,12 +25,12 @@ pin_project! {
         body: Option<B>,
         refusal: Option<Bytes>,
         // Dropped after the body, which may own things that the lock protects.
-        guard: Option<Guard>,
+        guard: Option<ResponseGuard>,
     }
 }
 
 impl<B> ResponseBody<B> {
-    pub(crate) fn new(body: B, guard: Option<Guard>) -> ResponseBody<B> {
+    pub(crate) fn new(body: B, guard: Option<ResponseGuard>) -> ResponseBody<B> {
         ResponseBody {
             body: Some(body),
             refusal: None,

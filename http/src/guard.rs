@@ -7,14 +7,14 @@ use tenure_client::{Error, Lock, WaitLost};
 
 /// Holds the lock, and notices when it is lost.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct ResponseGuard {
     lost: WaitLost,
     lock: Lock,
 }
 
-impl Guard {
-    pub(crate) fn new(lock: Lock) -> Guard {
-        Guard {
+impl ResponseGuard {
+    pub(crate) fn new(lock: Lock) -> ResponseGuard {
+        ResponseGuard {
             lost: lock.lost(),
             lock,
         }

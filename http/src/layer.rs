@@ -15,7 +15,7 @@ use tower_layer::Layer;
 
 use crate::rejection::Rejection;
 use crate::service::LockService;
-use crate::template::{Placeholder, Source, Template, ValueFn};
+use crate::template::{Placeholder, PlaceholderSource, Template, ValueFn};
 
 /// Runs each request under a distributed lock, whose name comes from the request.
 ///
@@ -24,7 +24,7 @@ use crate::template::{Placeholder, Source, Template, ValueFn};
 #[derive(Clone, Debug)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct LockLayer {
-    settings: Arc<Settings>,
+    settings: Arc<LayerSettings>,
 }
 
 /// When the lock of a request is released.
@@ -47,7 +47,7 @@ pub(crate) type SpawnFn = Arc<dyn Fn(DisconnectedTask) + Send + Sync>;
 type RejectFn = Arc<dyn Fn(&Rejection) -> Response<Bytes> + Send + Sync>;
 
 #[derive(Clone)]
-pub(crate) struct Settings {
+pub(crate) struct LayerSettings {
     pub(crate) locks: Locks,
     pub(crate) name: Template,
     /// The template as it was written, for metrics and responses.
@@ -120,7 +120,7 @@ impl LockLayer {
     }
 
     fn with_name(locks: Locks, template: &'static str, name: Template) -> LockLayer {
-        let settings = Settings {
+        let settings = LayerSettings {
             locks,
             name,
             template,
@@ -169,7 +169,7 @@ impl LockLayer {
     ) -> LockLayer {
         let value: ValueFn = Arc::new(value);
         self.set_placeholder(name, |placeholder| {
-            placeholder.source = Source::Function(Arc::clone(&value));
+            placeholder.source = PlaceholderSource::Function(Arc::clone(&value));
         })
     }
 
@@ -337,7 +337,7 @@ impl LockLayer {
         self.set(|settings| settings.spawn = Some(Arc::new(spawn)))
     }
 
-    fn set(mut self, change: impl FnOnce(&mut Settings)) -> LockLayer {
+    fn set(mut self, change: impl FnOnce(&mut LayerSettings)) -> LockLayer {
         change(Arc::make_mut(&mut self.settings));
         self
     }
@@ -351,9 +351,9 @@ impl<S> Layer<S> for LockLayer {
     }
 }
 
-impl fmt::Debug for Settings {
+impl fmt::Debug for LayerSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Settings")
+        f.debug_struct("LayerSettings")
             .field("template", &self.template)
             .field("wait", &self.wait)
             .field("max_hold", &self.max_hold)

@@ -8,7 +8,7 @@ use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use tenure_client::Error;
 
-use crate::layer::Settings;
+use crate::layer::LayerSettings;
 
 /// Why a request was refused.
 ///
@@ -57,7 +57,7 @@ pub enum RejectionReason {
 impl Rejection {
     /// Creates the rejection for a lock that was not acquired because of this error. `waited` is whether the request has waited for the
     /// lock.
-    pub(crate) fn not_acquired(settings: &Settings, error: Error, waited: bool) -> Rejection {
+    pub(crate) fn not_acquired(settings: &LayerSettings, error: Error, waited: bool) -> Rejection {
         let reason = match &error {
             Error::TimedOut { .. } if waited => RejectionReason::Timeout,
             Error::TimedOut { .. } | Error::QueueFull => RejectionReason::AlreadyHeld,
@@ -69,12 +69,12 @@ impl Rejection {
     }
 
     /// Creates the rejection for a lock that was lost while the handler ran.
-    pub(crate) fn lost(settings: &Settings, error: Error) -> Rejection {
+    pub(crate) fn lost(settings: &LayerSettings, error: Error) -> Rejection {
         Rejection::new(settings, RejectionReason::Lost, Some(error))
     }
 
     /// Creates the rejection for a request without a valid lock name. `detail` says why.
-    pub(crate) fn invalid_name(settings: &Settings, detail: String) -> Rejection {
+    pub(crate) fn invalid_name(settings: &LayerSettings, detail: String) -> Rejection {
         Rejection {
             detail,
             ..Rejection::new(settings, RejectionReason::InvalidName, None)
@@ -82,14 +82,14 @@ impl Rejection {
     }
 
     /// Creates the rejection for a request that already runs under this lock, because of an outer layer.
-    pub(crate) fn nested(settings: &Settings) -> Rejection {
+    pub(crate) fn nested(settings: &LayerSettings) -> Rejection {
         Rejection {
             detail: "This route has the same lock twice.".into(),
             ..Rejection::new(settings, RejectionReason::Misconfigured, None)
         }
     }
 
-    fn new(settings: &Settings, reason: RejectionReason, error: Option<Error>) -> Rejection {
+    fn new(settings: &LayerSettings, reason: RejectionReason, error: Option<Error>) -> Rejection {
         let lease_remaining = match &error {
             Some(Error::TimedOut { holder }) => holder.remaining,
             _ => None,

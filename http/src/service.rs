@@ -14,20 +14,20 @@ use tower_service::Service;
 use crate::acquire::acquire;
 use crate::body::{BoxError, ResponseBody};
 use crate::future::ResponseFuture;
-use crate::guard::Guard;
+use crate::guard::ResponseGuard;
 use crate::held::HeldLock;
-use crate::layer::{HoldUntil, Settings};
+use crate::layer::{HoldUntil, LayerSettings};
 use crate::rejection::Rejection;
 
 /// The service that a [`LockLayer`](crate::LockLayer) wraps around another service.
 #[derive(Clone, Debug)]
 pub struct LockService<S> {
     inner: S,
-    settings: Arc<Settings>,
+    settings: Arc<LayerSettings>,
 }
 
 impl<S> LockService<S> {
-    pub(crate) fn new(inner: S, settings: Arc<Settings>) -> LockService<S> {
+    pub(crate) fn new(inner: S, settings: Arc<LayerSettings>) -> LockService<S> {
         LockService { inner, settings }
     }
 }
@@ -64,7 +64,7 @@ where
 /// Acquires the lock and runs the inner service. `started` is set when the inner service starts.
 async fn respond<S, B, R>(
     mut inner: S,
-    settings: Arc<Settings>,
+    settings: Arc<LayerSettings>,
     request: Request<B>,
     started: Arc<AtomicBool>,
 ) -> Result<Response<ResponseBody<R>>, S::Error>
@@ -92,7 +92,7 @@ where
     };
     parts.extensions.insert(HeldLock::new(lock.held()));
     let method = parts.method.clone();
-    let mut guard = Guard::new(lock);
+    let mut guard = ResponseGuard::new(lock);
     started.store(true, Ordering::Relaxed);
     // The handler is dropped at the end of this block, before the lock.
     let result = {
@@ -135,7 +135,7 @@ fn has_body<R: Body>(method: &Method, response: &Response<R>) -> bool {
     !is_tunnel && !has_none && !response.body().is_end_stream()
 }
 
-fn refuse<R>(settings: &Settings, rejection: &Rejection) -> Response<ResponseBody<R>> {
+fn refuse<R>(settings: &LayerSettings, rejection: &Rejection) -> Response<ResponseBody<R>> {
     let response = match &settings.on_reject {
         Some(respond) => respond(rejection),
         None => rejection.to_response(),

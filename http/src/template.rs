@@ -29,14 +29,14 @@ enum Segment {
 pub(crate) struct Placeholder {
     /// What stands between the braces.
     name: String,
-    pub(crate) source: Source,
+    pub(crate) source: PlaceholderSource,
     /// Brings a value into the form that is used in names. Returns `None` if the value is malformed.
     pub(crate) normalize: Option<fn(&str) -> Option<String>>,
 }
 
 /// Where the value of a placeholder comes from.
 #[derive(Clone)]
-pub(crate) enum Source {
+pub(crate) enum PlaceholderSource {
     /// `{id}`: the path parameter, or the query parameter if there is no such path parameter.
     PathOrQuery(String),
     #[cfg(feature = "axum")]
@@ -74,7 +74,7 @@ impl Template {
                 .and_then(|rest| rest.split_once('}'));
             let (placeholder, after) = placeholder.ok_or(UNMATCHED)?;
             segments.push(Segment::Text(std::mem::take(&mut text)));
-            let source = Source::parse(placeholder)?;
+            let source = PlaceholderSource::parse(placeholder)?;
             segments.push(Segment::Placeholder(Placeholder::new(placeholder, source)));
             rest = after;
         }
@@ -91,7 +91,7 @@ impl Template {
         Template {
             segments: vec![Segment::Placeholder(Placeholder::new(
                 "name",
-                Source::Function(name),
+                PlaceholderSource::Function(name),
             ))],
             escape_values: false,
         }
@@ -131,7 +131,7 @@ impl Template {
 }
 
 impl Placeholder {
-    fn new(name: &str, source: Source) -> Placeholder {
+    fn new(name: &str, source: PlaceholderSource) -> Placeholder {
         Placeholder {
             name: name.into(),
             source,
@@ -148,8 +148,8 @@ impl Placeholder {
     }
 }
 
-impl Source {
-    fn parse(placeholder: &str) -> Result<Source, String> {
+impl PlaceholderSource {
+    fn parse(placeholder: &str) -> Result<PlaceholderSource, String> {
         let (source, name) = match placeholder.split_once('.') {
             Some((source, name)) => (Some(source), name),
             // Routes spell a wildcard `{*rest}`; its parameter is `rest`.
@@ -159,14 +159,14 @@ impl Source {
             return Err(format!("`{{{placeholder}}}` names no value"));
         }
         match source {
-            None => Ok(Source::PathOrQuery(name.into())),
-            Some("query") => Ok(Source::Query(name.into())),
+            None => Ok(PlaceholderSource::PathOrQuery(name.into())),
+            Some("query") => Ok(PlaceholderSource::Query(name.into())),
             Some("header") => match HeaderName::try_from(name) {
-                Ok(name) => Ok(Source::Header(name)),
+                Ok(name) => Ok(PlaceholderSource::Header(name)),
                 Err(_) => Err(format!("`{name}` is not a valid header name")),
             },
             #[cfg(feature = "axum")]
-            Some("path") => Ok(Source::Path(name.into())),
+            Some("path") => Ok(PlaceholderSource::Path(name.into())),
             #[cfg(not(feature = "axum"))]
             Some("path") => Err("`{path.…}` needs the feature `axum` of tenure-http".into()),
             Some(source) => Err(format!(
@@ -177,18 +177,18 @@ impl Source {
 
     fn value(&self, parts: &mut Parts) -> Result<String, ValueError> {
         match self {
-            Source::PathOrQuery(name) => match path_value(parts, name) {
+            PlaceholderSource::PathOrQuery(name) => match path_value(parts, name) {
                 Err(ValueError::Missing) => query_value(parts, name),
                 value => value,
             },
             #[cfg(feature = "axum")]
-            Source::Path(name) => path_value(parts, name),
-            Source::Query(name) => query_value(parts, name),
-            Source::Header(name) => {
+            PlaceholderSource::Path(name) => path_value(parts, name),
+            PlaceholderSource::Query(name) => query_value(parts, name),
+            PlaceholderSource::Header(name) => {
                 let values = parts.headers.get_all(name).iter();
                 single(values.map(|value| String::from_utf8(value.as_bytes().into()).ok()))
             }
-            Source::Function(function) => function(parts).ok_or(ValueError::Missing),
+            PlaceholderSource::Function(function) => function(parts).ok_or(ValueError::Missing),
         }
     }
 }

@@ -8,7 +8,7 @@ use syn::{Error, Expr, Ident, Lit, LitStr, Path, Result, Token};
 
 use crate::duration;
 use crate::spelling::closest;
-use crate::template::Template;
+use crate::template::FormatTemplate;
 
 /// The names of all options.
 const OPTIONS: [&str; 9] = [
@@ -16,8 +16,8 @@ const OPTIONS: [&str; 9] = [
 ];
 
 /// The arguments of `#[locked(..)]`.
-pub(crate) struct Args {
-    pub(crate) template: Template,
+pub(crate) struct LockedArgs {
+    pub(crate) template: FormatTemplate,
     pub(crate) locks: Option<Expr>,
     pub(crate) options: Option<Expr>,
     /// Method calls such as `.lease(..)`, each of which sets one option of the request.
@@ -28,16 +28,16 @@ pub(crate) struct Args {
     pub(crate) tenure: Option<Path>,
 }
 
-impl Parse for Args {
-    fn parse(input: ParseStream<'_>) -> Result<Args> {
+impl Parse for LockedArgs {
+    fn parse(input: ParseStream<'_>) -> Result<LockedArgs> {
         let Ok(template) = input.parse::<LitStr>() else {
             return Err(Error::new(
                 input.span(),
                 "expected the name of the lock: `#[locked(\"order:{id}\", locks = ..)]`; for a constant, write `\"{NAME}\"`",
             ));
         };
-        let mut args = Args {
-            template: Template::parse(template)?,
+        let mut args = LockedArgs {
+            template: FormatTemplate::parse(template)?,
             locks: None,
             options: None,
             setters: Vec::new(),
@@ -65,7 +65,7 @@ impl Parse for Args {
     }
 }
 
-impl Args {
+impl LockedArgs {
     fn parse_option(&mut self, option: &Ident, input: ParseStream<'_>) -> Result<()> {
         let name = option.to_string();
         if !OPTIONS.contains(&name.as_str()) {

@@ -8,12 +8,12 @@ use syn::{
     Block, Error, Expr, ItemFn, LitStr, Result, ReturnType, Signature, Stmt, Type, parse_quote,
 };
 
-use crate::args::Args;
+use crate::args::LockedArgs;
 use crate::signature::{Returned, mentions, parameters, returned};
 use crate::template::respan;
 
 /// Replaces the body of `function` by one that runs it under the lock.
-pub(crate) fn expand(args: &Args, function: &mut ItemFn) -> Result<()> {
+pub(crate) fn expand(args: &LockedArgs, function: &mut ItemFn) -> Result<()> {
     if let Some(constness) = &function.sig.constness {
         return Err(Error::new(
             constness.span(),
@@ -41,7 +41,7 @@ pub(crate) fn expand(args: &Args, function: &mut ItemFn) -> Result<()> {
 
 /// The data from which the new body is generated.
 struct Expansion<'a> {
-    args: &'a Args,
+    args: &'a LockedArgs,
     locks: &'a Expr,
     signature: &'a Signature,
     body: &'a Block,
@@ -50,7 +50,7 @@ struct Expansion<'a> {
 }
 
 impl<'a> Expansion<'a> {
-    fn new(args: &'a Args, locks: &'a Expr, function: &'a ItemFn) -> Expansion<'a> {
+    fn new(args: &'a LockedArgs, locks: &'a Expr, function: &'a ItemFn) -> Expansion<'a> {
         let signature = &function.sig;
         let span = match &signature.output {
             ReturnType::Default => signature.ident.span(),

@@ -28,7 +28,7 @@ pub(crate) fn returned(output: &ReturnType) -> Returned {
 
 /// Returns the names that the parameters bind, including `self`.
 pub(crate) fn parameters(signature: &Signature) -> Vec<Ident> {
-    let mut names = Names(Vec::new());
+    let mut names = BoundNames(Vec::new());
     for input in &signature.inputs {
         match input {
             FnArg::Receiver(receiver) => names.0.push(Ident::new("self", receiver.self_token.span)),
@@ -66,9 +66,9 @@ fn is_future(bound: &TypeParamBound) -> bool {
 }
 
 /// Collects the names that a pattern binds.
-struct Names(Vec<Ident>);
+struct BoundNames(Vec<Ident>);
 
-impl VisitMut for Names {
+impl VisitMut for BoundNames {
     fn visit_pat_ident_mut(&mut self, pattern: &mut PatIdent) {
         self.0.push(pattern.ident.clone());
         visit_mut::visit_pat_ident_mut(self, pattern);

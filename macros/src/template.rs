@@ -7,7 +7,7 @@ use syn::{Error, Expr, LitStr, Result};
 use crate::spelling::closest;
 
 /// A template such as `"order:{id}"`.
-pub(crate) struct Template {
+pub(crate) struct FormatTemplate {
     pub(crate) literal: LitStr,
     /// The template with `{}` instead of each placeholder.
     pub(crate) format: LitStr,
@@ -15,8 +15,8 @@ pub(crate) struct Template {
     pub(crate) values: Vec<TokenStream>,
 }
 
-impl Template {
-    pub(crate) fn parse(literal: LitStr) -> Result<Template> {
+impl FormatTemplate {
+    pub(crate) fn parse(literal: LitStr) -> Result<FormatTemplate> {
         let text = literal.value();
         let error = |message: String| Error::new(literal.span(), message);
         let (mut format, mut values) = (String::new(), Vec::new());
@@ -47,7 +47,7 @@ impl Template {
         }
         format.push_str(rest);
         let format = LitStr::new(&format, literal.span());
-        Ok(Template {
+        Ok(FormatTemplate {
             literal,
             format,
             values,

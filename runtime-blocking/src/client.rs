@@ -13,7 +13,7 @@ use crate::parker;
 use crate::reader::Reader;
 
 /// One client, shared by its handles.
-pub(crate) struct Client {
+pub(crate) struct SharedClient {
     /// The process that created the client.
     owner: OwnerProcess,
     /// The driver's thread. Empty if another runtime drives the client.
@@ -22,16 +22,16 @@ pub(crate) struct Client {
     reader: Option<Reader>,
 }
 
-impl Client {
+impl SharedClient {
     /// Creates a client and starts its driver's thread.
     pub(crate) fn start(
         config: &Config,
         open: impl FnOnce(BlockingRuntime, &Config) -> Result<(tenure_client::Locks, Driver), Error>,
-    ) -> Result<(tenure_client::Locks, Arc<Client>), Error> {
+    ) -> Result<(tenure_client::Locks, Arc<SharedClient>), Error> {
         let (driver_thread, poller) =
             DriverThread::new().map_err(|error| missing("sockets to wait on", &error))?;
         let (locks, driver) = open(BlockingRuntime(Arc::clone(&driver_thread)), config)?;
-        let client = Client {
+        let client = SharedClient {
             owner: OwnerProcess::current(),
             driver_thread: Arc::downgrade(&driver_thread),
             #[cfg(unix)]
@@ -45,8 +45,8 @@ impl Client {
     }
 
     /// Creates a client that another runtime drives.
-    pub(crate) fn driven_elsewhere() -> Arc<Client> {
-        Arc::new(Client {
+    pub(crate) fn driven_elsewhere() -> Arc<SharedClient> {
+        Arc::new(SharedClient {
             owner: OwnerProcess::current(),
             driver_thread: Weak::new(),
             #[cfg(unix)]
@@ -99,9 +99,9 @@ fn missing(what: &str, error: &std::io::Error) -> Error {
     Error::Misconfigured(Reason::Input(text.into()))
 }
 
-impl fmt::Debug for Client {
+impl fmt::Debug for SharedClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").finish_non_exhaustive()
+        f.debug_struct("SharedClient").finish_non_exhaustive()
     }
 }
 
@@ -117,12 +117,12 @@ mod tests {
     use super::*;
 
     /// Returns whether a waiting thread reads instead of the driver. Then no other thread can get the read permit.
-    fn reads_by_itself(client: &Client) -> bool {
+    fn reads_by_itself(client: &SharedClient) -> bool {
         let reader = client.reader.as_ref().unwrap();
         client.wait_for(async { reader.blocking_reader.acquire_permit().is_none() })
     }
 
-    fn reads_in_a_copy(client: &Client) -> bool {
+    fn reads_in_a_copy(client: &SharedClient) -> bool {
         match fork().unwrap() {
             Fork::Child => process::exit(i32::from(reads_by_itself(client))),
             Fork::Parent(child) => waitpid(child).unwrap() != 0,
@@ -141,7 +141,7 @@ mod tests {
         });
         let config = Config::from_url(&url).unwrap();
         let config = config.polling_only().no_server_checks();
-        let (locks, client) = Client::start(&config, connect_with).unwrap();
+        let (locks, client) = SharedClient::start(&config, connect_with).unwrap();
         parker::wait(locks.ready()).unwrap();
         while !reads_by_itself(&client) {}
         // If the driver has the client's mutex locked during the fork, no thread of the copy can get the read permit. So try several times.

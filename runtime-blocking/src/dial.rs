@@ -13,7 +13,7 @@ use std::time::Duration;
 use tenure_client::runtime::Endpoint;
 
 use crate::driver_thread::DriverThread;
-use crate::socket::{BlockingStream, Socket};
+use crate::socket::{BlockingStream, SharedSocket};
 
 /// How long to wait for one address if there are others to try. The connect timeout, which the client enforces, is longer.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ enum Stage {
     Resolving(Arc<Resolution>),
     Connecting {
         remaining: VecDeque<SocketAddr>,
-        socket: Option<Socket>,
+        socket: Option<SharedSocket>,
         error: Option<io::Error>,
     },
 }
@@ -53,7 +53,7 @@ impl Dial {
             },
             #[cfg(unix)]
             Endpoint::Unix { path } => {
-                let socket = Socket::connect_unix(&path, &self.driver_thread)?;
+                let socket = SharedSocket::connect_unix(&path, &self.driver_thread)?;
                 (VecDeque::new(), Some(socket))
             }
             _ => {
@@ -72,7 +72,7 @@ impl Dial {
     }
 
     /// Continues with the remaining addresses.
-    fn connect(&mut self) -> Poll<io::Result<Socket>> {
+    fn connect(&mut self) -> Poll<io::Result<SharedSocket>> {
         let Stage::Connecting {
             remaining,
             socket,
@@ -103,7 +103,7 @@ impl Dial {
             };
             self.driver_thread
                 .set_address_timeout((!remaining.is_empty()).then_some(ADDRESS_TIMEOUT));
-            match Socket::connect(address, &self.driver_thread) {
+            match SharedSocket::connect(address, &self.driver_thread) {
                 Ok(begun) => *socket = Some(begun),
                 Err(why) => *error = Some(why),
             }
@@ -155,11 +155,11 @@ impl Drop for Dial {
 /// never more than one resolving thread.
 #[derive(Debug, Default)]
 pub(crate) struct Resolution {
-    answer: Mutex<Answer>,
+    answer: Mutex<ResolutionState>,
 }
 
 #[derive(Debug, Default)]
-enum Answer {
+enum ResolutionState {
     #[default]
     Pending,
     Resolved(io::Result<VecDeque<SocketAddr>>),
@@ -184,7 +184,7 @@ impl Resolution {
                 let addresses = (host.as_str(), port)
                     .to_socket_addrs()
                     .map(Iterator::collect);
-                *asked.answer() = Answer::Resolved(addresses);
+                *asked.answer() = ResolutionState::Resolved(addresses);
                 if let Some(driver_thread) = weak.upgrade() {
                     driver_thread.wake();
                 }
@@ -195,13 +195,13 @@ impl Resolution {
 
     /// Returns whether the result has not been used yet.
     fn is_open(&self) -> bool {
-        !matches!(*self.answer(), Answer::Used)
+        !matches!(*self.answer(), ResolutionState::Used)
     }
 
     fn take(&self) -> Option<io::Result<VecDeque<SocketAddr>>> {
         let mut answer = self.answer();
-        match std::mem::replace(&mut *answer, Answer::Used) {
-            Answer::Resolved(addresses) => Some(addresses),
+        match std::mem::replace(&mut *answer, ResolutionState::Used) {
+            ResolutionState::Resolved(addresses) => Some(addresses),
             other => {
                 *answer = other;
                 None
@@ -209,7 +209,7 @@ impl Resolution {
         }
     }
 
-    fn answer(&self) -> std::sync::MutexGuard<'_, Answer> {
+    fn answer(&self) -> std::sync::MutexGuard<'_, ResolutionState> {
         self.answer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

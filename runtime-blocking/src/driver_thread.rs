@@ -17,7 +17,7 @@ use tenure_client::system::{self, Clock};
 
 use crate::dial::{Dial, Resolution};
 use crate::on_lost::LossCallback;
-use crate::socket::{BlockingStream, Socket};
+use crate::socket::{BlockingStream, SharedSocket};
 
 const WAKE: Token = Token(0);
 const SOCKET: Token = Token(1);
@@ -60,7 +60,7 @@ pub(crate) struct DriverThread {
     /// The time at which the dial gives up on the current address and tries the next one, in microseconds.
     next_address_at: AtomicU64,
     /// The open socket.
-    socket: Mutex<Option<Arc<Socket>>>,
+    socket: Mutex<Option<Arc<SharedSocket>>>,
     resolving: Mutex<Option<Arc<Resolution>>>,
     /// Callbacks to be run on the driver's thread. `None` once the thread has ended.
     lost_callbacks: Mutex<Option<Vec<Arc<LossCallback>>>>,
@@ -161,16 +161,16 @@ impl DriverThread {
 
     /// Returns the open socket, so that a caller can wait on it.
     #[cfg(unix)]
-    pub(crate) fn socket(&self) -> Option<Arc<Socket>> {
+    pub(crate) fn socket(&self) -> Option<Arc<SharedSocket>> {
         lock(&self.socket).clone()
     }
 
-    pub(crate) fn set_socket(&self, socket: &Arc<Socket>) {
+    pub(crate) fn set_socket(&self, socket: &Arc<SharedSocket>) {
         *lock(&self.socket) = Some(Arc::clone(socket));
     }
 
     /// Removes a socket that the client no longer uses, so that no thread waits on it.
-    pub(crate) fn forget(&self, socket: &Arc<Socket>) {
+    pub(crate) fn forget(&self, socket: &Arc<SharedSocket>) {
         let mut open = lock(&self.socket);
         // Remove it from the poller explicitly, because a forked process may keep the connection open.
         socket.watch(false, self);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Lost, Released, RunError};
 
-use crate::client::Client;
+use crate::client::SharedClient;
 use crate::driver_thread::on_driver_thread;
 use crate::on_lost::Callbacks;
 use crate::parker;
@@ -52,7 +52,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    pub(crate) fn new(guard: tenure_client::Lock, client: Arc<Client>) -> Lock {
+    pub(crate) fn new(guard: tenure_client::Lock, client: Arc<SharedClient>) -> Lock {
         Lock {
             held: Held {
                 inner: guard.held(),
@@ -75,7 +75,7 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub fn from_async(lock: tenure_client::Lock) -> Lock {
-        Lock::new(lock, Client::driven_elsewhere())
+        Lock::new(lock, SharedClient::driven_elsewhere())
     }
 
     /// Returns the same lock with an asynchronous API. Discards the callbacks of [`on_lost`](Lock::on_lost).
@@ -175,7 +175,7 @@ impl Deref for Lock {
 #[derive(Clone, Debug)]
 pub struct Held {
     inner: tenure_client::Held,
-    client: Arc<Client>,
+    client: Arc<SharedClient>,
 }
 
 impl Held {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Held, LockOptions, Lost, Wait};
 
-use crate::client::Client;
+use crate::client::SharedClient;
 use crate::locks::Locks;
 use crate::parker;
 
@@ -51,7 +51,7 @@ impl Locks {
 #[must_use = "a request does nothing without a verb: acquire or try_acquire"]
 pub struct RequestAll {
     inner: tenure_client::RequestAll,
-    client: Arc<Client>,
+    client: Arc<SharedClient>,
 }
 
 impl RequestAll {
@@ -95,7 +95,7 @@ impl RequestAll {
 #[must_use = "the locks are released at once; to hold them, write `let locks = ..` or `let _locks = ..`, not `let _ = ..`"]
 pub struct LockSet {
     inner: tenure_client::LockSet,
-    client: Arc<Client>,
+    client: Arc<SharedClient>,
 }
 
 impl LockSet {

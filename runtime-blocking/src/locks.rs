@@ -8,7 +8,7 @@ use tenure_client::{
     Config, Error, Inspection, Listed, LockOptions, OwnerToken, Removed, RunError, StoreInfo, Wait,
 };
 
-use crate::client::Client;
+use crate::client::SharedClient;
 use crate::driver_thread::BlockingRuntime;
 use crate::lock::{Held, Lock};
 use crate::parker;
@@ -31,7 +31,7 @@ use crate::parker;
 #[derive(Clone, Debug)]
 pub struct Locks {
     inner: tenure_client::Locks,
-    client: Arc<Client>,
+    client: Arc<SharedClient>,
 }
 
 impl Locks {
@@ -39,7 +39,7 @@ impl Locks {
         config: &Config,
         open: impl FnOnce(BlockingRuntime, &Config) -> Result<(tenure_client::Locks, Driver), Error>,
     ) -> Result<Locks, Error> {
-        let (inner, client) = Client::start(config, open)?;
+        let (inner, client) = SharedClient::start(config, open)?;
         Ok(Locks { inner, client })
     }
 
@@ -58,7 +58,7 @@ impl Locks {
     pub fn from_async(locks: tenure_client::Locks) -> Locks {
         Locks {
             inner: locks,
-            client: Client::driven_elsewhere(),
+            client: SharedClient::driven_elsewhere(),
         }
     }
 
@@ -75,7 +75,7 @@ impl Locks {
         self.inner
     }
 
-    pub(crate) fn parts(&self) -> (&tenure_client::Locks, &Arc<Client>) {
+    pub(crate) fn parts(&self) -> (&tenure_client::Locks, &Arc<SharedClient>) {
         (&self.inner, &self.client)
     }
 
@@ -304,13 +304,13 @@ pub type Attempt = tenure_client::Attempt<Lock>;
 #[must_use = "a request does nothing without a verb: acquire, try_acquire or run"]
 pub struct Request {
     inner: tenure_client::Request,
-    client: Arc<Client>,
+    client: Arc<SharedClient>,
 }
 
 impl Request {
     tenure_client::request_options!(inner);
 
-    pub(crate) fn into_parts(self) -> (tenure_client::Request, Arc<Client>) {
+    pub(crate) fn into_parts(self) -> (tenure_client::Request, Arc<SharedClient>) {
         (self.inner, self.client)
     }
 

@@ -23,10 +23,10 @@ pub(crate) struct LossCallback {
     /// The thread that runs the callback. If it has ended, the callback runs on the thread that detects the loss.
     driver_thread: Weak<DriverThread>,
     owner: OwnerProcess,
-    state: Mutex<State>,
+    state: Mutex<CallbackState>,
 }
 
-enum State {
+enum CallbackState {
     Waiting(WaitLost, Callback),
     /// The future was woken, but has not been polled since.
     Woken(WaitLost, Callback),
@@ -44,7 +44,7 @@ impl Callbacks {
         let loss_callback = Arc::new(LossCallback {
             driver_thread,
             owner: OwnerProcess::current(),
-            state: Mutex::new(State::Woken(lost, callback)),
+            state: Mutex::new(CallbackState::Woken(lost, callback)),
         });
         if loss_callback.is_lost() {
             // The lock is already lost, so there is nothing to cancel later. In a forked process, this point is reached without locking a
@@ -72,8 +72,8 @@ impl LossCallback {
         if !self.is_lost() {
             return;
         }
-        let state = std::mem::replace(&mut *self.state(), State::Done);
-        if let State::Lost(lost, callback) = state {
+        let state = std::mem::replace(&mut *self.state(), CallbackState::Done);
+        if let CallbackState::Lost(lost, callback) = state {
             // The panic has already been printed. It must not end the driver's thread.
             let _ = catch_unwind(AssertUnwindSafe(|| callback(lost)));
         }
@@ -84,14 +84,14 @@ impl LossCallback {
         let waker = Waker::from(Arc::clone(self));
         let mut cx = Context::from_waker(&waker);
         let mut state = self.state();
-        *state = match std::mem::replace(&mut *state, State::Done) {
-            State::Woken(mut wait, callback) => match Pin::new(&mut wait).poll(&mut cx) {
-                Poll::Ready(lost) => State::Lost(lost, callback),
-                Poll::Pending => State::Waiting(wait, callback),
+        *state = match std::mem::replace(&mut *state, CallbackState::Done) {
+            CallbackState::Woken(mut wait, callback) => match Pin::new(&mut wait).poll(&mut cx) {
+                Poll::Ready(lost) => CallbackState::Lost(lost, callback),
+                Poll::Pending => CallbackState::Waiting(wait, callback),
             },
             other => other,
         };
-        matches!(*state, State::Lost(..))
+        matches!(*state, CallbackState::Lost(..))
     }
 
     fn dispatch(self: &Arc<Self>) {
@@ -112,14 +112,14 @@ impl LossCallback {
         }
         let mut state = self.state();
         let ended = match &*state {
-            State::Waiting(..) => std::mem::replace(&mut *state, State::Done),
-            _ => State::Done,
+            CallbackState::Waiting(..) => std::mem::replace(&mut *state, CallbackState::Done),
+            _ => CallbackState::Done,
         };
         drop(state);
         drop(ended);
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CallbackState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -128,11 +128,11 @@ impl Wake for LossCallback {
     fn wake(self: Arc<Self>) {
         {
             let mut state = self.state();
-            *state = match std::mem::replace(&mut *state, State::Done) {
-                State::Waiting(lost, callback) => State::Woken(lost, callback),
+            *state = match std::mem::replace(&mut *state, CallbackState::Done) {
+                CallbackState::Waiting(lost, callback) => CallbackState::Woken(lost, callback),
                 other => other,
             };
-            if !matches!(*state, State::Woken(..)) {
+            if !matches!(*state, CallbackState::Woken(..)) {
                 return;
             }
         }

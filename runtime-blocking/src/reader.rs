@@ -10,7 +10,7 @@ use tenure_client::runtime::{BlockingReader, ReadPermit, ReusableBuffers};
 
 use crate::driver_thread::DriverThread;
 use crate::parker::Parker;
-use crate::socket::Socket;
+use crate::socket::SharedSocket;
 use crate::wake_flag::WakeFlag;
 
 thread_local! {
@@ -83,7 +83,7 @@ struct SocketWait<'a> {
 
 /// What a thread waits on: the socket, and the flag that its waker sets.
 struct WaitTarget {
-    socket: Arc<Socket>,
+    socket: Arc<SharedSocket>,
     wake_flag: Arc<WakeFlag>,
 }
 
@@ -137,7 +137,7 @@ impl Drop for SocketWait<'_> {
 }
 
 impl WaitTarget {
-    fn on(socket: Arc<Socket>) -> Option<WaitTarget> {
+    fn on(socket: Arc<SharedSocket>) -> Option<WaitTarget> {
         let wake_flag = socket.wake_flags().take().ok()?;
         Some(WaitTarget { socket, wake_flag })
     }

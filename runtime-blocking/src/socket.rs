@@ -20,8 +20,8 @@ use crate::wake_flag::WakeFlags;
 /// A non-blocking socket. It is closed when the last thread that waits on it drops it. If it were closed earlier, the system could reuse
 /// its file descriptor while a thread still polls it. It owns the wake flags of these threads.
 #[derive(Debug)]
-pub(crate) struct Socket {
-    kind: Kind,
+pub(crate) struct SharedSocket {
+    kind: SocketKind,
     #[cfg(unix)]
     wake_flags: WakeFlags,
     /// Whether the client no longer uses the connection.
@@ -33,33 +33,36 @@ pub(crate) struct Socket {
 }
 
 #[derive(Debug)]
-enum Kind {
+enum SocketKind {
     Tcp(TcpStream),
     #[cfg(unix)]
     Unix(UnixStream),
 }
 
-impl Socket {
+impl SharedSocket {
     /// Starts to connect. The driver's poller watches the socket.
-    pub(crate) fn connect(address: SocketAddr, driver_thread: &DriverThread) -> io::Result<Socket> {
-        Socket::register(Kind::Tcp(TcpStream::connect(address)?), driver_thread)
+    pub(crate) fn connect(
+        address: SocketAddr,
+        driver_thread: &DriverThread,
+    ) -> io::Result<SharedSocket> {
+        SharedSocket::register(SocketKind::Tcp(TcpStream::connect(address)?), driver_thread)
     }
 
     #[cfg(unix)]
     pub(crate) fn connect_unix(
         path: &std::path::Path,
         driver_thread: &DriverThread,
-    ) -> io::Result<Socket> {
-        Socket::register(Kind::Unix(UnixStream::connect(path)?), driver_thread)
+    ) -> io::Result<SharedSocket> {
+        SharedSocket::register(SocketKind::Unix(UnixStream::connect(path)?), driver_thread)
     }
 
-    fn register(mut kind: Kind, driver_thread: &DriverThread) -> io::Result<Socket> {
+    fn register(mut kind: SocketKind, driver_thread: &DriverThread) -> io::Result<SharedSocket> {
         driver_thread.change_poller(|registry| match &mut kind {
-            Kind::Tcp(stream) => registry.register(stream, driver_thread.token(), INTEREST),
+            SocketKind::Tcp(stream) => registry.register(stream, driver_thread.token(), INTEREST),
             #[cfg(unix)]
-            Kind::Unix(stream) => registry.register(stream, driver_thread.token(), INTEREST),
+            SocketKind::Unix(stream) => registry.register(stream, driver_thread.token(), INTEREST),
         })?;
-        Ok(Socket {
+        Ok(SharedSocket {
             kind,
             #[cfg(unix)]
             wake_flags: WakeFlags::default(),
@@ -75,16 +78,16 @@ impl Socket {
     /// The attempt to connect has failed.
     pub(crate) fn is_connected(&self) -> io::Result<bool> {
         let (error, peer) = match &self.kind {
-            Kind::Tcp(stream) => (stream.take_error()?, stream.peer_addr().map(drop)),
+            SocketKind::Tcp(stream) => (stream.take_error()?, stream.peer_addr().map(drop)),
             #[cfg(unix)]
-            Kind::Unix(stream) => (stream.take_error()?, stream.peer_addr().map(drop)),
+            SocketKind::Unix(stream) => (stream.take_error()?, stream.peer_addr().map(drop)),
         };
         match (error, peer) {
             (Some(error), _) => Err(error),
             (None, Ok(())) => match &self.kind {
-                Kind::Tcp(stream) => stream.set_nodelay(true).map(|()| true),
+                SocketKind::Tcp(stream) => stream.set_nodelay(true).map(|()| true),
                 #[cfg(unix)]
-                Kind::Unix(_) => Ok(true),
+                SocketKind::Unix(_) => Ok(true),
             },
             (None, Err(error)) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
             (None, Err(error)) => Err(error),
@@ -140,9 +143,9 @@ impl Socket {
     fn read(&self, bytes: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = match &self.kind {
-                Kind::Tcp(stream) => (&mut &*stream).read(bytes),
+                SocketKind::Tcp(stream) => (&mut &*stream).read(bytes),
                 #[cfg(unix)]
-                Kind::Unix(stream) => (&mut &*stream).read(bytes),
+                SocketKind::Unix(stream) => (&mut &*stream).read(bytes),
             };
             match read {
                 // A signal interrupted the read.
@@ -154,18 +157,18 @@ impl Socket {
 
     fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         match &self.kind {
-            Kind::Tcp(stream) => (&mut &*stream).write(bytes),
+            SocketKind::Tcp(stream) => (&mut &*stream).write(bytes),
             #[cfg(unix)]
-            Kind::Unix(stream) => (&mut &*stream).write(bytes),
+            SocketKind::Unix(stream) => (&mut &*stream).write(bytes),
         }
     }
 
     /// Resets a TCP connection instead of closing it gracefully.
     fn abort(&self) {
         match &self.kind {
-            Kind::Tcp(stream) => system::reset_connection(stream),
+            SocketKind::Tcp(stream) => system::reset_connection(stream),
             #[cfg(unix)]
-            Kind::Unix(_) => {}
+            SocketKind::Unix(_) => {}
         }
     }
 }
@@ -173,11 +176,11 @@ impl Socket {
 const INTEREST: Interest = Interest::READABLE.add(Interest::WRITABLE);
 
 #[cfg(unix)]
-impl std::os::fd::AsFd for Socket {
+impl std::os::fd::AsFd for SharedSocket {
     fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
         match &self.kind {
-            Kind::Tcp(stream) => stream.as_fd(),
-            Kind::Unix(stream) => stream.as_fd(),
+            SocketKind::Tcp(stream) => stream.as_fd(),
+            SocketKind::Unix(stream) => stream.as_fd(),
         }
     }
 }
@@ -185,13 +188,13 @@ impl std::os::fd::AsFd for Socket {
 /// The stream that the client reads and writes.
 #[derive(Debug)]
 pub struct BlockingStream {
-    socket: Arc<Socket>,
+    socket: Arc<SharedSocket>,
     driver_thread: Arc<DriverThread>,
 }
 
 impl BlockingStream {
     /// Wraps a connected socket. From now on, callers may wait on it.
-    pub(crate) fn new(socket: Socket, driver_thread: Arc<DriverThread>) -> BlockingStream {
+    pub(crate) fn new(socket: SharedSocket, driver_thread: Arc<DriverThread>) -> BlockingStream {
         let socket = Arc::new(socket);
         driver_thread.set_socket(&socket);
         BlockingStream {

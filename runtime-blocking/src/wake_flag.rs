@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The wake flags of the threads that wait on a socket. Each thread has its own flag, because the first thread that sees a flag clears it.
 /// A thread that has lost its read permit may still be in `poll(2)` when the next one begins to wait.
 #[derive(Debug, Default)]
-pub(crate) struct WakeFlags(Mutex<Inner>);
+pub(crate) struct WakeFlags(Mutex<WakeFlagPool>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct WakeFlagPool {
     all: Vec<Arc<WakeFlag>>,
     idle: Vec<Arc<WakeFlag>>,
     is_closed: bool,
@@ -47,7 +47,7 @@ impl WakeFlags {
         inner.all.iter().for_each(|wake_flag| wake_flag.set());
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, WakeFlagPool> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

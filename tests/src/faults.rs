@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::client::Closer;
 use crate::server::free_port;
-use crate::{Client, Failure, Server, ServerKind, eventually};
+use crate::{Client, Failure, Server, ServerVersion, eventually};
 
 /// A fault that can be switched on and off on a running server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,7 +127,7 @@ pub fn load_slowly(server: &mut Server, duration: Duration) -> Result<(), Failur
 ///
 /// # Errors
 /// If the server does not reach this state.
-pub fn moved_away(kind: ServerKind) -> Result<Server, Failure> {
+pub fn moved_away(kind: ServerVersion) -> Result<Server, Failure> {
     let unused_port = free_port()?;
     let (me, other) = ("1".repeat(40), "2".repeat(40));
     let nodes = format!(

@@ -28,7 +28,7 @@ pub use monitor::{ExecutedCommand, Monitor};
 pub use proxy::{Cut, Proxy, Side};
 pub use server::Server;
 pub use tenure::{CommandLog, Observed, Recorder, TestClient, key_of};
-pub use xtask::servers::ServerKind;
+pub use xtask::servers::ServerVersion;
 
 /// Any error in a test.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;

@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use crate::ServerKind;
+use crate::ServerVersion;
 use crate::fake::{ReceivedCommand, ScriptedReply};
 
 /// Stores strings with a TTL, and executes the commands of one kind of server.
 ///
 /// It runs no scripts. `EVALSHA` gets `NOSCRIPT`, and the reply to `EVAL` must be set with [`Self::fault`].
 pub struct Model {
-    kind: ServerKind,
+    kind: ServerVersion,
     keys: HashMap<Vec<u8>, Entry>,
     faults: Vec<Fault>,
 }
@@ -31,7 +31,7 @@ struct Fault {
 impl Model {
     /// Creates a model that supports the commands of this kind of server.
     #[must_use]
-    pub fn new(kind: ServerKind) -> Self {
+    pub fn new(kind: ServerVersion) -> Self {
         Self {
             kind,
             keys: HashMap::new(),
@@ -100,10 +100,10 @@ impl Model {
             }),
             ("SET", Some(key)) => self.set(command, key, now),
             ("DEL", Some(key)) => ScriptedReply::int(self.keys.remove(key).is_some().into()),
-            ("DELEX", Some(key)) if self.kind == ServerKind::Redis86 && command.has("IFEQ") => {
+            ("DELEX", Some(key)) if self.kind == ServerVersion::Redis86 && command.has("IFEQ") => {
                 self.delete_if(key, command.args.get(3))
             }
-            ("DELIFEQ", Some(key)) if self.kind == ServerKind::Valkey91 => {
+            ("DELIFEQ", Some(key)) if self.kind == ServerVersion::Valkey91 => {
                 self.delete_if(key, command.args.get(2))
             }
             ("EVALSHA", _) => ScriptedReply::error("NOSCRIPT No matching script. Please use EVAL."),
@@ -127,7 +127,7 @@ impl Model {
                 b"NX" => absent = true,
                 b"XX" => present = true,
                 b"GET" => get = true,
-                b"IFEQ" if self.kind != ServerKind::Redis70 => {
+                b"IFEQ" if self.kind != ServerVersion::Redis70 => {
                     equal = options.next().map(Vec::as_slice);
                 }
                 unit @ (b"PX" | b"EX") => {

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use xtask::servers::{Entry, Manifest, ServerKind};
+use xtask::servers::{InstalledServer, Manifest, ServerVersion};
 
 use crate::process::{Folder, Process};
 use crate::{Authority, CertifiedKey, Client, Failure, Monitor};
@@ -21,7 +21,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// It is killed and its folder removed on drop.
 #[derive(Debug)]
 pub struct Server {
-    entry: Entry,
+    entry: InstalledServer,
     setup: Setup,
     port: u16,
     // Declared before `folder`, so that the process is killed before its folder is removed.
@@ -32,7 +32,7 @@ pub struct Server {
 /// The settings with which a server is started.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    kind: ServerKind,
+    kind: ServerVersion,
     arguments: Vec<String>,
     keep_data: bool,
     port: Option<u16>,
@@ -45,7 +45,7 @@ impl Server {
     ///
     /// # Errors
     /// If the server is not installed or does not start.
-    pub fn start(kind: ServerKind, arguments: &[&str]) -> Result<Self, Failure> {
+    pub fn start(kind: ServerVersion, arguments: &[&str]) -> Result<Self, Failure> {
         Self::setup(kind).arguments(arguments).start()
     }
 
@@ -53,7 +53,7 @@ impl Server {
     ///
     /// # Errors
     /// If the server is not installed or does not start.
-    pub fn start_with_data(kind: ServerKind, arguments: &[&str]) -> Result<Self, Failure> {
+    pub fn start_with_data(kind: ServerVersion, arguments: &[&str]) -> Result<Self, Failure> {
         Self::setup(kind).arguments(arguments).keep_data().start()
     }
 
@@ -61,13 +61,13 @@ impl Server {
     ///
     /// # Errors
     /// If the server is not installed or does not start, or if the port is in use.
-    pub fn start_on(port: u16, kind: ServerKind, arguments: &[&str]) -> Result<Self, Failure> {
+    pub fn start_on(port: u16, kind: ServerVersion, arguments: &[&str]) -> Result<Self, Failure> {
         Self::setup(kind).arguments(arguments).port(port).start()
     }
 
     /// Returns a builder for a server with other settings.
     #[must_use]
-    pub const fn setup(kind: ServerKind) -> Setup {
+    pub const fn setup(kind: ServerVersion) -> Setup {
         Setup {
             kind,
             arguments: Vec::new(),
@@ -80,7 +80,7 @@ impl Server {
 
     /// Returns the kind of the server.
     #[must_use]
-    pub const fn kind(&self) -> ServerKind {
+    pub const fn kind(&self) -> ServerVersion {
         self.setup.kind
     }
 
@@ -408,7 +408,7 @@ pub fn free_port() -> io::Result<u16> {
     Err(io::Error::other("no free port"))
 }
 
-fn entry(kind: ServerKind) -> Result<Entry, Failure> {
+fn entry(kind: ServerVersion) -> Result<InstalledServer, Failure> {
     let manifest = Manifest::load_default().unwrap_or_default();
     let entry = manifest.find(kind).cloned();
     entry.ok_or_else(|| {

@@ -9,7 +9,7 @@ use tenure_tests::fake::OtherProtocol;
 use tenure_tests::tenure::LONG;
 use tenure_tests::{
     Cut, Failure, Handshake, Model, Observed, Proxy, ReceivedCommand, Recorder, ScriptedReply,
-    ScriptedServer, ServerKind, TestClient,
+    ScriptedServer, ServerVersion, TestClient,
 };
 
 type Outcome = Result<(), Failure>;
@@ -36,7 +36,7 @@ fn client_with_short_timeouts(url: &str) -> Result<TestClient, Failure> {
 }
 
 fn model() -> Model {
-    Model::new(ServerKind::Valkey91)
+    Model::new(ServerVersion::Valkey91)
 }
 
 fn serve(model: Model) -> Result<ScriptedServer, Failure> {
@@ -330,7 +330,7 @@ fn lock_survives_while_its_cluster_slot_is_being_moved() -> Outcome {
         command.is("EVALSHA") && command.arg(3) == KEY && command.args.len() == 6
     };
     // After these faults, `EVALSHA` gets `NOSCRIPT`, so the client uses `EVAL`.
-    let model = Model::new(ServerKind::Redis70)
+    let model = Model::new(ServerVersion::Redis70)
         .fault(1..=3, script, ScriptedReply::error(TRYAGAIN))
         .fault(
             1..=usize::MAX,

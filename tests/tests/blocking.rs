@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tenure_blocking::{Cause, Config, Error, Lock, Locks};
 use tenure_tests::{
     Cut, Failure, Handshake, Model, Observed, Proxy, ReceivedCommand, Recorder, ScriptedReply,
-    ScriptedServer, Server, ServerKind, Side, eventually, key_of,
+    ScriptedServer, Server, ServerVersion, Side, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -20,7 +20,7 @@ const LONG: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 fn some_server() -> Result<Server, Failure> {
-    let kinds = ServerKind::selected();
+    let kinds = ServerVersion::selected();
     Server::start(*kinds.first().ok_or("no server")?, &[])
 }
 
@@ -47,7 +47,7 @@ fn modern_handshake() -> Handshake {
 fn many_threads_share_a_connection_and_exclude_each_other() -> Outcome {
     const THREADS: usize = 16;
     const PAIRS: usize = 200;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let locks = tenure_blocking::connect(&server.url())?;
         let holders = [AtomicUsize::new(0), AtomicUsize::new(0)];
@@ -114,7 +114,7 @@ fn concurrent_callers_all_get_their_replies() -> Outcome {
     let open = Arc::new(AtomicBool::new(false));
     let server = ScriptedServer::start(modern_handshake(), {
         let open = Arc::clone(&open);
-        let mut model = Model::new(ServerKind::Redis86);
+        let mut model = Model::new(ServerVersion::Redis86);
         move |command: &ReceivedCommand| -> ScriptedReply {
             let deadline = Instant::now() + LONG;
             while command.is("SET") && !open.load(Ordering::SeqCst) && Instant::now() < deadline {
@@ -176,7 +176,7 @@ fn waiting_thread_does_not_delay_other_threads() -> Outcome {
 /// The server does not reply, so the driver closes the connection.
 #[test]
 fn an_overdue_reply_wakes_the_thread_that_waits_on_the_socket() -> Outcome {
-    let mut model = Model::new(ServerKind::Redis86);
+    let mut model = Model::new(ServerVersion::Redis86);
     let server = ScriptedServer::start(
         modern_handshake(),
         move |command: &ReceivedCommand| -> ScriptedReply {

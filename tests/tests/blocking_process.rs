@@ -15,7 +15,9 @@ use libtest_mimic::{Arguments, Failed, Trial};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGUSR1;
 use tenure_blocking::{Cause, Config, Error, Lock, Locks};
-use tenure_tests::{Authority, Client, Failure, Monitor, Server, ServerKind, eventually, key_of};
+use tenure_tests::{
+    Authority, Client, Failure, Monitor, Server, ServerVersion, eventually, key_of,
+};
 
 type Outcome = Result<(), Failure>;
 type Test = fn() -> Outcome;
@@ -68,7 +70,7 @@ fn main() -> ExitCode {
 }
 
 fn some_server() -> Result<Server, Failure> {
-    let kinds = ServerKind::selected();
+    let kinds = ServerVersion::selected();
     Server::start(*kinds.first().ok_or("no server")?, &[])
 }
 
@@ -113,7 +115,7 @@ fn acquire_and_release(locks: &Locks, count: usize) -> Outcome {
 
 /// The driver does not wake up for each reply.
 fn callers_read_by_themselves() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let locks = tenure_blocking::connect(&server.url())?;
         acquire_and_release(&locks, 50)?;
@@ -208,7 +210,7 @@ fn nothing_is_left() -> Outcome {
 
 /// This must work for many locks, even if the server is busy while the process ends.
 fn locks_are_released_at_the_end_of_main() -> Outcome {
-    let kinds = ServerKind::selected();
+    let kinds = ServerVersion::selected();
     let kind = *kinds.last().ok_or("no server")?;
     let server = Server::start(kind, &["--enable-debug-command", "yes"])?;
     let mut client = server.client()?;
@@ -273,7 +275,7 @@ fn a_forked_process_has_nothing() -> Outcome {
 
 /// Any byte that the child sends would break the parent's TLS session.
 fn a_forked_process_has_nothing_over_tls() -> Outcome {
-    let kinds = ServerKind::selected();
+    let kinds = ServerVersion::selected();
     let setup = Server::setup(*kinds.first().ok_or("no server")?);
     let authority = Authority::new()?;
     let pair = authority.server(&["127.0.0.1"])?;

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use tenure_client::Held;
 use tenure_tests::tenure::LONG;
 use tenure_tests::{
-    Client, CommandLog, Cut, ExecutedCommand, Failure, Observed, Proxy, Server, ServerKind, Side,
-    TestClient, eventually, key_of,
+    Client, CommandLog, Cut, ExecutedCommand, Failure, Observed, Proxy, Server, ServerVersion,
+    Side, TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -43,7 +43,7 @@ struct TestContext {
 }
 
 impl TestContext {
-    fn start(kind: ServerKind) -> Result<Self, Failure> {
+    fn start(kind: ServerVersion) -> Result<Self, Failure> {
         let server = Server::start(kind, &[])?;
         let proxy = Proxy::start(server.addr())?;
         let tenure = TestClient::start(&proxy.url(), |config| {
@@ -165,7 +165,7 @@ fn drop_after<F: Future>(future: F, span: Duration, keep_polling: bool) {
 }
 
 /// Drops a request for a free lock.
-fn acquire(kind: ServerKind, instants: usize) -> Outcome {
+fn acquire(kind: ServerVersion, instants: usize) -> Outcome {
     let mut test = TestContext::start(kind)?;
     let whole = test.trip * 3 / 2;
     for number in 0..instants {
@@ -194,7 +194,7 @@ fn acquire(kind: ServerKind, instants: usize) -> Outcome {
 }
 
 /// Drops a request that waits while a holder in the same process releases the lock.
-fn behind_local_holder(kind: ServerKind, instants: usize) -> Outcome {
+fn behind_local_holder(kind: ServerVersion, instants: usize) -> Outcome {
     let mut test = TestContext::start(kind)?;
     // The release takes one round trip, and the waiter's attempt takes another.
     let whole = test.trip * 5 / 2;
@@ -227,7 +227,7 @@ fn behind_local_holder(kind: ServerKind, instants: usize) -> Outcome {
 }
 
 /// Drops a request that waits while another client releases the lock.
-fn behind_remote_holder(kind: ServerKind, instants: usize) -> Outcome {
+fn behind_remote_holder(kind: ServerVersion, instants: usize) -> Outcome {
     let mut test = TestContext::start(kind)?;
     for number in 0..instants {
         test.delay_for_round(number / 2);
@@ -257,7 +257,7 @@ fn behind_remote_holder(kind: ServerKind, instants: usize) -> Outcome {
 }
 
 /// Drops `run` while it acquires, works or releases. The work must end before the release is sent.
-fn run(kind: ServerKind, instants: usize) -> Outcome {
+fn run(kind: ServerVersion, instants: usize) -> Outcome {
     struct Working(Held, Arc<Mutex<Vec<bool>>>);
 
     impl Drop for Working {
@@ -303,7 +303,7 @@ fn run(kind: ServerKind, instants: usize) -> Outcome {
 }
 
 /// Resets the connection while an attempt is in flight, and drops the future before or after that.
-fn cut(kind: ServerKind, instants: usize) -> Outcome {
+fn cut(kind: ServerVersion, instants: usize) -> Outcome {
     let mut test = TestContext::start(kind)?;
     let whole = test.trip * 3 / 2;
     let mut executed = 0;
@@ -373,7 +373,7 @@ fn cut(kind: ServerKind, instants: usize) -> Outcome {
 }
 
 /// Drops a request that was sent to a frozen server. The server resumes either before or after the client gives up the connection.
-fn frozen(kind: ServerKind, instants: usize) -> Outcome {
+fn frozen(kind: ServerVersion, instants: usize) -> Outcome {
     let mut test = TestContext::start(kind)?;
     for number in 0..instants {
         let span = drop_time(number, instants, test.trip, test.trip * 2);
@@ -418,8 +418,8 @@ macro_rules! tests {
     ($( $name:ident: $test:ident, $kind:ident, $instants:expr; )*) => { $(
         #[test]
         fn $name() -> Outcome {
-            match ServerKind::selected().contains(&ServerKind::$kind) {
-                true => $test(ServerKind::$kind, $instants),
+            match ServerVersion::selected().contains(&ServerVersion::$kind) {
+                true => $test(ServerVersion::$kind, $instants),
                 false => Ok(()),
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_tests::{Client, Failure, Server, ServerKind, TestClient};
+use tenure_tests::{Client, Failure, Server, ServerVersion, TestClient};
 
 type Outcome = Result<(), Failure>;
 
@@ -33,7 +33,7 @@ fn check_url(server: &Server, url: &str, database: &str, key: &str) -> Result<Cl
 
 #[test]
 fn every_url_form_connects_to_the_right_server_and_database() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &["--bind", "127.0.0.1", "::1"])?;
         let (port, path) = (server.port(), server.socket_path());
         let path = path.display();
@@ -53,7 +53,7 @@ fn every_url_form_connects_to_the_right_server_and_database() -> Outcome {
 
 #[test]
 fn special_characters_in_user_password_prefix_and_client_name_work() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let password = format!(">{PASSWORD}");
         let words = [
@@ -86,7 +86,7 @@ fn special_characters_in_user_password_prefix_and_client_name_work() -> Outcome 
 
 #[test]
 fn timeouts_in_the_url_are_applied() -> Outcome {
-    let kinds = ServerKind::selected();
+    let kinds = ServerVersion::selected();
     let server = Server::start(*kinds.first().ok_or("no server")?, &[])?;
     server.freeze()?;
     let port = server.port();

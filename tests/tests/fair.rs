@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tenure_client::{Attempt, Config, Error, Lock, Locks, Request};
 use tenure_core::rng::Rng;
 use tenure_tests::{
-    Client, Cut, Failure, Proxy, Reply, Server, ServerKind, Side, TestClient, eventually, key_of,
+    Client, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
 use tokio::task::JoinHandle;
 
@@ -32,7 +32,7 @@ fn on_each_server(
     clients: usize,
     test: impl Fn(&mut Server, &[TestClient], &mut Client) -> Outcome,
 ) -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let mut server = Server::start(kind, &[])?;
         let clients = (0..clients).map(|client| {
             let label = format!("client-{client}");
@@ -299,7 +299,7 @@ fn s19_hundreds_of_turns_are_in_order() -> Outcome {
     /// On a busy machine, requests that start within this time may arrive in any order.
     const TOLERANCE: Duration = Duration::from_millis(300);
     const TURNS: usize = 300;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let turns = Arc::new(Mutex::new(Vec::new()));
         let stop = Arc::new(AtomicBool::new(false));

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tenure_client::fence::{FencedWrite, WriteResult};
 use tenure_client::{Error, Failure as ClientFailure, FenceFault, Lock, Reason, Wait};
 use tenure_tests::{
-    Client, Cut, Failure, Proxy, Reply, Server, ServerKind, Side, TestClient, eventually, key_of,
+    Client, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -16,7 +16,7 @@ const DAY: u64 = 86_400_000_000;
 const COUNTER: &str = "lock:{lock:a}:fence";
 
 fn on_each_server(test: impl Fn(&mut Server, &TestClient, &mut Client) -> Outcome) -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let mut server = Server::start(kind, &[])?;
         let tenure = TestClient::connect(&server.url(), "me")?;
         let mut client = server.client()?;
@@ -211,7 +211,7 @@ fn s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
 
 #[test]
 fn s14_unanswered_attempt_gets_a_new_fence_that_renewals_keep() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let proxy = Proxy::start(server.addr())?;
         let tenure = TestClient::connect(&proxy.url(), "me")?;

@@ -10,7 +10,7 @@ use tenure_tests::faults::{Busy, ServerFault, load_slowly, moved_away};
 use tenure_tests::server::free_port;
 use tenure_tests::{
     Client, Cut, Failure, Handshake, Hello, Model, Proxy, Reply, ScriptedReply, ScriptedServer,
-    Server, ServerKind, Side, eventually,
+    Server, ServerVersion, Side, eventually,
 };
 
 type Outcome = Result<(), Failure>;
@@ -19,15 +19,15 @@ const SOON: Duration = Duration::from_secs(5);
 const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Runs a test on each selected kind of server, and adds the kind to any error.
-fn on_each_server(test: impl Fn(ServerKind) -> Outcome) -> Outcome {
-    for kind in ServerKind::selected() {
+fn on_each_server(test: impl Fn(ServerVersion) -> Outcome) -> Outcome {
+    for kind in ServerVersion::selected() {
         test(kind).map_err(|error| format!("{kind}: {error}"))?;
     }
     Ok(())
 }
 
-fn any_kind() -> ServerKind {
-    ServerKind::selected()[0]
+fn any_kind() -> ServerVersion {
+    ServerVersion::selected()[0]
 }
 
 #[test]
@@ -61,10 +61,10 @@ fn each_server_kind_supports_the_expected_commands() -> Outcome {
         let delifeq = client.cmd(&["DELIFEQ", "k", "other"])?;
         assert_eq!(
             renews == Reply::Bulk(b"v".to_vec()),
-            kind != ServerKind::Redis70
+            kind != ServerVersion::Redis70
         );
-        assert_eq!(delex == Reply::Int(0), kind == ServerKind::Redis86);
-        assert_eq!(delifeq == Reply::Int(0), kind == ServerKind::Valkey91);
+        assert_eq!(delex == Reply::Int(0), kind == ServerVersion::Redis86);
+        assert_eq!(delifeq == Reply::Int(0), kind == ServerVersion::Valkey91);
         Ok(())
     })
 }
@@ -310,7 +310,7 @@ fn server_errors_depend_on_the_form_of_the_command() -> Outcome {
         assert_eq!(without, Reply::Nil);
         let in_script = client.cmd(&["EVAL", "return redis.call('GET', KEYS[1])", "1", "list"])?;
         println!("{kind}: a script's GET of a list: {in_script:?}");
-        if kind != ServerKind::Redis70 {
+        if kind != ServerVersion::Redis70 {
             let renewal = ["SET", "list", "v", "IFEQ", "v", "GET", "PX", "1000"];
             assert!(client.cmd(&renewal)?.is_error("WRONGTYPE"));
             client.set("k", "v", MINUTE)?;
@@ -470,7 +470,7 @@ fn proxy_refuses_connections_on_request_or_without_a_server() -> Outcome {
 #[test]
 fn scripted_server_follows_its_configured_handshake() -> Outcome {
     let greet = |handshake: Handshake, commands: &[&[&str]]| -> Result<Vec<Reply>, Failure> {
-        let server = ScriptedServer::model(handshake, Model::new(ServerKind::Redis70))?;
+        let server = ScriptedServer::model(handshake, Model::new(ServerVersion::Redis70))?;
         let mut client = Client::connect(server.addr())?;
         let replies = commands.iter().map(|command| client.cmd(command));
         let replies = replies.collect::<Result<Vec<_>, _>>()?;
@@ -517,7 +517,7 @@ fn scripted_server_follows_its_configured_handshake() -> Outcome {
 
 #[test]
 fn scripted_model_gives_wrong_replies_only_when_told_to() -> Outcome {
-    let model = Model::new(ServerKind::Redis86)
+    let model = Model::new(ServerVersion::Redis86)
         .key("held", "other", MINUTE)
         .fault(
             2..=2,

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Wait};
-use tenure_tests::{Client, Failure, Reply, Server, ServerKind, TestClient};
+use tenure_tests::{Client, Failure, Reply, Server, ServerVersion, TestClient};
 
 type Outcome = Result<(), Failure>;
 
@@ -82,13 +82,13 @@ impl OlderSystem {
 
     fn renew(
         self,
-        kind: ServerKind,
+        kind: ServerVersion,
         client: &mut Client,
         key: &str,
         token: &str,
     ) -> Result<bool, Failure> {
         let reply = match self {
-            Compare if kind != ServerKind::Redis70 => {
+            Compare if kind != ServerVersion::Redis70 => {
                 client.ok(&["SET", key, token, "IFEQ", token, "PX", "60000"])?
             }
             _ => client.ok(&["EVAL", COMPARE_AND_EXPIRE, "1", key, token, "60000"])?,
@@ -98,14 +98,14 @@ impl OlderSystem {
 
     fn release(
         self,
-        kind: ServerKind,
+        kind: ServerVersion,
         client: &mut Client,
         key: &str,
         token: &str,
     ) -> Result<bool, Failure> {
         let reply = match (self, kind) {
-            (Compare, ServerKind::Redis86) => client.ok(&["DELEX", key, "IFEQ", token])?,
-            (Compare, ServerKind::Valkey91) => client.ok(&["DELIFEQ", key, token])?,
+            (Compare, ServerVersion::Redis86) => client.ok(&["DELEX", key, "IFEQ", token])?,
+            (Compare, ServerVersion::Valkey91) => client.ok(&["DELIFEQ", key, token])?,
             _ => client.ok(&["EVAL", COMPARE_AND_DELETE, "1", key, token])?,
         };
         Ok(reply == Reply::Int(1))
@@ -131,7 +131,7 @@ type Test = fn(Case, &Server, &TestClient, &mut Client, &str) -> Outcome;
 /// Runs all cases on each kind of server. The servers run in parallel.
 fn on_each_server(test: Test) -> Outcome {
     std::thread::scope(|scope| {
-        let kinds = ServerKind::selected().into_iter();
+        let kinds = ServerVersion::selected().into_iter();
         let runs: Vec<_> = kinds
             .map(|kind| scope.spawn(move || run_cases(test, kind)))
             .collect();
@@ -140,7 +140,7 @@ fn on_each_server(test: Test) -> Outcome {
     })
 }
 
-fn run_cases(test: Test, kind: ServerKind) -> Outcome {
+fn run_cases(test: Test, kind: ServerVersion) -> Outcome {
     let server = Server::start(kind, &[])?;
     for case in CASES {
         let tenure = case.tenure(&server)?;
@@ -259,7 +259,7 @@ fn tenure_gets_the_lock_when_the_key_of_an_older_system_expires() -> Outcome {
 #[test]
 fn older_systems_share_names_with_special_characters_only_as_plain_keys() -> Outcome {
     let name = "order:{42}%";
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let raw = format!("lock:{name}");

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use rustix::process::{Pid, Signal, kill_process};
 use tenure_client::{Config, Held};
 use tenure_tests::process::Folder;
-use tenure_tests::{Cut, Failure, Proxy, Server, ServerKind, eventually};
+use tenure_tests::{Cut, Failure, Proxy, Server, ServerVersion, eventually};
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
@@ -35,7 +35,7 @@ fn at_most_one_of_three_processes_leads() -> Outcome {
     if let (Ok(url), Some(witness)) = (env::var(URL), env::var_os(WITNESS)) {
         return run_candidate(&url, Path::new(&witness));
     }
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let (server, folder) = (Server::start(kind, &[])?, Folder::new()?);
         let witness = folder.path().join("witness");
         let candidates = (0..PROCESSES).map(|_| Candidate::start(&server, &witness));

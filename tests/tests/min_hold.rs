@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure_client::fence::{FencedWrite, WriteResult};
 use tenure_client::{Request, Wait};
-use tenure_tests::{Client, Failure, Reply, Server, ServerKind, TestClient, eventually, key_of};
+use tenure_tests::{Client, Failure, Reply, Server, ServerVersion, TestClient, eventually, key_of};
 
 type Outcome = Result<(), Failure>;
 
@@ -13,7 +13,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const SOON: Duration = Duration::from_secs(5);
 
 fn on_each_server(test: impl Fn(&Server, &TestClient, &mut Client) -> Outcome) -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let tenure = TestClient::connect(&server.url(), "me")?;
         let mut client = server.client()?;

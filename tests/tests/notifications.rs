@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Cause, Config, Locks};
 use tenure_tests::{
-    Client, CommandLog, Failure, Observed, Server, ServerKind, TestClient, eventually, key_of,
+    Client, CommandLog, Failure, Observed, Server, ServerVersion, TestClient, eventually, key_of,
 };
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
@@ -46,9 +46,9 @@ async fn connect(url: &str) -> Result<Locks, Failure> {
 /// Two clients take turns. Each release happens at a different point of the other client's request.
 #[test]
 fn s9_none_of_5000_hand_overs_is_missed() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let hand_overs = match kind {
-            ServerKind::Redis86 | ServerKind::Valkey91 => 5_000,
+            ServerVersion::Redis86 | ServerVersion::Valkey91 => 5_000,
             _ => 500,
         };
         let server = Server::start(kind, &[])?;
@@ -81,7 +81,7 @@ fn s9_none_of_5000_hand_overs_is_missed() -> Outcome {
 /// A blocking client must not pause reading while a request waits for a notification.
 #[test]
 fn s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let config = without_polling(&server.url())?;
         let clients = [
@@ -104,7 +104,7 @@ fn s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
 
 #[test]
 fn s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let commands: [&[&str]; 5] = [
@@ -133,7 +133,7 @@ fn s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
 /// The connection of a waiter is killed. The lock becomes free either before or after the client reconnects.
 #[test]
 fn s9_no_notification_is_missed_during_a_reconnect() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let tenure = TestClient::start(&server.url(), |config| {
@@ -166,7 +166,7 @@ fn s9_no_notification_is_missed_during_a_reconnect() -> Outcome {
 
 #[test]
 fn holder_learns_of_a_deleted_or_replaced_key_without_a_renewal() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let tenure = TestClient::connect(&server.url(), "me")?;
@@ -197,7 +197,7 @@ fn holder_learns_of_a_deleted_or_replaced_key_without_a_renewal() -> Outcome {
 
 #[test]
 fn s9_client_without_the_right_to_notifications_polls_and_reports_it_once() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         client.ok(&[
@@ -234,7 +234,7 @@ fn s9_client_without_the_right_to_notifications_polls_and_reports_it_once() -> O
 #[test]
 fn s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
     const HELD: Duration = Duration::from_secs(10);
-    let kind = ServerKind::selected()[0];
+    let kind = ServerVersion::selected()[0];
     let server = Server::start(kind, &[])?;
     let mut client = server.client()?;
     let tenure = TestClient::connect(&server.url(), "holder")?;

@@ -6,7 +6,8 @@ use tenure_client::{
     Cause, ConnectionFault, Error, Failure as ClientFailure, Reason, UnsuitableServer, Warning,
 };
 use tenure_tests::{
-    Client, Cut, Failure, Observed, Proxy, Server, ServerKind, Side, TestClient, eventually, key_of,
+    Client, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually,
+    key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -15,7 +16,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(5);
 
 fn on_each_server(test: impl Fn(&Server, &mut Client) -> Outcome) -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         test(&server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
@@ -253,7 +254,7 @@ fn server_settings_that_endanger_locks_are_reported() -> Outcome {
 
 #[test]
 fn operator_commands_work_over_resp2() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let evicts = ["--maxmemory", "1gb", "--maxmemory-policy", "volatile-ttl"];
         let no_hello = ["--rename-command", "HELLO", ""];
         let server = Server::start(kind, &[&no_hello[..], &evicts].concat())?;

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Failed, Trial};
-use tenure_tests::{ServerKind, rows};
+use tenure_tests::{ServerVersion, rows};
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_args();
     // If a required server is missing, its tests fail with installation instructions.
-    let kinds = ServerKind::selected();
+    let kinds = ServerVersion::selected();
     let on_each = |(name, test): (&'static str, rows::Test)| {
         kinds.clone().into_iter().map(move |kind| {
             let run = move || test(kind).map_err(|why| Failed::from(why.to_string()));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_client::{Error, Wait};
 use tenure_tests::{
-    Cut, Failure, Observed, Proxy, Server, ServerKind, Side, TestClient, eventually, key_of,
+    Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -16,14 +16,14 @@ const SOON: Duration = Duration::from_secs(5);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns the title and the commands of the table row for a server.
-const fn row(kind: ServerKind) -> (&'static str, &'static [&'static str]) {
+const fn row(kind: ServerVersion) -> (&'static str, &'static [&'static str]) {
     match kind {
-        ServerKind::Redis86 => (
+        ServerVersion::Redis86 => (
             "Redis 8.4 and newer",
             &["set", "delex", "eval", "evalsha", "get", "pexpire"],
         ),
-        ServerKind::Valkey91 => ("Valkey 9.0 and newer", &["set", "delifeq"]),
-        ServerKind::Valkey81 => ("Valkey 8.1", &["set", "eval", "evalsha", "get", "del"]),
+        ServerVersion::Valkey91 => ("Valkey 9.0 and newer", &["set", "delifeq"]),
+        ServerVersion::Valkey81 => ("Valkey 8.1", &["set", "eval", "evalsha", "get", "del"]),
         _ => (
             "older, from Redis 6.2 on",
             &["set", "eval", "evalsha", "get", "pexpire", "del"],
@@ -32,7 +32,7 @@ const fn row(kind: ServerKind) -> (&'static str, &'static [&'static str]) {
 }
 
 /// Starts a server and a proxy, and creates a user with exactly these rights. Also returns the user's URL.
-fn with_user(kind: ServerKind, rights: &[String]) -> Result<(Server, Proxy, String), Failure> {
+fn with_user(kind: ServerVersion, rights: &[String]) -> Result<(Server, Proxy, String), Failure> {
     let server = Server::start(kind, &[])?;
     let proxy = Proxy::start(server.addr())?;
     let mut words = vec!["ACL", "SETUSER", "app", "reset", "on", ">p"];
@@ -95,7 +95,7 @@ fn use_all_lock_commands(
 
 #[test]
 fn documented_rights_are_sufficient_and_each_is_necessary() -> Outcome {
-    let checks: Vec<_> = ServerKind::selected()
+    let checks: Vec<_> = ServerVersion::selected()
         .into_iter()
         .map(|kind| {
             std::thread::spawn(move || {
@@ -109,7 +109,7 @@ fn documented_rights_are_sufficient_and_each_is_necessary() -> Outcome {
     Ok(())
 }
 
-fn check_sufficient_and_necessary(kind: ServerKind) -> Outcome {
+fn check_sufficient_and_necessary(kind: ServerVersion) -> Outcome {
     let (_, commands) = row(kind);
     let (server, proxy, url) = with_user(kind, &rights(commands))?;
     let tenure = use_all_lock_commands(&server, &proxy, &url, MINUTE)?;
@@ -132,7 +132,7 @@ fn check_sufficient_and_necessary(kind: ServerKind) -> Outcome {
 
 #[test]
 fn additional_rights_enable_additional_features() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let (_, commands) = row(kind);
         for (more, known) in [(&[][..], false), (&["pttl"], true)] {
             let commands = [commands, more].concat();
@@ -160,7 +160,7 @@ fn additional_rights_enable_additional_features() -> Outcome {
         for (more, works) in [
             (
                 &[][..],
-                matches!(kind, ServerKind::Redis70 | ServerKind::Redis86),
+                matches!(kind, ServerVersion::Redis70 | ServerVersion::Redis86),
             ),
             (&["eval", "evalsha", "get", "pexpire"], true),
         ] {
@@ -186,7 +186,7 @@ fn additional_rights_enable_additional_features() -> Outcome {
 fn operations_page_lists_the_tested_rights() -> Outcome {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations.md");
     let page = std::fs::read_to_string(page)?;
-    for kind in ServerKind::ALL {
+    for kind in ServerVersion::ALL {
         let (server, commands) = row(kind);
         let commands: Vec<String> = commands.iter().map(|it| format!("+{it}")).collect();
         let line = format!("| {server} | `{KEYS}` | `{}` |", commands.join(" "));
@@ -403,7 +403,7 @@ fn allowed<T>(answer: Result<T, Error>) -> Result<Option<T>, Failure> {
 }
 
 /// Returns the ACL rules that allow `commands`. The test of notifications also needs the basic lock commands.
-fn rights_for(kind: ServerKind, feature: &Feature, commands: &[&'static str]) -> Vec<String> {
+fn rights_for(kind: ServerVersion, feature: &Feature, commands: &[&'static str]) -> Vec<String> {
     let (_, locks) = row(kind);
     let locks = match feature.name {
         "notifications" => locks,
@@ -416,7 +416,7 @@ fn rights_for(kind: ServerKind, feature: &Feature, commands: &[&'static str]) ->
 
 #[test]
 fn rights_for_each_extra_feature_are_sufficient_and_necessary() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         for feature in &FEATURES {
             let failed = |why| format!("{kind}, {}: {why}", feature.name);
             let (server, _proxy, url) =

@@ -7,7 +7,8 @@ use tenure_client::{
     ReplicasFault, Wait,
 };
 use tenure_tests::{
-    Client, Cut, Failure, Observed, Proxy, Server, ServerKind, Side, TestClient, eventually, key_of,
+    Client, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually,
+    key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -20,7 +21,7 @@ const SOON: Duration = Duration::from_secs(15);
 fn on_each_server(
     test: impl Fn(&Server, &Server, &TestClient) -> Outcome + Copy + Send + 'static,
 ) -> Outcome {
-    let tests: Vec<_> = ServerKind::selected()
+    let tests: Vec<_> = ServerVersion::selected()
         .into_iter()
         .map(|kind| {
             std::thread::spawn(move || {
@@ -215,7 +216,7 @@ fn s16_h3_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome {
 
 #[test]
 fn s16_on_disk_requires_an_append_only_file() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         // A replica reports only once per second what it has written to disk.
         let options = || {
             let (lease, within) = (Duration::from_secs(12), Duration::from_millis(2_500));
@@ -225,7 +226,7 @@ fn s16_on_disk_requires_an_append_only_file() -> Outcome {
         let _replica = server.start_replica()?;
         let tenure = TestClient::connect(&server.url(), "me")?;
         let fault = match kind {
-            ServerKind::Redis70 => ReplicasFault::UnknownCommand,
+            ServerVersion::Redis70 => ReplicasFault::UnknownCommand,
             _ => ReplicasFault::NoAppendOnlyFile,
         };
         let refused = failure_of(try_once(&tenure, options())?)?;
@@ -257,7 +258,7 @@ fn s16_on_disk_requires_an_append_only_file() -> Outcome {
 
 #[test]
 fn s16_request_that_needs_replicas_fails_on_a_server_without_them() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let tenure = TestClient::connect(&server.url(), "me")?;
         let refused = try_once(&tenure, options())?;

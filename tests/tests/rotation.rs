@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Cause, Error};
 use tenure_core::config::{LeaseConfig, Wait};
-use tenure_core::leases::{EventKind, LeaseId, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 use tenure_tests::{
-    Client, Cut, Failure, Proxy, Server, ServerKind, Side, TestClient, eventually, key_of,
+    Client, Cut, Failure, Proxy, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -20,7 +20,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(5);
 
 fn on_each_server(test: impl Fn(&mut Server, &mut Client) -> Outcome) -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let mut server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         test(&mut server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
@@ -147,7 +147,7 @@ fn a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
         for copied_after in 0..2 {
             let mut one = Process::new()?;
             let timing = LeaseConfig::new(MINUTE).build()?;
-            let request = Request {
+            let request = LeaseRequest {
                 name: b"a",
                 timing,
                 wait: Wait::Forever,

@@ -12,7 +12,7 @@ use tenure_client::store::LockState;
 use tenure_client::{Attempt, Config, Error, Event, LockOptions, Locks, Observer, Reason, Wait};
 use tenure_core::config::LeaseConfig;
 use tenure_core::connection::ConnectionConfig;
-use tenure_core::leases::{LeaseTable, Options, Request};
+use tenure_core::leases::{LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::resp::Value;
@@ -20,7 +20,7 @@ use tenure_core::time::Tick;
 use tenure_tests::fake::OtherProtocol;
 use tenure_tests::{
     Authority, Client, Cut, Failure, Handshake, Hello, Model, Proxy, ReceivedCommand,
-    ScriptedReply, ScriptedServer, Server, ServerKind, Side, eventually,
+    ScriptedReply, ScriptedServer, Server, ServerVersion, Side, eventually,
 };
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
@@ -348,7 +348,7 @@ fn secret_search_finds_a_leaked_secret() {
 
 #[test]
 fn no_secret_is_shown_during_the_life_of_a_lock() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let (output, mut secrets) = (Arc::new(CollectedOutput::default()), Secrets::default());
         let server = Server::start(kind, &[])?;
         run_all_outcomes(&server, &mut secrets, &output)?;
@@ -362,7 +362,7 @@ fn no_secret_is_shown_during_the_life_of_a_lock() -> Outcome {
 fn tls_shows_no_secret() -> Outcome {
     let (authority, other) = (Authority::new()?, Authority::named("another authority")?);
     let client_certificate = authority.client()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let pair = authority.server(&["127.0.0.1"])?;
         let server = Server::setup(kind).tls(&pair, &authority, "yes").start()?;
         let (cert, key) = client_certificate.write(server.dir(), "mine")?;
@@ -404,7 +404,7 @@ fn tls_shows_no_secret() -> Outcome {
 
 #[test]
 fn a_wrong_password_is_not_shown() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         // A server that does not know `HELLO` or `AUTH` repeats the arguments in its error.
         for renamed in [
             &[][..],
@@ -467,7 +467,7 @@ fn secrets_repeated_by_the_server_are_not_shown() -> Outcome {
                     hello: Hello::Unknown,
                     ..Handshake::with_password("app", PASSWORD)
                 };
-                let mut model = Model::new(ServerKind::Redis86);
+                let mut model = Model::new(ServerVersion::Redis86);
                 let server = ScriptedServer::start(handshake, move |command| {
                     // Refuse either the attempt, or all later commands.
                     let acquire = command.is("SET") && command.has("NX");
@@ -527,7 +527,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     };
     output.debug(&config);
     output.debug(&config.connection);
-    let request = Request {
+    let request = LeaseRequest {
         name: NAME.as_bytes(),
         timing: LeaseConfig::new(MINUTE).build()?,
         wait: Wait::Forever,

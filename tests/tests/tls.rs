@@ -10,8 +10,8 @@ use smol::io::{AsyncRead, AsyncWrite};
 use tenure_client::{Cause, Config, Error, Lost, Tls};
 use tenure_tests::process::Folder;
 use tenure_tests::{
-    Authority, CertifiedKey, Cut, Failure, Observed, Proxy, Server, ServerKind, Side, TestClient,
-    eventually, key_of,
+    Authority, CertifiedKey, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side,
+    TestClient, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -41,7 +41,7 @@ impl TlsSetup {
 
     fn server(
         &self,
-        kind: ServerKind,
+        kind: ServerVersion,
         pair: &CertifiedKey,
         client_auth: &str,
     ) -> Result<Server, Failure> {
@@ -50,7 +50,7 @@ impl TlsSetup {
     }
 
     /// Starts a server that has a valid certificate and requires none from clients.
-    fn valid_server(&self, kind: ServerKind) -> Result<Server, Failure> {
+    fn valid_server(&self, kind: ServerVersion) -> Result<Server, Failure> {
         self.server(kind, &self.authority.server(NAMES)?, "no")
     }
 
@@ -109,7 +109,7 @@ fn check_life_cycle(server: &Server, url: &str) -> Outcome {
 #[test]
 fn locks_work_over_tls() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         check_life_cycle(&server, &tls.url(server.port()))?;
         // Also test `valkeys://`, with a user, a database and a server name.
@@ -136,7 +136,7 @@ fn locks_work_over_tls() -> Outcome {
 fn tls_over_ipv6() -> Outcome {
     let tls = TlsSetup::new()?;
     let pair = tls.authority.server(&["::1"])?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let setup = Server::setup(kind).arguments(&["--bind", "127.0.0.1", "::1"]);
         let server = setup.tls(&pair, &tls.authority, "no").start()?;
         assert_works(&tls.url(server.port()).replace("127.0.0.1", "[::1]"))?;
@@ -148,7 +148,7 @@ fn tls_over_ipv6() -> Outcome {
 fn error_explains_what_is_wrong_with_a_certificate() -> Outcome {
     let tls = TlsSetup::new()?;
     let other_authorities = [Authority::new()?, Authority::named("another authority")?];
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         for authority in &other_authorities {
             let unknown = tls.server(kind, &authority.server(NAMES)?, "no")?;
             assert_refused(
@@ -190,7 +190,7 @@ fn client_certificate_is_sent_if_the_server_requires_it() -> Outcome {
         query(&other_authorities[0].client()?, "strange")?,
         query(&other_authorities[1].client()?, "stranger")?,
     ];
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.server(kind, &tls.authority.server(NAMES)?, "yes")?;
         let url = tls.url(server.port());
         assert_works(&format!("{url}{trusted}"))?;
@@ -215,7 +215,7 @@ fn client_certificate_is_sent_if_the_server_requires_it() -> Outcome {
 #[test]
 fn tls_on_only_one_side_is_reported() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let error = connect_error(&format!("redis://127.0.0.1:{}", server.port()))?;
         assert!(
@@ -286,7 +286,7 @@ fn unusable_tls_files_are_refused_before_connecting() -> Outcome {
 #[test]
 fn renewed_certificates_are_used_without_a_new_client() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let mut server = tls.server(kind, &tls.authority.expired(NAMES)?, "no")?;
         let tenure = TestClient::start(&tls.url(server.port()), |config| config)?;
         let first = tenure.wait(tenure.locks().ready())?;
@@ -319,7 +319,7 @@ fn renewed_certificates_are_used_without_a_new_client() -> Outcome {
 #[test]
 fn tls_connections_recover_from_network_faults() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let proxy = Proxy::start(server.addr())?;
         let url = tls.url(proxy.port());
@@ -357,7 +357,7 @@ fn tls_connections_recover_from_network_faults() -> Outcome {
 #[test]
 fn a_thousand_requests_complete_after_a_frozen_server_resumes() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let tenure = TestClient::connect(&tls.url(server.port()), "me")?;
         server.freeze()?;
@@ -388,7 +388,7 @@ fn a_thousand_requests_complete_after_a_frozen_server_resumes() -> Outcome {
 #[test]
 fn tls_works_over_a_custom_transport() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let config = Config::from_url(&tls.url(server.port()))?;
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -412,7 +412,7 @@ fn tls_works_over_a_custom_transport() -> Outcome {
 #[test]
 fn tls_works_over_a_custom_transport_on_smol() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let config = Config::from_url(&tls.url(server.port()))?;
         let address = server.addr();
@@ -477,7 +477,7 @@ impl AsyncWrite for ThrottledStream {
 #[test]
 fn threads_hold_locks_over_tls() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let mut client = server.client()?;
         let config = Config::from_url(&tls.url(server.port()))?.label("threads");
@@ -527,7 +527,7 @@ fn threads_hold_locks_over_tls() -> Outcome {
 #[test]
 fn smol_holds_locks_over_tls() -> Outcome {
     let tls = TlsSetup::new()?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let mut client = server.client()?;
         let config = Config::from_url(&tls.url(server.port()))?.label("smol");

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use tenure_client::{Error, Lock, Locks};
-use tenure_tests::{Client, Failure, Observed, Server, ServerKind, TestClient, eventually, key_of};
+use tenure_tests::{
+    Client, Failure, Observed, Server, ServerVersion, TestClient, eventually, key_of,
+};
 
 const LEASE: Duration = Duration::from_secs(300);
 const LONG: Duration = Duration::from_secs(120);
@@ -65,7 +67,7 @@ async fn use_name(locks: &Locks, number: usize) -> Result<(), Error> {
 
 #[test]
 fn no_entries_are_left_in_the_tracking_table_of_the_server() -> Result<(), Failure> {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let before = tracked_keys(&mut client)?;
@@ -95,7 +97,7 @@ fn no_entries_are_left_in_the_tracking_table_of_the_server() -> Result<(), Failu
 
 #[test]
 fn client_does_not_poll_endlessly_when_the_tracking_table_is_full() -> Result<(), Failure> {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &["--tracking-table-max-keys", "20"])?;
         let mut client = server.client()?;
         let tenure = TestClient::start(&server.url(), |config| config)?;

@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use xtask::servers::ServerKind;
+use xtask::servers::ServerVersion;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
@@ -46,7 +46,7 @@ impl Apt {
     }
 
     /// Returns the version of this kind in the downloaded package lists, with its suite.
-    pub(crate) fn offer(&self, kind: ServerKind) -> io::Result<Option<Offer>> {
+    pub(crate) fn offer(&self, kind: ServerVersion) -> io::Result<Option<Offer>> {
         let package = package(kind);
         let text = run(self.command("apt-cache").args(["madison", package]))?;
         Ok(text
@@ -58,7 +58,7 @@ impl Apt {
     /// Downloads and unpacks the package with its libraries. Returns the command that starts the server.
     pub(crate) fn unpack(
         &self,
-        kind: ServerKind,
+        kind: ServerVersion,
         offer: &Offer,
         target: &Path,
     ) -> io::Result<Vec<String>> {
@@ -134,19 +134,19 @@ pub(crate) struct Offer {
 
 /// Returns the suites that can have this kind, with the most likely ones first. Old versions stay in their release. New ones move from one
 /// suite to the next.
-pub(crate) const fn suites(kind: ServerKind) -> [&'static [&'static str]; 2] {
+pub(crate) const fn suites(kind: ServerVersion) -> [&'static [&'static str]; 2] {
     match kind {
-        ServerKind::Redis70 => [&["bookworm"], &[]],
-        ServerKind::Redis86 => [&["experimental", "testing"], &["sid", "stable"]],
-        ServerKind::Valkey81 => [&["trixie"], &["testing"]],
-        ServerKind::Valkey91 => [&["testing"], &["sid", "experimental"]],
-        ServerKind::MariaDb => [&["bookworm"], &["trixie"]],
-        ServerKind::MySql => [&["sid"], &[]],
+        ServerVersion::Redis70 => [&["bookworm"], &[]],
+        ServerVersion::Redis86 => [&["experimental", "testing"], &["sid", "stable"]],
+        ServerVersion::Valkey81 => [&["trixie"], &["testing"]],
+        ServerVersion::Valkey91 => [&["testing"], &["sid", "experimental"]],
+        ServerVersion::MariaDb => [&["bookworm"], &["trixie"]],
+        ServerVersion::MySql => [&["sid"], &[]],
     }
 }
 
 /// Returns the command that starts the server in this folder.
-pub(crate) fn argv(kind: ServerKind, root: &Path) -> io::Result<Vec<String>> {
+pub(crate) fn argv(kind: ServerVersion, root: &Path) -> io::Result<Vec<String>> {
     let (loader, libraries) = loader(root)?;
     // In the packages of Redis and Valkey, the server is a link to this program, which checks the name by which it was started.
     let program = root.join(match kind.program() {
@@ -221,12 +221,12 @@ fn multiarch() -> io::Result<String> {
         .or_else(|_| Ok(format!("{}-linux-gnu", std::env::consts::ARCH)))
 }
 
-const fn package(kind: ServerKind) -> &'static str {
+const fn package(kind: ServerVersion) -> &'static str {
     match kind {
-        ServerKind::Redis70 | ServerKind::Redis86 => "redis-tools",
-        ServerKind::Valkey81 | ServerKind::Valkey91 => "valkey-tools",
-        ServerKind::MariaDb => "mariadb-server-core",
-        ServerKind::MySql => "mysql-server-core",
+        ServerVersion::Redis70 | ServerVersion::Redis86 => "redis-tools",
+        ServerVersion::Valkey81 | ServerVersion::Valkey91 => "valkey-tools",
+        ServerVersion::MariaDb => "mariadb-server-core",
+        ServerVersion::MySql => "mysql-server-core",
     }
 }
 

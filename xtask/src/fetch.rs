@@ -7,12 +7,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process;
 
-use xtask::servers::{self, Entry, Manifest, ServerKind};
+use xtask::servers::{self, InstalledServer, Manifest, ServerVersion};
 
 use crate::apt::{self, Apt};
 
 /// Finds or downloads these servers, and prints the result.
-pub(crate) fn servers(kinds: &[ServerKind]) -> Result<(), String> {
+pub(crate) fn servers(kinds: &[ServerVersion]) -> Result<(), String> {
     let folder = servers::folder().map_err(|error| error.to_string())?;
     let (manifest, missing) =
         ensure(&folder, kinds).map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -47,8 +47,8 @@ pub(crate) fn servers(kinds: &[ServerKind]) -> Result<(), String> {
 /// missing.
 fn ensure(
     folder: &Path,
-    wanted: &[ServerKind],
-) -> io::Result<(Manifest, BTreeMap<ServerKind, String>)> {
+    wanted: &[ServerVersion],
+) -> io::Result<(Manifest, BTreeMap<ServerVersion, String>)> {
     fs::create_dir_all(folder)?;
     // If two runs start at the same time, the second one waits and then uses the servers of the first.
     let lock = File::create(folder.join("lock"))?;
@@ -59,11 +59,11 @@ fn ensure(
         Err(error) if error.kind() == io::ErrorKind::NotFound => Manifest::default(),
         Err(error) => return Err(error),
     };
-    let mut found: BTreeMap<ServerKind, Entry> = BTreeMap::new();
-    let mut missing: Vec<ServerKind> = Vec::new();
-    for kind in ServerKind::ALL.into_iter().chain(ServerKind::SQL) {
-        let cached = || Entry::probe(kind, &known.find(kind)?.argv);
-        let entry = match ServerKind::SQL.contains(&kind) && !wanted.contains(&kind) {
+    let mut found: BTreeMap<ServerVersion, InstalledServer> = BTreeMap::new();
+    let mut missing: Vec<ServerVersion> = Vec::new();
+    for kind in ServerVersion::ALL.into_iter().chain(ServerVersion::SQL) {
+        let cached = || InstalledServer::probe(kind, &known.find(kind)?.argv);
+        let entry = match ServerVersion::SQL.contains(&kind) && !wanted.contains(&kind) {
             true => known.find(kind).cloned(),
             false => on_path(kind).or_else(cached),
         };
@@ -104,10 +104,10 @@ fn remove_temporary_files(folder: &Path) -> io::Result<()> {
 fn fetch(
     folder: &Path,
     temporary: &Path,
-    missing: &[ServerKind],
-    found: &mut BTreeMap<ServerKind, Entry>,
-) -> BTreeMap<ServerKind, String> {
-    let mut failed: BTreeMap<ServerKind, String> = BTreeMap::new();
+    missing: &[ServerVersion],
+    found: &mut BTreeMap<ServerVersion, InstalledServer>,
+) -> BTreeMap<ServerVersion, String> {
+    let mut failed: BTreeMap<ServerVersion, String> = BTreeMap::new();
     let apt = match Apt::new(&temporary.join("apt")) {
         Ok(apt) => apt,
         Err(error) => {
@@ -116,7 +116,7 @@ fn fetch(
         }
     };
     let mut suites: BTreeSet<&str> = BTreeSet::new();
-    let mut remaining: Vec<ServerKind> = missing.to_vec();
+    let mut remaining: Vec<ServerVersion> = missing.to_vec();
     // The first round reads only the suites that should have the servers. The second round adds other suites for those that are left.
     for round in 0..2 {
         if remaining.is_empty() {
@@ -150,8 +150,8 @@ fn fetch_one(
     apt: &Apt,
     folder: &Path,
     temporary: &Path,
-    kind: ServerKind,
-) -> Result<Entry, String> {
+    kind: ServerVersion,
+) -> Result<InstalledServer, String> {
     let offer = apt
         .offer(kind)
         .map_err(|error| error.to_string())?
@@ -168,7 +168,7 @@ fn fetch_one(
         apt::argv(kind, &target)
     };
     let argv = done().map_err(|error| error.to_string())?;
-    Entry::probe(kind, &argv).ok_or_else(|| {
+    InstalledServer::probe(kind, &argv).ok_or_else(|| {
         format!(
             "version {} was unpacked but does not run: {}",
             offer.version,
@@ -177,9 +177,9 @@ fn fetch_one(
     })
 }
 
-fn on_path(kind: ServerKind) -> Option<Entry> {
+fn on_path(kind: ServerVersion) -> Option<InstalledServer> {
     env::split_paths(&env::var_os("PATH")?)
         .map(|folder| folder.join(kind.program()))
         .filter(|program: &PathBuf| program.is_file())
-        .find_map(|program| Entry::probe(kind, &[program.to_string_lossy().into_owned()]))
+        .find_map(|program| InstalledServer::probe(kind, &[program.to_string_lossy().into_owned()]))
 }

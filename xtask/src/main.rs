@@ -18,8 +18,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use xtask::outcomes::{Table, Tests};
-use xtask::servers::ServerKind;
+use xtask::outcomes::{OutcomeTable, Tests};
+use xtask::servers::ServerVersion;
 
 const HELP: &str = "\
 Usage: cargo xtask COMMAND
@@ -77,7 +77,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
     let selected = match rest.iter().position(|word| *word == "--on") {
         Some(at) if at + 1 < rest.len() => {
             let ids = rest.drain(at..at + 2).nth(1).unwrap_or_default();
-            Some(ServerKind::parse(ids)?)
+            Some(ServerVersion::parse(ids)?)
         }
         Some(_) => return Err("--on needs a list of servers".into()),
         None => None,
@@ -89,8 +89,8 @@ fn run(arguments: &[String]) -> Result<(), String> {
         }
         ["test"] => test::test(&root, selected.as_deref()),
         ["verify", parts @ ..] => test::verify(&root, parts, selected.as_deref()),
-        ["servers"] => fetch::servers(selected.as_deref().unwrap_or(&ServerKind::ALL)),
-        ["servers", "sql"] => fetch::servers(&ServerKind::SQL),
+        ["servers"] => fetch::servers(selected.as_deref().unwrap_or(&ServerVersion::ALL)),
+        ["servers", "sql"] => fetch::servers(&ServerVersion::SQL),
         ["outcomes"] => outcomes(&root, false),
         ["outcomes", "--check"] => outcomes(&root, true),
         ["mutants", arguments @ ..] => mutants::run(&root, arguments),
@@ -104,7 +104,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
 }
 
 fn outcomes(root: &Path, check: bool) -> Result<(), String> {
-    let table = Table::load(root)?;
+    let table = OutcomeTable::load(root)?;
     let tests = Tests::collect(root).map_err(|error| format!("reading the sources: {error}"))?;
     let complaints = table.complaints(&tests);
     if !complaints.is_empty() {

@@ -23,7 +23,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use xtask::outcomes::{Table, functions};
+use xtask::outcomes::{OutcomeTable, functions};
 
 const PATCHES: &str = "tests/mutants";
 const PAGE: &str = "docs/verification.md";
@@ -322,7 +322,7 @@ fn unknown_names(root: &Path) -> Result<Vec<String>, String> {
     let words: BTreeSet<&str> = text
         .split(|c: char| !c.is_alphanumeric() && c != '_')
         .collect();
-    let outcomes: BTreeSet<String> = Table::load(root)?
+    let outcomes: BTreeSet<String> = OutcomeTable::load(root)?
         .rows
         .into_iter()
         .map(|row| row.id)

@@ -14,16 +14,16 @@ use serde::Deserialize;
 /// The parsed table.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Table {
+pub struct OutcomeTable {
     /// The rows, in the order of the file.
     #[serde(default, rename = "row")]
-    pub rows: Vec<Row>,
+    pub rows: Vec<OutcomeRow>,
 }
 
 /// An event and its outcome.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Row {
+pub struct OutcomeRow {
     /// The heading under which the row appears.
     pub group: String,
     /// The name of the row, in kebab case.
@@ -33,7 +33,7 @@ pub struct Row {
     /// What the caller gets.
     pub caller: String,
     /// How the event affects a request that is allowed to wait.
-    pub wait: Wait,
+    pub wait: WaitEffect,
     /// What is left on the server.
     pub server: String,
     /// The names of the tests that show the outcome.
@@ -45,7 +45,7 @@ pub struct Row {
 
 /// How an event affects a request that is allowed to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub enum Wait {
+pub enum WaitEffect {
     /// The request is retried until its wait is over.
     #[serde(rename = "within wait")]
     Within,
@@ -68,7 +68,7 @@ pub struct Tests {
     pub rows: BTreeSet<String>,
 }
 
-impl Table {
+impl OutcomeTable {
     /// Parses the table.
     ///
     /// # Errors
@@ -176,7 +176,7 @@ impl Table {
     }
 }
 
-impl Row {
+impl OutcomeRow {
     fn shown_by(&self) -> String {
         let tests: Vec<String> = self.tests.iter().map(|test| format!("`{test}`")).collect();
         match self.reason.as_str() {
@@ -186,7 +186,7 @@ impl Row {
     }
 }
 
-impl Wait {
+impl WaitEffect {
     /// Returns the name of this value in the table.
     #[must_use]
     pub const fn text(self) -> &'static str {
@@ -310,7 +310,7 @@ reason = "nothing of the server in it"
 
     #[test]
     fn valid_table_has_no_errors_and_renders_a_page() {
-        let table = Table::parse(GOOD).unwrap();
+        let table = OutcomeTable::parse(GOOD).unwrap();
         assert_eq!(table.complaints(&tests()), Vec::<String>::new());
         let page = table.render();
         assert!(page.contains("## Key"), "{page}");
@@ -321,7 +321,7 @@ reason = "nothing of the server in it"
 
     #[test]
     fn duplicate_id_is_an_error() {
-        let table = Table::parse(&format!("{GOOD}{GOOD}")).unwrap();
+        let table = OutcomeTable::parse(&format!("{GOOD}{GOOD}")).unwrap();
         let complaints = table.complaints(&tests());
         assert_eq!(complaints.len(), 2, "{complaints:?}");
         assert!(complaints[0].contains("twice"));
@@ -330,7 +330,7 @@ reason = "nothing of the server in it"
     #[test]
     fn row_without_a_scenario_needs_a_reason() {
         let text = GOOD.replace("reason = \"nothing of the server in it\"", "");
-        let complaints = Table::parse(&text).unwrap().complaints(&tests());
+        let complaints = OutcomeTable::parse(&text).unwrap().complaints(&tests());
         assert_eq!(complaints.len(), 1, "{complaints:?}");
         assert!(complaints[0].contains("reason"));
     }
@@ -338,7 +338,7 @@ reason = "nothing of the server in it"
     #[test]
     fn missing_test_and_test_without_a_row_are_errors() {
         let text = GOOD.replace("[\"panicking\"]", "[\"panicked\"]");
-        let complaints = Table::parse(&text).unwrap().complaints(&tests());
+        let complaints = OutcomeTable::parse(&text).unwrap().complaints(&tests());
         assert_eq!(complaints.len(), 2, "{complaints:?}");
         assert!(complaints[0].contains("no test `panicked`"));
         assert!(complaints[1].contains("no row names"));
@@ -346,8 +346,8 @@ reason = "nothing of the server in it"
 
     #[test]
     fn unknown_fields_and_values_in_the_table_are_rejected() {
-        assert!(Table::parse(&GOOD.replace("wait = \"n/a\"", "wait = \"soon\"")).is_err());
-        assert!(Table::parse(&GOOD.replace("tests =", "test =")).is_err());
+        assert!(OutcomeTable::parse(&GOOD.replace("wait = \"n/a\"", "wait = \"soon\"")).is_err());
+        assert!(OutcomeTable::parse(&GOOD.replace("tests =", "test =")).is_err());
     }
 
     #[test]

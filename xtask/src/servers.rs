@@ -18,7 +18,7 @@ pub const KINDS_VARIABLE: &str = "TENURE_TEST_ON";
 
 /// A range of server versions that support the same commands for locks. Most tests run on every kind of Redis and Valkey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ServerKind {
+pub enum ServerVersion {
     /// Redis 7.0: scripts only, no compare commands.
     Redis70,
     /// Redis from 8.4, below 9: `SET .. IFEQ` and `DELEX`.
@@ -33,7 +33,7 @@ pub enum ServerKind {
     MySql,
 }
 
-impl ServerKind {
+impl ServerVersion {
     /// The kinds of Redis and Valkey, on which most tests run.
     pub const ALL: [Self; 4] = [Self::Redis70, Self::Redis86, Self::Valkey81, Self::Valkey91];
 
@@ -129,7 +129,7 @@ impl ServerKind {
     }
 }
 
-impl fmt::Display for ServerKind {
+impl fmt::Display for ServerVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.id())
     }
@@ -140,13 +140,13 @@ impl fmt::Display for ServerKind {
 pub struct Manifest {
     /// One entry per kind.
     #[serde(default, rename = "server")]
-    pub servers: Vec<Entry>,
+    pub servers: Vec<InstalledServer>,
 }
 
 /// A server that was found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// The id of its [`ServerKind`].
+pub struct InstalledServer {
+    /// The id of its [`ServerVersion`].
     pub kind: String,
     /// The version that the program reports.
     pub version: String,
@@ -199,7 +199,7 @@ impl Manifest {
 
     /// Returns the entry for a kind.
     #[must_use]
-    pub fn find(&self, kind: ServerKind) -> Option<&Entry> {
+    pub fn find(&self, kind: ServerVersion) -> Option<&InstalledServer> {
         self.servers.iter().find(|entry| entry.kind == kind.id())
     }
 
@@ -210,10 +210,10 @@ impl Manifest {
     }
 }
 
-impl Entry {
+impl InstalledServer {
     /// Runs a program with `--version`, and returns an entry for it if its version belongs to this kind.
     #[must_use]
-    pub fn probe(kind: ServerKind, argv: &[String]) -> Option<Self> {
+    pub fn probe(kind: ServerVersion, argv: &[String]) -> Option<Self> {
         let (program, arguments) = argv.split_first()?;
         let output = Command::new(program)
             .args(arguments)
@@ -250,12 +250,12 @@ pub fn folder() -> io::Result<PathBuf> {
 /// Parses the output of `--version`, such as `Redis server v=7.0.15 sha=..` or `mysqld  Ver 9.7.4 for Linux ..`.
 ///
 /// Returns `None` if it is from another product. For example, a program with the name `mysqld` can be a link to MariaDB.
-fn parse_version(kind: ServerKind, text: &str) -> Option<String> {
-    if ServerKind::SQL.contains(&kind) {
+fn parse_version(kind: ServerVersion, text: &str) -> Option<String> {
+    if ServerVersion::SQL.contains(&kind) {
         let (_, version) = text.split_once("Ver ")?;
         let version = version.split([' ', '-']).next()?;
         let is_mariadb = text.contains("MariaDB");
-        return (is_mariadb == (kind == ServerKind::MariaDb)).then(|| version.to_owned());
+        return (is_mariadb == (kind == ServerVersion::MariaDb)).then(|| version.to_owned());
     }
     let mut words = text.split_whitespace();
     let product = words.next()?.to_ascii_lowercase();
@@ -277,17 +277,17 @@ mod tests {
     #[test]
     fn server_version_matches_at_most_one_kind() {
         for (version, redis, valkey) in [
-            ("7.0.15", Some(ServerKind::Redis70), None),
+            ("7.0.15", Some(ServerVersion::Redis70), None),
             ("7.2.4", None, None),
             ("8.0.6", None, None),
-            ("8.1.1", None, Some(ServerKind::Valkey81)),
-            ("8.6.3", Some(ServerKind::Redis86), None),
-            ("9.1.2", None, Some(ServerKind::Valkey91)),
-            ("10.0.0", None, Some(ServerKind::Valkey91)),
+            ("8.1.1", None, Some(ServerVersion::Valkey81)),
+            ("8.6.3", Some(ServerVersion::Redis86), None),
+            ("9.1.2", None, Some(ServerVersion::Valkey91)),
+            ("10.0.0", None, Some(ServerVersion::Valkey91)),
             ("nonsense", None, None),
         ] {
             let find = |program: &str| {
-                ServerKind::ALL
+                ServerVersion::ALL
                     .into_iter()
                     .filter(|kind| kind.program() == program)
                     .find(|kind| kind.accepts(version))
@@ -300,16 +300,16 @@ mod tests {
     #[test]
     fn version_output_must_match_the_server_kind() {
         let valkey = "Valkey server v=8.1.1 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64";
-        assert_eq!(parse_version(ServerKind::Redis86, valkey), None);
+        assert_eq!(parse_version(ServerVersion::Redis86, valkey), None);
         assert_eq!(
-            parse_version(ServerKind::Valkey81, valkey).as_deref(),
+            parse_version(ServerVersion::Valkey81, valkey).as_deref(),
             Some("8.1.1")
         );
-        assert_eq!(parse_version(ServerKind::Redis70, ""), None);
+        assert_eq!(parse_version(ServerVersion::Redis70, ""), None);
         let mariadb = "mysqld  Ver 10.11.14-MariaDB-0+deb12u2 for debian-linux-gnu on x86_64";
-        assert_eq!(parse_version(ServerKind::MySql, mariadb), None);
+        assert_eq!(parse_version(ServerVersion::MySql, mariadb), None);
         assert_eq!(
-            parse_version(ServerKind::MariaDb, mariadb).as_deref(),
+            parse_version(ServerVersion::MariaDb, mariadb).as_deref(),
             Some("10.11.14")
         );
     }
@@ -319,7 +319,7 @@ mod tests {
         let folder = env::temp_dir().join(format!("xtask-manifest-{}", std::process::id()));
         fs::create_dir_all(&folder).unwrap();
         let manifest = Manifest {
-            servers: vec![Entry {
+            servers: vec![InstalledServer {
                 kind: "redis-7.0".into(),
                 version: "7.0.15".into(),
                 argv: vec!["/a \"b\"/ld".into(), "--argv0".into()],

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use xtask::servers::{KINDS_VARIABLE, ServerKind};
+use xtask::servers::{KINDS_VARIABLE, ServerVersion};
 
 use crate::mutants;
 use crate::steps::Steps;
 
 /// The server on which `cargo xtask test` runs by default.
-const NEWEST: ServerKind = ServerKind::Redis86;
+const NEWEST: ServerVersion = ServerVersion::Redis86;
 
 /// Everything is built with the same features, so that tests, examples and documentation share one build.
 const ALL: &str = "--workspace --all-features";
@@ -29,7 +29,7 @@ const RUNTIMES: [&str; 5] = [
 ];
 
 /// Runs every test once, on one server.
-pub(crate) fn test(root: &Path, selected: Option<&[ServerKind]>) -> Result<(), String> {
+pub(crate) fn test(root: &Path, selected: Option<&[ServerVersion]>) -> Result<(), String> {
     let selected = ids(selected.unwrap_or(&[NEWEST]));
     println!("Every test once, on {selected}. This takes about 10 minutes, with the build.");
     if !has_nextest() {
@@ -62,7 +62,7 @@ pub(crate) fn test(root: &Path, selected: Option<&[ServerKind]>) -> Result<(), S
 pub(crate) fn verify(
     root: &Path,
     parts: &[&str],
-    selected: Option<&[ServerKind]>,
+    selected: Option<&[ServerVersion]>,
 ) -> Result<(), String> {
     if let Some(unknown) = parts
         .iter()
@@ -82,7 +82,7 @@ pub(crate) fn verify(
     steps.finish()
 }
 
-type Part = fn(&mut Steps, Option<&[ServerKind]>);
+type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts of `cargo xtask verify`, in order.
 const PARTS: [(&str, Part); 10] = [
@@ -98,7 +98,7 @@ const PARTS: [(&str, Part); 10] = [
     ("browser", browser),
 ];
 
-fn lint(steps: &mut Steps, _: Option<&[ServerKind]>) {
+fn lint(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     steps.run("format", &[], "cargo fmt --all --check");
     steps.run(
         "clippy",
@@ -115,7 +115,7 @@ fn lint(steps: &mut Steps, _: Option<&[ServerKind]>) {
 }
 
 /// Checks builds with fewer features, which `--all-features` never compiles.
-fn features(steps: &mut Steps, _: Option<&[ServerKind]>) {
+fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     for (name, line) in [
         (
             "smol alone",
@@ -156,8 +156,10 @@ fn features(steps: &mut Steps, _: Option<&[ServerKind]>) {
 }
 
 /// Runs the tests that need a server, on the servers that `cargo xtask test` leaves out.
-fn servers(steps: &mut Steps, selected: Option<&[ServerKind]>) {
-    let rest = ServerKind::ALL.into_iter().filter(|kind| *kind != NEWEST);
+fn servers(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
+    let rest = ServerVersion::ALL
+        .into_iter()
+        .filter(|kind| *kind != NEWEST);
     let selected = ids(selected.unwrap_or(&rest.collect::<Vec<_>>()));
     if !fetch(steps, &selected) {
         return;
@@ -171,8 +173,8 @@ fn servers(steps: &mut Steps, selected: Option<&[ServerKind]>) {
 }
 
 /// Tests the runtimes that `cargo xtask test` leaves out. They run on every store, but on the databases only one of them runs.
-fn runtimes(steps: &mut Steps, selected: Option<&[ServerKind]>) {
-    let selected = ids(selected.unwrap_or(&ServerKind::ALL));
+fn runtimes(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
+    let selected = ids(selected.unwrap_or(&ServerVersion::ALL));
     if !fetch(steps, &selected) {
         return;
     }
@@ -188,7 +190,7 @@ fn runtimes(steps: &mut Steps, selected: Option<&[ServerKind]>) {
 }
 
 /// Tests every runtime on every database.
-fn all_on_databases(steps: &mut Steps, _: Option<&[ServerKind]>) {
+fn all_on_databases(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if databases(steps) {
         RUNTIMES
             .iter()
@@ -207,7 +209,7 @@ fn on_databases(steps: &mut Steps, runtime: &str) {
 }
 
 /// Searches every interleaving of a few leases, up to a limited length.
-fn searches(steps: &mut Steps, _: Option<&[ServerKind]>) {
+fn searches(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let line = tests(
         "--ignore-default-filter --test 'exhaustive*'",
         "--test 'exhaustive*'",
@@ -216,7 +218,7 @@ fn searches(steps: &mut Steps, _: Option<&[ServerKind]>) {
 }
 
 /// Runs new random histories, and the inputs that fuzzing found. The log has the seeds. `--seed` repeats a history that failed.
-fn histories(steps: &mut Steps, _: Option<&[ServerKind]>) {
+fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if release(steps) {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         // Each second has its own range of a million seeds. No run can use them all, so the histories are always new.
@@ -231,8 +233,8 @@ fn histories(steps: &mut Steps, _: Option<&[ServerKind]>) {
     steps.run("fuzz corpus", &[], "cargo xtask fuzz-replay");
 }
 
-fn run_mutants(steps: &mut Steps, _: Option<&[ServerKind]>) {
-    if !fetch(steps, &ids(&ServerKind::ALL)) {
+fn run_mutants(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if !fetch(steps, &ids(&ServerVersion::ALL)) {
         return;
     }
     let part = format!("{}/{MUTANT_PARTS}", mutants::part_of_today(MUTANT_PARTS));
@@ -243,7 +245,7 @@ fn run_mutants(steps: &mut Steps, _: Option<&[ServerKind]>) {
     );
 }
 
-fn budgets(steps: &mut Steps, _: Option<&[ServerKind]>) {
+fn budgets(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if fetch(steps, NEWEST.id()) && release(steps) {
         steps.run(
             "budgets",
@@ -254,7 +256,7 @@ fn budgets(steps: &mut Steps, _: Option<&[ServerKind]>) {
 }
 
 /// Tests the page of the example `11_shop` in a browser.
-fn browser(steps: &mut Steps, _: Option<&[ServerKind]>) {
+fn browser(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let install = "sh -c 'apt-get update && apt-get install -y --no-install-recommends chromium'";
     let ready = (succeeds("chromium", "--version") || steps.run("install Chromium", &[], install))
         && steps.run(
@@ -325,7 +327,7 @@ fn succeeds(program: &str, arguments: &str) -> bool {
         .is_ok_and(|output| output.status.success())
 }
 
-fn ids(kinds: &[ServerKind]) -> String {
+fn ids(kinds: &[ServerVersion]) -> String {
     let ids: Vec<&str> = kinds.iter().map(|kind| kind.id()).collect();
     ids.join(",")
 }

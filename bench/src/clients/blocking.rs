@@ -1,11 +1,11 @@
 //! Clients without tokio, for a thread that blocks.
 
 use super::{by_hand, task_name};
-use crate::Outcome;
+use crate::BenchResult;
 use crate::operations::Repeat;
 
 /// Prepares pairs of acquire and release with `tenure-blocking`.
-pub(crate) fn tenure(address: &str) -> Outcome<Repeat> {
+pub(crate) fn tenure(address: &str) -> BenchResult<Repeat> {
     let locks = tenure_blocking::connect(&format!("redis://{address}"))?;
     let name = task_name(0);
     Ok(Box::new(move |times| {
@@ -17,7 +17,7 @@ pub(crate) fn tenure(address: &str) -> Outcome<Repeat> {
 }
 
 /// Prepares pairs of acquire and release, written by hand on a blocking connection of the `redis` crate.
-pub(crate) fn by_hand(address: &str) -> Outcome<Repeat> {
+pub(crate) fn by_hand(address: &str) -> BenchResult<Repeat> {
     let client = redis::Client::open(format!("redis://{address}"))?;
     let mut connection = client.get_connection()?;
     let key = by_hand::key(&task_name(0));

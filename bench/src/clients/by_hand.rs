@@ -12,8 +12,10 @@ use redis::{Cmd, RedisResult, Script};
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, interval_at, sleep};
 
-use super::{Client, HANDED_OVER, RENEW_EVERY, batches, held_name, run_all, runtime, task_name};
-use crate::Outcome;
+use super::{
+    HANDED_OVER, RENEW_EVERY, WorkloadClient, batches, held_name, run_all, runtime, task_name,
+};
+use crate::BenchResult;
 
 /// The pause between two attempts to acquire a lock that another client holds.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
@@ -72,7 +74,7 @@ pub(crate) async fn release(
     delete(key, token).query_async(connection).await
 }
 
-async fn renew(connection: &mut MultiplexedConnection, key: &str, token: &str) -> Outcome<()> {
+async fn renew(connection: &mut MultiplexedConnection, key: &str, token: &str) -> BenchResult<()> {
     static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(RENEW));
     let renewed: bool = SCRIPT
         .key(key)
@@ -87,7 +89,7 @@ async fn renew(connection: &mut MultiplexedConnection, key: &str, token: &str) -
 }
 
 impl ByHand {
-    pub(crate) fn connect(address: &str) -> Outcome<ByHand> {
+    pub(crate) fn connect(address: &str) -> BenchResult<ByHand> {
         let runtime = runtime()?;
         let client = redis::Client::open(format!("redis://{address}"))?;
         let connection = runtime.block_on(client.get_multiplexed_async_connection())?;
@@ -100,8 +102,8 @@ impl ByHand {
     }
 }
 
-impl Client for ByHand {
-    fn pairs(&mut self, tasks: usize, times: usize) -> Outcome<()> {
+impl WorkloadClient for ByHand {
+    fn pairs(&mut self, tasks: usize, times: usize) -> BenchResult<()> {
         run_all(&self.runtime, tasks, |task| {
             let (mut connection, key) = (self.connection.clone(), key(&task_name(task)));
             async move {
@@ -116,7 +118,7 @@ impl Client for ByHand {
         Ok(())
     }
 
-    fn hold(&mut self, count: usize) -> Outcome<()> {
+    fn hold(&mut self, count: usize) -> BenchResult<()> {
         for batch in batches(self.held.len(), count) {
             self.held.extend(run_all(&self.runtime, batch.len(), |at| {
                 let mut connection = self.connection.clone();
@@ -130,7 +132,7 @@ impl Client for ByHand {
         Ok(())
     }
 
-    fn renew_all(&mut self, times: usize) -> Outcome<()> {
+    fn renew_all(&mut self, times: usize) -> BenchResult<()> {
         let mut held = self.held.iter();
         run_all(&self.runtime, self.held.len(), |_| {
             let mut connection = self.connection.clone();
@@ -147,7 +149,7 @@ impl Client for ByHand {
     }
 
     /// Each lock has a task that renews it.
-    fn hold_renewed(&mut self, count: usize) -> Outcome<()> {
+    fn hold_renewed(&mut self, count: usize) -> BenchResult<()> {
         self.hold(count)?;
         for (at, (key, token)) in self.held.clone().into_iter().enumerate() {
             let first = Instant::now() + RENEW_EVERY.mul_f64(at as f64 / count as f64);
@@ -164,17 +166,17 @@ impl Client for ByHand {
         Ok(())
     }
 
-    fn keep_for(&mut self, time: Duration) -> Outcome<usize> {
+    fn keep_for(&mut self, time: Duration) -> BenchResult<usize> {
         let before = self.renewals.load(Ordering::Relaxed);
         self.runtime.block_on(async { sleep(time).await });
         Ok(self.renewals.load(Ordering::Relaxed) - before)
     }
 
-    fn acquire(&mut self) -> Outcome<()> {
+    fn acquire(&mut self) -> BenchResult<()> {
         let token = self.runtime.block_on(async {
             loop {
                 if let Some(token) = acquire(&mut self.connection, HANDED_OVER).await? {
-                    return Outcome::Ok(token);
+                    return BenchResult::Ok(token);
                 }
                 sleep(PAUSE).await;
             }
@@ -183,7 +185,7 @@ impl Client for ByHand {
         Ok(())
     }
 
-    fn release(&mut self) -> Outcome<()> {
+    fn release(&mut self) -> BenchResult<()> {
         let token = self.held.remove(HANDED_OVER).ok_or("no lock is held")?;
         let released = release(&mut self.connection, HANDED_OVER, &token);
         assert!(self.runtime.block_on(released)?);

@@ -13,13 +13,13 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
-use crate::Outcome;
+use crate::BenchResult;
 
 use by_hand::ByHand;
 use raw::Raw;
 use tenure::Tenure;
 
-/// The time between two renewals of a lock that [`Client::hold_renewed`] has acquired.
+/// The time between two renewals of a lock that [`WorkloadClient::hold_renewed`] has acquired.
 pub(crate) const RENEW_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl ClientKind {
         }
     }
 
-    pub(crate) fn connect(self, address: &str) -> Outcome<Box<dyn Client>> {
+    pub(crate) fn connect(self, address: &str) -> BenchResult<Box<dyn WorkloadClient>> {
         Ok(match self {
             Self::Tenure => Box::new(Tenure::connect(address)?),
             Self::ByHand => Box::new(ByHand::connect(address)?),
@@ -53,43 +53,43 @@ impl ClientKind {
 }
 
 /// The operations of a client in the workloads.
-pub(crate) trait Client {
+pub(crate) trait WorkloadClient {
     /// Acquires and releases locks, `times` in all. Each of the tasks has a lock of its own.
-    fn pairs(&mut self, tasks: usize, times: usize) -> Outcome<()>;
+    fn pairs(&mut self, tasks: usize, times: usize) -> BenchResult<()>;
 
     /// Reserves memory for the guards of this many locks. A program owns its guards, so they do not count as memory of the client.
     fn make_room(&mut self, _guards: usize) {}
 
     /// Acquires locks whose leases are long enough to need no renewal during a measurement.
-    fn hold(&mut self, count: usize) -> Outcome<()>;
+    fn hold(&mut self, count: usize) -> BenchResult<()>;
 
     /// Renews all held locks at the same time, `times` times each.
-    fn renew_all(&mut self, times: usize) -> Outcome<()>;
+    fn renew_all(&mut self, times: usize) -> BenchResult<()>;
 
     /// Acquires locks that are renewed every [`RENEW_EVERY`], each at another moment.
-    fn hold_renewed(&mut self, _count: usize) -> Outcome<()> {
+    fn hold_renewed(&mut self, _count: usize) -> BenchResult<()> {
         Err("this client does not renew by itself".into())
     }
 
     /// Lets this time pass, renews held locks as they become due, and returns the number of renewals.
-    fn keep_for(&mut self, time: Duration) -> Outcome<usize> {
+    fn keep_for(&mut self, time: Duration) -> BenchResult<usize> {
         thread::sleep(time);
         Ok(0)
     }
 
     /// Waits until it has acquired the lock that is handed over.
-    fn acquire(&mut self) -> Outcome<()>;
+    fn acquire(&mut self) -> BenchResult<()>;
 
     /// Releases the lock that is handed over.
-    fn release(&mut self) -> Outcome<()>;
+    fn release(&mut self) -> BenchResult<()>;
 }
 
 /// A client for a database, written by hand on its driver.
-pub(crate) trait DatabaseClient: Client + Sized + 'static {
-    fn connect(url: &str) -> Outcome<Self>;
+pub(crate) trait DatabaseClient: WorkloadClient + Sized + 'static {
+    fn connect(url: &str) -> BenchResult<Self>;
 
     /// Executes `select 1`.
-    fn round_trips(&mut self, times: usize) -> Outcome<()>;
+    fn round_trips(&mut self, times: usize) -> BenchResult<()>;
 }
 
 /// The name of the lock that passes from one client to another in the hand-over workload.
@@ -105,7 +105,7 @@ fn task_name(task: usize) -> String {
     format!("job:5:{task}")
 }
 
-pub(crate) fn runtime() -> Outcome<Runtime> {
+pub(crate) fn runtime() -> BenchResult<Runtime> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
@@ -114,10 +114,10 @@ fn run_all<T, F>(
     runtime: &Runtime,
     count: usize,
     mut future: impl FnMut(usize) -> F,
-) -> Outcome<Vec<T>>
+) -> BenchResult<Vec<T>>
 where
     T: Send + 'static,
-    F: Future<Output = Outcome<T>> + Send + 'static,
+    F: Future<Output = BenchResult<T>> + Send + 'static,
 {
     runtime.block_on(async {
         if count == 1 {

@@ -5,39 +5,39 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Opts};
 use tokio::runtime::Runtime;
 
-use super::{Client, DatabaseClient, runtime};
-use crate::Outcome;
+use super::{DatabaseClient, WorkloadClient, runtime};
+use crate::BenchResult;
 
 const TABLE: &str = "create table if not exists by_hand (id bigint primary key, token varchar(40) not null, ends datetime(6) not null);
     truncate by_hand";
 const RENEW: &str =
     "update by_hand set ends = now(6) + interval 30 second where id = ? and token = 'me'";
 
-pub(crate) struct MySql {
+pub(crate) struct MySqlClient {
     conn: Conn,
     held: usize,
     runtime: Runtime,
 }
 
-impl DatabaseClient for MySql {
-    fn connect(url: &str) -> Outcome<MySql> {
+impl DatabaseClient for MySqlClient {
+    fn connect(url: &str) -> BenchResult<MySqlClient> {
         let runtime = runtime()?;
         let conn = runtime.block_on(Conn::new(Opts::from_url(url)?))?;
-        Ok(MySql {
+        Ok(MySqlClient {
             conn,
             held: 0,
             runtime,
         })
     }
 
-    fn round_trips(&mut self, times: usize) -> Outcome<()> {
+    fn round_trips(&mut self, times: usize) -> BenchResult<()> {
         (0..times).try_for_each(|_| self.execute("select 1"))
     }
 }
 
-impl MySql {
+impl MySqlClient {
     /// Executes a statement that returns 1 if it has succeeded.
-    fn execute(&mut self, sql: &str) -> Outcome<()> {
+    fn execute(&mut self, sql: &str) -> BenchResult<()> {
         let reply = self.conn.exec_first::<Option<i64>, _, _>(sql, ());
         match self.runtime.block_on(reply)?.flatten() {
             Some(1) => Ok(()),
@@ -46,15 +46,15 @@ impl MySql {
     }
 }
 
-impl Client for MySql {
-    fn pairs(&mut self, _tasks: usize, times: usize) -> Outcome<()> {
+impl WorkloadClient for MySqlClient {
+    fn pairs(&mut self, _tasks: usize, times: usize) -> BenchResult<()> {
         (0..times).try_for_each(|_| {
             self.execute("select get_lock('job', 0)")?;
             self.release()
         })
     }
 
-    fn hold(&mut self, count: usize) -> Outcome<()> {
+    fn hold(&mut self, count: usize) -> BenchResult<()> {
         self.held = count;
         self.runtime.block_on(async {
             self.conn.query_drop(TABLE).await?;
@@ -64,7 +64,7 @@ impl Client for MySql {
         })
     }
 
-    fn renew_all(&mut self, times: usize) -> Outcome<()> {
+    fn renew_all(&mut self, times: usize) -> BenchResult<()> {
         self.runtime.block_on(async {
             for _ in 0..times {
                 for id in 1..=self.held {
@@ -75,11 +75,11 @@ impl Client for MySql {
         })
     }
 
-    fn acquire(&mut self) -> Outcome<()> {
+    fn acquire(&mut self) -> BenchResult<()> {
         self.execute("select get_lock('job', 60)")
     }
 
-    fn release(&mut self) -> Outcome<()> {
+    fn release(&mut self) -> BenchResult<()> {
         self.execute("select release_lock('job')")
     }
 }

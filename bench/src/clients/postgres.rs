@@ -4,8 +4,8 @@
 use tokio::runtime::Runtime;
 use tokio_postgres::{NoTls, Statement};
 
-use super::{Client, DatabaseClient, runtime};
-use crate::Outcome;
+use super::{DatabaseClient, WorkloadClient, runtime};
+use crate::BenchResult;
 
 /// The key of the advisory lock.
 const KEY: i64 = 4_711;
@@ -14,7 +14,7 @@ const TABLE: &str = "create table if not exists by_hand (id bigint primary key, 
 const RENEW: &str =
     "update by_hand set ends = now() + interval '30 s' where id = $1 and token = 'me'";
 
-pub(crate) struct Postgres {
+pub(crate) struct PostgresClient {
     client: tokio_postgres::Client,
     select: Statement,
     try_lock: Statement,
@@ -24,13 +24,13 @@ pub(crate) struct Postgres {
     runtime: Runtime,
 }
 
-impl DatabaseClient for Postgres {
-    fn connect(url: &str) -> Outcome<Postgres> {
+impl DatabaseClient for PostgresClient {
+    fn connect(url: &str) -> BenchResult<PostgresClient> {
         let runtime = runtime()?;
         let (client, connection) = runtime.block_on(tokio_postgres::connect(url, NoTls))?;
         runtime.spawn(connection);
         let prepare = |sql| runtime.block_on(client.prepare(sql));
-        Ok(Postgres {
+        Ok(PostgresClient {
             select: prepare("select 1")?,
             try_lock: prepare("select pg_try_advisory_lock($1)")?,
             lock: prepare("select pg_advisory_lock($1)")?,
@@ -41,7 +41,7 @@ impl DatabaseClient for Postgres {
         })
     }
 
-    fn round_trips(&mut self, times: usize) -> Outcome<()> {
+    fn round_trips(&mut self, times: usize) -> BenchResult<()> {
         self.runtime.block_on(async {
             for _ in 0..times {
                 self.client.query_one(&self.select, &[]).await?;
@@ -51,8 +51,8 @@ impl DatabaseClient for Postgres {
     }
 }
 
-impl Client for Postgres {
-    fn pairs(&mut self, _tasks: usize, times: usize) -> Outcome<()> {
+impl WorkloadClient for PostgresClient {
+    fn pairs(&mut self, _tasks: usize, times: usize) -> BenchResult<()> {
         self.runtime.block_on(async {
             for _ in 0..times {
                 for statement in [&self.try_lock, &self.unlock] {
@@ -64,7 +64,7 @@ impl Client for Postgres {
         })
     }
 
-    fn hold(&mut self, count: usize) -> Outcome<()> {
+    fn hold(&mut self, count: usize) -> BenchResult<()> {
         self.held = count.try_into()?;
         let fill = format!(
             "{TABLE}; insert into by_hand select id, 'me', now() from generate_series(1, {count}) id"
@@ -72,7 +72,7 @@ impl Client for Postgres {
         Ok(self.runtime.block_on(self.client.batch_execute(&fill))?)
     }
 
-    fn renew_all(&mut self, times: usize) -> Outcome<()> {
+    fn renew_all(&mut self, times: usize) -> BenchResult<()> {
         self.runtime.block_on(async {
             let renew = self.client.prepare(RENEW).await?;
             for _ in 0..times {
@@ -84,13 +84,13 @@ impl Client for Postgres {
         })
     }
 
-    fn acquire(&mut self) -> Outcome<()> {
+    fn acquire(&mut self) -> BenchResult<()> {
         let lock = self.client.query_one(&self.lock, &[&KEY]);
         self.runtime.block_on(lock)?;
         Ok(())
     }
 
-    fn release(&mut self) -> Outcome<()> {
+    fn release(&mut self) -> BenchResult<()> {
         let unlock = self.client.query_one(&self.unlock, &[&KEY]);
         assert!(self.runtime.block_on(unlock)?.get::<_, bool>(0));
         Ok(())

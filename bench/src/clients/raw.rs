@@ -10,32 +10,32 @@ use std::time::{Duration, Instant};
 use redis::Script;
 
 use super::by_hand::RENEW;
-use super::{Client, HANDED_OVER, RENEW_EVERY, batches, held_name, task_name};
-use crate::Outcome;
+use super::{HANDED_OVER, RENEW_EVERY, WorkloadClient, batches, held_name, task_name};
+use crate::BenchResult;
 
 const TOKEN: &str = "01234567890123456789";
 /// The number of writes in each interval of [`RENEW_EVERY`]. Together, they renew all locks.
 const WRITES_PER_INTERVAL: usize = 100;
 
 pub(crate) struct Raw {
-    connection: Connection,
+    connection: PlainConnection,
     /// A subscription to the releases of the lock that is handed over, once the client has had to wait.
-    releases: Option<Connection>,
+    releases: Option<PlainConnection>,
     address: String,
     /// The prepared renewals of all held locks.
     renewals: Vec<String>,
 }
 
-struct Connection {
+struct PlainConnection {
     stream: TcpStream,
     replies: Vec<u8>,
 }
 
-impl Connection {
-    fn open(address: &str) -> io::Result<Connection> {
+impl PlainConnection {
+    fn open(address: &str) -> io::Result<PlainConnection> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        Ok(Connection {
+        Ok(PlainConnection {
             stream,
             replies: vec![0; 1 << 16],
         })
@@ -57,8 +57,8 @@ impl Connection {
 }
 
 impl Raw {
-    pub(crate) fn connect(address: &str) -> Outcome<Raw> {
-        let mut connection = Connection::open(address)?;
+    pub(crate) fn connect(address: &str) -> BenchResult<Raw> {
+        let mut connection = PlainConnection::open(address)?;
         connection.exchange(&command(&["SCRIPT", "LOAD", RENEW]), 2)?;
         Ok(Raw {
             connection,
@@ -69,8 +69,8 @@ impl Raw {
     }
 }
 
-impl Client for Raw {
-    fn pairs(&mut self, tasks: usize, times: usize) -> Outcome<()> {
+impl WorkloadClient for Raw {
+    fn pairs(&mut self, tasks: usize, times: usize) -> BenchResult<()> {
         let keys: Vec<String> = (0..tasks).map(|task| key(&task_name(task))).collect();
         let acquire: String = keys.iter().map(|key| set(key)).collect();
         let release = keys
@@ -84,7 +84,7 @@ impl Client for Raw {
         Ok(())
     }
 
-    fn hold(&mut self, count: usize) -> Outcome<()> {
+    fn hold(&mut self, count: usize) -> BenchResult<()> {
         for batch in batches(self.renewals.len(), count) {
             let keys: Vec<String> = batch.map(|at| key(&held_name(at))).collect();
             let acquire: String = keys.iter().map(|key| set(key)).collect();
@@ -94,7 +94,7 @@ impl Client for Raw {
         Ok(())
     }
 
-    fn renew_all(&mut self, times: usize) -> Outcome<()> {
+    fn renew_all(&mut self, times: usize) -> BenchResult<()> {
         let renewals = self.renewals.concat();
         for _ in 0..times {
             assert!(self.connection.exchange(&renewals, self.renewals.len())?);
@@ -102,11 +102,11 @@ impl Client for Raw {
         Ok(())
     }
 
-    fn hold_renewed(&mut self, count: usize) -> Outcome<()> {
+    fn hold_renewed(&mut self, count: usize) -> BenchResult<()> {
         self.hold(count)
     }
 
-    fn keep_for(&mut self, time: Duration) -> Outcome<usize> {
+    fn keep_for(&mut self, time: Duration) -> BenchResult<usize> {
         let until = Instant::now() + time;
         let per_write = self.renewals.len().div_ceil(WRITES_PER_INTERVAL);
         let mut due = self.renewals.chunks(per_write.max(1)).cycle();
@@ -121,12 +121,12 @@ impl Client for Raw {
         Ok(renewed)
     }
 
-    fn acquire(&mut self) -> Outcome<()> {
+    fn acquire(&mut self) -> BenchResult<()> {
         while !self.connection.exchange(&set(HANDED_OVER), 1)? {
             match &mut self.releases {
                 Some(releases) => _ = releases.stream.read(&mut releases.replies)?,
                 None => {
-                    let mut releases = Connection::open(&self.address)?;
+                    let mut releases = PlainConnection::open(&self.address)?;
                     releases.exchange(&command(&["SUBSCRIBE", HANDED_OVER]), 6)?;
                     self.releases = Some(releases);
                 }
@@ -136,7 +136,7 @@ impl Client for Raw {
     }
 
     /// Deletes the key and notifies the waiting client in one step.
-    fn release(&mut self) -> Outcome<()> {
+    fn release(&mut self) -> BenchResult<()> {
         const RELEASE: &str = "redis.call('DEL',KEYS[1]) return redis.call('PUBLISH',KEYS[1],'')";
         let release = command(&["EVAL", RELEASE, "1", HANDED_OVER]);
         assert!(self.connection.exchange(&release, 1)?);

@@ -7,8 +7,10 @@ use tenure_tokio::open_with;
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
-use super::{Client, HANDED_OVER, RENEW_EVERY, batches, held_name, run_all, runtime, task_name};
-use crate::Outcome;
+use super::{
+    HANDED_OVER, RENEW_EVERY, WorkloadClient, batches, held_name, run_all, runtime, task_name,
+};
+use crate::BenchResult;
 
 pub(crate) struct Tenure {
     held: Vec<Lock>,
@@ -18,7 +20,7 @@ pub(crate) struct Tenure {
 }
 
 impl Tenure {
-    pub(crate) fn connect(address: &str) -> Outcome<Tenure> {
+    pub(crate) fn connect(address: &str) -> BenchResult<Tenure> {
         let runtime = runtime()?;
         let locks = runtime.block_on(tenure_tokio::connect(&format!("redis://{address}")))?;
         Ok(Tenure {
@@ -29,7 +31,7 @@ impl Tenure {
     }
 
     /// Connects to a database.
-    pub(crate) fn open(url: &str) -> Outcome<Tenure> {
+    pub(crate) fn open(url: &str) -> BenchResult<Tenure> {
         let runtime = runtime()?;
         let config = Config::from_url(url)?;
         let entered = runtime.enter();
@@ -47,8 +49,8 @@ impl Tenure {
     }
 }
 
-impl Client for Tenure {
-    fn pairs(&mut self, tasks: usize, times: usize) -> Outcome<()> {
+impl WorkloadClient for Tenure {
+    fn pairs(&mut self, tasks: usize, times: usize) -> BenchResult<()> {
         run_all(&self.runtime, tasks, |task| {
             let (locks, name) = (self.locks.clone(), task_name(task));
             async move {
@@ -66,7 +68,7 @@ impl Client for Tenure {
         self.held.reserve_exact(guards);
     }
 
-    fn hold(&mut self, count: usize) -> Outcome<()> {
+    fn hold(&mut self, count: usize) -> BenchResult<()> {
         for batch in batches(self.held.len(), count) {
             self.held.extend(run_all(&self.runtime, batch.len(), |at| {
                 let request = self.locks.lock(held_name(batch.start + at));
@@ -77,7 +79,7 @@ impl Client for Tenure {
         Ok(())
     }
 
-    fn renew_all(&mut self, times: usize) -> Outcome<()> {
+    fn renew_all(&mut self, times: usize) -> BenchResult<()> {
         run_all(&self.runtime, self.held.len(), |at| {
             let lock = self.held[at].held();
             async move {
@@ -90,7 +92,7 @@ impl Client for Tenure {
         Ok(())
     }
 
-    fn hold_renewed(&mut self, count: usize) -> Outcome<()> {
+    fn hold_renewed(&mut self, count: usize) -> BenchResult<()> {
         self.held = run_all(&self.runtime, count, |at| {
             // By default a lock is renewed at every fifth of its lease.
             let request = self.locks.lock(held_name(at)).lease(RENEW_EVERY * 5);
@@ -103,7 +105,7 @@ impl Client for Tenure {
     }
 
     /// The client renews its locks by itself. A lock was renewed if more of its lease is left than before.
-    fn keep_for(&mut self, time: Duration) -> Outcome<usize> {
+    fn keep_for(&mut self, time: Duration) -> BenchResult<usize> {
         let until = Instant::now() + time;
         let mut left: Vec<Duration> = self.held.iter().map(|lock| lock.remaining()).collect();
         let mut renewals = 0;
@@ -118,13 +120,13 @@ impl Client for Tenure {
         Ok(renewals)
     }
 
-    fn acquire(&mut self) -> Outcome<()> {
+    fn acquire(&mut self) -> BenchResult<()> {
         let lock = self.runtime.block_on(self.locks.acquire(HANDED_OVER))?;
         self.held.push(lock);
         Ok(())
     }
 
-    fn release(&mut self) -> Outcome<()> {
+    fn release(&mut self) -> BenchResult<()> {
         let lock = self.held.pop().ok_or("no lock is held")?;
         self.runtime.block_on(lock.release())?;
         Ok(())

@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::fs;
 
-use crate::Outcome;
+use crate::BenchResult;
 use crate::clients::ClientKind;
-use crate::table::Row;
+use crate::table::FigureRow;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/workloads.svg");
 /// The colour of each client.
@@ -17,8 +17,8 @@ const BAR_START: usize = 82;
 const LONGEST_BAR: f64 = 210.0;
 
 /// Writes the chart, with two panels side by side.
-pub(super) fn draw(rows: &[Row]) -> Outcome<()> {
-    let mut charted: Vec<&Row> = Vec::new();
+pub(super) fn draw(rows: &[FigureRow]) -> BenchResult<()> {
+    let mut charted: Vec<&FigureRow> = Vec::new();
     for row in rows {
         if charted.iter().all(|earlier| earlier.subject != row.subject) {
             charted.push(row);
@@ -44,7 +44,7 @@ pub(super) fn draw(rows: &[Row]) -> Outcome<()> {
 }
 
 /// Draws a bar for each client, scaled to the largest value.
-fn panel(svg: &mut String, row: &Row) -> Outcome<()> {
+fn panel(svg: &mut String, row: &FigureRow) -> BenchResult<()> {
     writeln!(
         svg,
         r##"    <text y="16"><tspan font-weight="600">{}</tspan> <tspan fill="#57606a">– {}</tspan></text>"##,

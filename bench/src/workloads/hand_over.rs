@@ -4,21 +4,21 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 use super::{cpu_rows, row};
-use crate::Outcome;
+use crate::BenchResult;
 use crate::clients::by_hand::PAUSE;
-use crate::clients::{Client, ClientKind};
+use crate::clients::{ClientKind, WorkloadClient};
 use crate::measure::{Cost, OneCore, cost, median, medians};
-use crate::table::{Row, Unit};
+use crate::table::{FigureRow, Unit};
 
 /// The minimum time for which the lock is held. Meanwhile, the other client is refused and starts to wait.
 const HOLD: Duration = Duration::from_millis(2);
 
-pub(super) fn measure() -> Outcome<Vec<Row>> {
+pub(super) fn measure() -> BenchResult<Vec<FigureRow>> {
     let _one_core = OneCore::enter()?;
-    let server = Server::start(ServerKind::Redis86, &[])?;
+    let server = Server::start(ServerVersion::Redis86, &[])?;
     let address = server.addr().to_string();
     let pairs = ClientKind::ALL.into_iter().map(|kind| {
         let pause = match kind {
@@ -28,7 +28,7 @@ pub(super) fn measure() -> Outcome<Vec<Row>> {
         let address = address.clone();
         HandOver::start(move || kind.connect(&address), pause)
     });
-    let mut pairs = pairs.collect::<Outcome<Vec<_>>>()?;
+    let mut pairs = pairs.collect::<BenchResult<Vec<_>>>()?;
     let costs = medians(5, &mut pairs, |pair| {
         let mut elapsed = Vec::new();
         let cost = cost(&server, || {
@@ -52,17 +52,17 @@ pub(super) fn measure() -> Outcome<Vec<Row>> {
 pub(crate) struct HandOver {
     /// The pause between two attempts of a client that is not woken.
     pause: Duration,
-    holder: Box<dyn Client>,
+    holder: Box<dyn WorkloadClient>,
     /// Makes the other client acquire and release the lock once.
     start: Sender<()>,
     /// The time at which the other client acquired the lock. It is sent after the release.
-    acquired: Receiver<Outcome<Instant>>,
+    acquired: Receiver<BenchResult<Instant>>,
 }
 
 impl HandOver {
-    pub(crate) fn start<F>(connect: F, pause: Duration) -> Outcome<HandOver>
+    pub(crate) fn start<F>(connect: F, pause: Duration) -> BenchResult<HandOver>
     where
-        F: Fn() -> Outcome<Box<dyn Client>> + Clone + Send + 'static,
+        F: Fn() -> BenchResult<Box<dyn WorkloadClient>> + Clone + Send + 'static,
     {
         let (start, start_signals) = mpsc::channel();
         let (result_sender, acquired) = mpsc::channel();
@@ -80,7 +80,7 @@ impl HandOver {
     }
 
     /// Hands the lock over several times, and returns how many seconds each took.
-    pub(crate) fn several(&mut self) -> Outcome<Vec<f64>> {
+    pub(crate) fn several(&mut self) -> BenchResult<Vec<f64>> {
         // The releases are spread evenly over the pause.
         let times = if self.pause.is_zero() { 100 } else { 9 };
         let once = |at: u32| {
@@ -98,10 +98,10 @@ impl HandOver {
 
 /// Acquires and releases the lock once for each message from the other thread.
 fn wait(
-    mut client: Box<dyn Client>,
+    mut client: Box<dyn WorkloadClient>,
     start_signals: &Receiver<()>,
-    result_sender: &Sender<Outcome<Instant>>,
-) -> Outcome<()> {
+    result_sender: &Sender<BenchResult<Instant>>,
+) -> BenchResult<()> {
     for () in start_signals {
         client.acquire()?;
         let acquired = Instant::now();

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use stats_alloc::Region;
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 use super::{ROUNDS, connect_all, rate_rows};
-use crate::Outcome;
-use crate::clients::Client;
+use crate::BenchResult;
+use crate::clients::WorkloadClient;
 use crate::measure::{OneCore, cost, medians};
-use crate::table::{Row, Unit};
+use crate::table::{FigureRow, Unit};
 
 const HELD: usize = 1_000_000;
 const PAIRS: usize = 300;
 
-pub(super) fn measure() -> Outcome<Vec<Row>> {
+pub(super) fn measure() -> BenchResult<Vec<FigureRow>> {
     let _one_core = OneCore::enter()?;
-    let server = Server::start(ServerKind::Redis86, &[])?;
+    let server = Server::start(ServerVersion::Redis86, &[])?;
     let mut clients = connect_all(&server)?;
     let [tenure, by_hand, _] = &mut clients[..] else {
         return Err("there are other clients".into());
@@ -38,14 +38,14 @@ pub(super) fn measure() -> Outcome<Vec<Row>> {
     let factors = full.iter().zip(empty);
     let factors = factors.map(|(full, empty)| Some(full.client_cpu / empty.client_cpu));
     let subject = "A pair beside 1,000,000 locks";
-    let mut rows = vec![Row {
+    let mut rows = vec![FigureRow {
         subject: "1,000,000 held locks",
         figure: "memory of each",
         unit: Unit::Bytes,
         values: bytes,
     }];
     rows.extend(rate_rows(subject, full));
-    rows.push(Row {
+    rows.push(FigureRow {
         subject,
         figure: "x with none held",
         unit: Unit::Factor,
@@ -55,7 +55,7 @@ pub(super) fn measure() -> Outcome<Vec<Row>> {
 }
 
 /// Returns how many bytes of heap memory a client needs for each lock, once it has held the lock for a moment.
-pub(crate) fn bytes_per_lock(client: &mut dyn Client, count: usize) -> Outcome<f64> {
+pub(crate) fn bytes_per_lock(client: &mut dyn WorkloadClient, count: usize) -> BenchResult<f64> {
     // This makes the buffers of the connection grow before the measurement.
     client.pairs(1_000, 1_000)?;
     client.make_room(count);

@@ -5,17 +5,17 @@ pub(crate) mod hand_over;
 mod held;
 mod renewals;
 
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
-use crate::Outcome;
-use crate::clients::{Client, ClientKind};
+use crate::BenchResult;
+use crate::clients::{ClientKind, WorkloadClient};
 use crate::measure::{Cost, OneCore, cost, medians};
 use crate::operations::{BLOCKING_PAIR, PAIR, PAIR_OF_TASKS, prepare};
-use crate::table::{self, Row, Unit};
+use crate::table::{self, FigureRow, Unit};
 
 pub(crate) use held::bytes_per_lock;
 
-type Workload = fn() -> Outcome<Vec<Row>>;
+type Workload = fn() -> BenchResult<Vec<FigureRow>>;
 
 const WORKLOADS: [(&str, Workload); 5] = [
     ("pairs", pairs),
@@ -35,7 +35,7 @@ All values are medians, and CPU times are those of one operation. By hand: SET N
 Pairs one after another, also beside held locks, and hand-overs: clients and server share one core.";
 
 /// Runs the workloads with these names, or all, and draws a chart of them if `--chart` is among the names.
-pub(crate) fn run(arguments: &[&str]) -> Outcome<()> {
+pub(crate) fn run(arguments: &[&str]) -> BenchResult<()> {
     let (options, names): (Vec<&str>, Vec<&str>) = arguments
         .iter()
         .partition(|argument| **argument == "--chart");
@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &[&str]) -> Outcome<()> {
 }
 
 /// Measures one acquire and release after another.
-fn pairs() -> Outcome<Vec<Row>> {
+fn pairs() -> BenchResult<Vec<FigureRow>> {
     let _one_core = OneCore::enter()?;
     let mut rows = repeated(PAIR, "One pair after another", 300)?;
     rows.extend(repeated(BLOCKING_PAIR, "The same without tokio", 300)?);
@@ -68,15 +68,15 @@ fn pairs() -> Outcome<Vec<Row>> {
 }
 
 /// Measures acquire and release in many tasks that share one client.
-fn tasks() -> Outcome<Vec<Row>> {
+fn tasks() -> BenchResult<Vec<FigureRow>> {
     repeated(PAIR_OF_TASKS, "Pairs of 64 tasks", 6_400)
 }
 
-fn repeated(operation: &str, subject: &'static str, times: usize) -> Outcome<Vec<Row>> {
-    let server = Server::start(ServerKind::Redis86, &[])?;
+fn repeated(operation: &str, subject: &'static str, times: usize) -> BenchResult<Vec<FigureRow>> {
+    let server = Server::start(ServerVersion::Redis86, &[])?;
     let address = server.addr().to_string();
     let clients = ClientKind::ALL.map(|kind| prepare(kind.name(), operation, &address));
-    let mut clients = clients.into_iter().collect::<Outcome<Vec<_>>>()?;
+    let mut clients = clients.into_iter().collect::<BenchResult<Vec<_>>>()?;
     let costs = medians(ROUNDS, &mut clients, |repeat| {
         cost(&server, || repeat(times).map(|()| times))
     })?;
@@ -84,7 +84,7 @@ fn repeated(operation: &str, subject: &'static str, times: usize) -> Outcome<Vec
 }
 
 /// Connects one client of each kind.
-fn connect_all(server: &Server) -> Outcome<Vec<Box<dyn Client>>> {
+fn connect_all(server: &Server) -> BenchResult<Vec<Box<dyn WorkloadClient>>> {
     let address = server.addr().to_string();
     let clients = ClientKind::ALL.into_iter();
     clients.map(|kind| kind.connect(&address)).collect()
@@ -96,8 +96,8 @@ fn row(
     unit: Unit,
     costs: &[Cost],
     value: fn(&Cost) -> f64,
-) -> Row {
-    Row {
+) -> FigureRow {
+    FigureRow {
         subject,
         figure,
         unit,
@@ -106,7 +106,7 @@ fn row(
 }
 
 /// Returns rows with the rate of an operation and its CPU times.
-fn rate_rows(subject: &'static str, costs: &[Cost]) -> Vec<Row> {
+fn rate_rows(subject: &'static str, costs: &[Cost]) -> Vec<FigureRow> {
     let rate = |cost: &Cost| 1.0 / cost.elapsed;
     let mut rows = vec![row(subject, "rate", Unit::PerSecond, costs, rate)];
     rows.extend(cpu_rows(subject, costs));
@@ -114,7 +114,7 @@ fn rate_rows(subject: &'static str, costs: &[Cost]) -> Vec<Row> {
 }
 
 /// Returns rows with the CPU times of one operation.
-fn cpu_rows(subject: &'static str, costs: &[Cost]) -> Vec<Row> {
+fn cpu_rows(subject: &'static str, costs: &[Cost]) -> Vec<FigureRow> {
     let (client, server) = (|cost: &Cost| cost.client_cpu, |cost: &Cost| cost.server_cpu);
     vec![
         row(subject, "client CPU", Unit::Seconds, costs, client),

@@ -1,23 +1,23 @@
 //! Measures the renewal of many held locks: all at the same time, and each one when it is due.
 
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 use super::{connect_all, cpu_rows, rate_rows};
-use crate::Outcome;
+use crate::BenchResult;
 use crate::clients::{ClientKind, RENEW_EVERY};
 use crate::measure::{cost, medians};
-use crate::table::Row;
+use crate::table::FigureRow;
 
 const HELD: usize = 10_000;
 
-pub(super) fn measure() -> Outcome<Vec<Row>> {
+pub(super) fn measure() -> BenchResult<Vec<FigureRow>> {
     let mut rows = at_once()?;
     rows.extend(spread()?);
     Ok(rows)
 }
 
-fn at_once() -> Outcome<Vec<Row>> {
-    let server = Server::start(ServerKind::Redis86, &[])?;
+fn at_once() -> BenchResult<Vec<FigureRow>> {
+    let server = Server::start(ServerVersion::Redis86, &[])?;
     let mut clients = connect_all(&server)?;
     for client in &mut clients {
         client.hold(HELD)?;
@@ -29,10 +29,10 @@ fn at_once() -> Outcome<Vec<Row>> {
 }
 
 /// Tenure renews its locks in the background. So each client has its own server, and no other client runs at the same time.
-fn spread() -> Outcome<Vec<Row>> {
+fn spread() -> BenchResult<Vec<FigureRow>> {
     let mut kinds = ClientKind::ALL;
     let costs = medians(3, &mut kinds, |kind| {
-        let server = Server::start(ServerKind::Redis86, &[])?;
+        let server = Server::start(ServerVersion::Redis86, &[])?;
         let mut client = kind.connect(&server.addr().to_string())?;
         client.hold_renewed(HELD)?;
         cost(&server, || client.keep_for(RENEW_EVERY))

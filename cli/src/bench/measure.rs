@@ -10,8 +10,8 @@ use tenure::Error;
 
 use super::Measurement;
 use super::histogram::Histogram;
-use crate::exit::Failure;
-use crate::store::Store;
+use crate::exit::ExitError;
+use crate::store::SelectedStore;
 
 /// How long the holder waits before it releases the lock. During this time, the waiting client makes its first attempt, which fails because
 /// the lock is still held.
@@ -21,12 +21,12 @@ const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// Measures how long it takes to acquire and release a lock. Each client has its own lock.
 pub(super) fn acquire_and_release(
-    store: &Store,
+    store: &SelectedStore,
     client_count: u8,
     lease: Duration,
     max_duration: Duration,
     stop: &AtomicBool,
-) -> Result<Measurement, Failure> {
+) -> Result<Measurement, ExitError> {
     let mut clients_and_names = Vec::new();
     for _ in 0..client_count {
         clients_and_names.push((store.connect()?, unique_name()));
@@ -62,11 +62,11 @@ pub(super) fn acquire_and_release(
 
 /// Measures how long a waiting client needs to acquire a lock after another client has released the lock.
 pub(super) fn hand_over(
-    store: &Store,
+    store: &SelectedStore,
     lease: Duration,
     max_duration: Duration,
     stop: &AtomicBool,
-) -> Result<Measurement, Failure> {
+) -> Result<Measurement, ExitError> {
     let (holder, waiter, name) = (store.connect()?, store.connect()?, unique_name());
     let bench_start = Instant::now();
     let mut durations = Histogram::default();

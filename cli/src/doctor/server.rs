@@ -9,7 +9,7 @@ use tenure::{Config, Error, Event, Observer, ServerInfo, ServerKind};
 
 use super::probes::Probe;
 use super::{Check, facts};
-use crate::store::Store;
+use crate::store::SelectedStore;
 
 /// A store that `tenure doctor` checks, and the connection to the store.
 pub(super) struct CheckedStore {
@@ -39,7 +39,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl CheckedStore {
-    pub(super) fn connect(store: &Store) -> Result<CheckedStore, Error> {
+    pub(super) fn connect(store: &SelectedStore) -> Result<CheckedStore, Error> {
         let config = store.config().clone().label("tenure-doctor");
         let config = config.reply_timeout(DEFAULT_REPLY_TIMEOUT);
         let reports = Arc::<ConnectionReports>::default();

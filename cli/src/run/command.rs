@@ -10,9 +10,9 @@ use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait, waitpid};
 
 use super::supervise::Supervisor;
 use crate::args::RunArgs;
-use crate::exit::{CANNOT_RUN, Ending, Failure, NOT_FOUND, OS_ERROR};
+use crate::exit::{CANNOT_RUN, Ending, ExitError, NOT_FOUND, OS_ERROR};
 use crate::inherited_locks;
-use crate::store::Store;
+use crate::store::SelectedStore;
 use crate::text::readable;
 
 /// A change in the state of a child process.
@@ -27,9 +27,9 @@ pub(super) enum ProcessChange {
 /// Starts the command. If `group` is set, the command joins this process group.
 pub(super) fn spawn(
     supervisor: &Supervisor<'_>,
-    store: &Store,
+    store: &SelectedStore,
     group: Option<Pid>,
-) -> Result<Pid, Failure> {
+) -> Result<Pid, ExitError> {
     let Supervisor {
         args,
         lock,
@@ -109,15 +109,15 @@ impl ProcessChange {
 }
 
 /// Returns the error for a command that did not start, with the same exit status as in a shell.
-fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> Failure {
+fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
     let errno = Errno::from_io_error(error);
     match errno {
-        Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE) => Failure::new(
+        Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE) => ExitError::new(
             OS_ERROR,
             "no-process",
             format!("cannot start a process: {error}"),
         ),
-        Some(Errno::NOEXEC) => Failure::new(
+        Some(Errno::NOEXEC) => ExitError::new(
             CANNOT_RUN,
             "cannot-run",
             format!("{program}: {error}; a script must start with a line such as #!/bin/sh"),
@@ -126,8 +126,8 @@ fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> Failure {
             // If the user has forgotten the lock name, the parser has used the command as the name. So the message also shows the name.
             let name = readable(args.name.as_bytes());
             let text = format!("command `{program}` was not found (the lock is `{name}`)");
-            Failure::new(NOT_FOUND, "not-found", text)
+            ExitError::new(NOT_FOUND, "not-found", text)
         }
-        _ => Failure::new(CANNOT_RUN, "cannot-run", format!("{program}: {error}")),
+        _ => ExitError::new(CANNOT_RUN, "cannot-run", format!("{program}: {error}")),
     }
 }

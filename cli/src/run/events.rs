@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::{FLUSH_TIMEOUT, RunResult, signals};
 use crate::args::RunArgs;
-use crate::exit::{CANNOT_WRITE, Failure};
+use crate::exit::{CANNOT_WRITE, ExitError};
 use crate::output::{JsonObject, LineWriter, Timestamp};
 use crate::text::readable;
 
@@ -25,7 +25,7 @@ pub(super) struct EventLog {
 }
 
 impl EventLog {
-    pub(super) fn open(args: &RunArgs) -> Result<EventLog, Failure> {
+    pub(super) fn open(args: &RunArgs) -> Result<EventLog, ExitError> {
         let file = match (&args.events, args.events_fd) {
             (Some(path), _) => Some(OpenOptions::new().append(true).create(true).open(path)),
             (None, Some(number)) => Some(take_inherited_file(number)),
@@ -57,7 +57,7 @@ impl EventLog {
     }
 
     /// Fails if the events cannot be written. A slow reader is not an error.
-    pub(super) fn check_writable(&self) -> Result<(), Failure> {
+    pub(super) fn check_writable(&self) -> Result<(), ExitError> {
         match self.flush() {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {
                 Err(write_failure(&self.destination, &error))
@@ -118,8 +118,8 @@ fn copy_descriptor(_: i32) -> Result<File, Errno> {
     Err(Errno::NOSYS)
 }
 
-fn write_failure(destination: &str, error: &io::Error) -> Failure {
-    Failure::new(
+fn write_failure(destination: &str, error: &io::Error) -> ExitError {
+    ExitError::new(
         CANNOT_WRITE,
         "no-events",
         format!("cannot write events to {destination}: {error}"),

@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, stderr};
 
 use super::FLUSH_TIMEOUT;
 use crate::args::RunArgs;
-use crate::exit::Failure;
+use crate::exit::ExitError;
 use crate::output::LineWriter;
 
 /// Prints messages. Without a terminal, a successful run prints nothing, because cron sends all output by mail.
@@ -50,7 +50,7 @@ impl Messages {
         }
     }
 
-    pub(super) fn print_failure(&self, failure: &Failure) {
+    pub(super) fn print_failure(&self, failure: &ExitError) {
         self.print(&failure.text);
     }
 

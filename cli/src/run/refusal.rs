@@ -14,7 +14,7 @@ use super::RunResult;
 use super::events::EventLog;
 use super::messages::Messages;
 use crate::args::RunArgs;
-use crate::exit::{Ending, Failure, UNAVAILABLE};
+use crate::exit::{Ending, ExitError, UNAVAILABLE};
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
 use crate::text::{raw_label, readable, readable_label};
@@ -52,7 +52,7 @@ impl Refusal {
         locks: &Locks,
         messages: &Messages,
         event_log: &EventLog,
-    ) -> Result<RunResult, Failure> {
+    ) -> Result<RunResult, ExitError> {
         let holder = match self {
             Refusal::HeldByOther(holder) | Refusal::TimedOut(holder) => holder,
             Refusal::QueueFull => &Holder::UNKNOWN,
@@ -67,7 +67,7 @@ impl Refusal {
             // `tenure` does not know who holds the lock, or whether the lock is free. Return an error and not a refusal, because
             // `--conflict-exit-code 0` turns a refusal into a success.
             let text = "the store did not reply in time";
-            return Err(Failure::new(UNAVAILABLE, "unavailable", text));
+            return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
         // If the store names no holder now, show the holder that it named when it refused the lock.
         let inspection = reply.flatten();

@@ -11,7 +11,7 @@ use signal_hook::consts::{
 };
 use signal_hook::iterator::Signals;
 
-use super::Event;
+use super::RunEvent;
 
 /// The signals that `tenure` forwards to the command. If no command is running, these signals end or stop `tenure` itself.
 const FORWARDED: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
@@ -19,7 +19,7 @@ const FORWARDED: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2,
 /// Starts a thread that sends an event for every signal.
 ///
 /// If the parent process made `tenure` ignore a signal, `tenure` and the command keep ignoring this signal. `nohup` relies on this.
-pub(super) fn start_receiving(sender: Sender<Event>) -> io::Result<()> {
+pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED
         .into_iter()
@@ -36,7 +36,7 @@ pub(super) fn start_receiving(sender: Sender<Event>) -> io::Result<()> {
         .name("tenure-signals".to_owned())
         .spawn(move || {
             for signal in signals.forever() {
-                if sender.send(Event::Signal(signal)).is_err() {
+                if sender.send(RunEvent::Signal(signal)).is_err() {
                     return;
                 }
             }

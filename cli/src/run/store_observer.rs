@@ -4,10 +4,10 @@ use std::sync::mpsc::Sender;
 
 use tenure::{Error, Failure, Observer, Reason};
 
-use super::Event;
+use super::RunEvent;
 
-/// Sends an [`Event::StoreProblem`] when the store cannot be reached, when a renewal fails, and when the store works again.
-pub(super) struct StoreObserver(pub(super) Sender<Event>);
+/// Sends a [`RunEvent::StoreProblem`] when the store cannot be reached, when a renewal fails, and when the store works again.
+pub(super) struct StoreObserver(pub(super) Sender<RunEvent>);
 
 impl Observer for StoreObserver {
     fn event(&self, event: &tenure::Event<'_>) {
@@ -22,6 +22,6 @@ impl Observer for StoreObserver {
             _ => return,
         };
         // Sending fails only after the end of the run, when nobody needs the event.
-        let _ = self.0.send(Event::StoreProblem(store_problem));
+        let _ = self.0.send(RunEvent::StoreProblem(store_problem));
     }
 }

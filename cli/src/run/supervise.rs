@@ -20,12 +20,12 @@ use super::guard_process::GuardProcess;
 use super::messages::Messages;
 use super::terminal::{Terminal, can_be_resumed};
 use super::{
-    CLOSE_TIMEOUT, Event, RELEASE_TIMEOUT, RunResult, do_final_work, signals, start_failure,
+    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, do_final_work, signals, start_failure,
 };
 use crate::args::{OnLost, RunArgs};
-use crate::exit::{Ending, Failure};
+use crate::exit::{Ending, ExitError};
 use crate::output::format_duration;
-use crate::store::Store;
+use crate::store::SelectedStore;
 use crate::text::{readable, readable_label};
 
 /// The acquired locks, and everything that is needed to run a command under these locks.
@@ -33,8 +33,8 @@ pub(super) struct Supervisor<'a> {
     pub(super) args: &'a RunArgs,
     pub(super) messages: &'a Messages,
     pub(super) event_log: &'a EventLog,
-    pub(super) sender: &'a Sender<Event>,
-    pub(super) inbox: &'a Receiver<Event>,
+    pub(super) sender: &'a Sender<RunEvent>,
+    pub(super) inbox: &'a Receiver<RunEvent>,
     pub(super) locks: &'a Locks,
     pub(super) lock: Lock,
     /// The locks of `--also`.
@@ -89,7 +89,7 @@ impl Supervisor<'_> {
     ///
     /// # Errors
     /// Fails if the command cannot be started. After an error, the locks are already dropped, but the caller must still close the client.
-    pub(super) fn run(self, store: &Store) -> Result<RunResult, Failure> {
+    pub(super) fn run(self, store: &SelectedStore) -> Result<RunResult, ExitError> {
         self.event_log.report("acquired", |object| {
             let lease = u64::try_from(self.args.lease.as_millis()).unwrap_or(u64::MAX);
             let object = object.number("lease_ms", lease);
@@ -117,10 +117,10 @@ impl Supervisor<'_> {
     /// Starts the command, and waits until it has ended.
     fn run_command(
         &self,
-        store: &Store,
+        store: &SelectedStore,
         guard_process: &mut GuardProcess,
         terminal: &mut Option<Terminal>,
-    ) -> Result<FinishedCommand, Failure> {
+    ) -> Result<FinishedCommand, ExitError> {
         let command_group = (!self.args.foreground).then(|| guard_process.id());
         if let (Some(terminal), Some(group), true) = (
             terminal.as_mut(),
@@ -132,15 +132,15 @@ impl Supervisor<'_> {
         // If a signal has arrived before the start of the command, it ends `tenure`. Later signals are forwarded to the command.
         for event in self.inbox.try_iter() {
             match event {
-                Event::Signal(SIGCHLD | SIGCONT | SIGTSTP) => {}
-                Event::Signal(signal) => {
+                RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP) => {}
+                RunEvent::Signal(signal) => {
                     return Ok(FinishedCommand {
                         ending: Ending::Signal(signal),
                         lock_was_lost: false,
                         was_asked_to_end: true,
                     });
                 }
-                Event::Lost(name, lost) => {
+                RunEvent::Lost(name, lost) => {
                     self.report_loss(&name, &lost, None, "the command was not started");
                     return Ok(FinishedCommand {
                         ending: Ending::Status(self.args.lost_exit_code),
@@ -212,7 +212,7 @@ impl Supervisor<'_> {
                         Ok(released) => next.map(|_| released),
                         Err(error) => Err(error),
                     });
-                    let _ = sender.send(Event::Released(released));
+                    let _ = sender.send(RunEvent::Released(released));
                 }
             }
             locks.close();
@@ -307,12 +307,12 @@ impl RunningCommand<'_> {
                 return ending;
             }
             match self.next_event() {
-                Ok(Event::Signal(SIGCHLD)) => self.handle_child_changes(),
-                Ok(Event::Signal(SIGCONT)) => self.resume(),
-                Ok(Event::Signal(SIGTSTP)) => self.suspend_all(),
-                Ok(Event::Signal(signal)) => self.forward_signal(signal),
-                Ok(Event::Lost(name, lost)) => self.handle_loss(&name, &lost),
-                Ok(Event::StoreProblem(store_problem)) => self.store_problem = store_problem,
+                Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_changes(),
+                Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
+                Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_all(),
+                Ok(RunEvent::Signal(signal)) => self.forward_signal(signal),
+                Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
+                Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,
                 Ok(_) => {}
                 Err(_) => self.kill_if_due(),
             }
@@ -320,7 +320,7 @@ impl RunningCommand<'_> {
     }
 
     /// Waits for the next event. Returns the error `Timeout` when it is time to check or to kill the group.
-    fn next_event(&self) -> Result<Event, RecvTimeoutError> {
+    fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
         let inbox = self.supervisor.inbox;
         let timeout = match (self.kill_at, self.command_ending, self.killed_at) {
             (Some(_), Some(_), _) | (_, _, Some(_)) => Some(GROUP_POLL_PAUSE),

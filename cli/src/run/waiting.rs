@@ -14,9 +14,9 @@ use tenure::blocking::{Attempt, Lock, Locks, Request};
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
 use super::terminal::can_be_resumed;
-use super::{Event, lock_options, start_failure};
+use super::{RunEvent, lock_options, start_failure};
 use crate::args::{RunArgs, WaitLimit};
-use crate::exit::Failure;
+use crate::exit::ExitError;
 use crate::inherited_locks;
 use crate::text::readable;
 
@@ -46,10 +46,10 @@ const HOLDER_POLL_PAUSE: Duration = Duration::from_secs(2);
 pub(super) fn acquire_all(
     args: &RunArgs,
     locks: &Locks,
-    sender: &Sender<Event>,
-    inbox: &Receiver<Event>,
+    sender: &Sender<RunEvent>,
+    inbox: &Receiver<RunEvent>,
     messages: &Messages,
-) -> Result<WaitResult, Failure> {
+) -> Result<WaitResult, ExitError> {
     let deadline = match args.wait_limit() {
         WaitLimit::For(limit) => Instant::now().checked_add(limit),
         WaitLimit::NoWait | WaitLimit::Forever => None,
@@ -88,10 +88,10 @@ fn acquire_one(
     name: &OsStr,
     locks: &Locks,
     request: Request,
-    sender: &Sender<Event>,
-    inbox: &Receiver<Event>,
+    sender: &Sender<RunEvent>,
+    inbox: &Receiver<RunEvent>,
     messages: &Messages,
-) -> Result<Result<Lock, WaitResult>, Failure> {
+) -> Result<Result<Lock, WaitResult>, ExitError> {
     send_request(args.wait_limit(), request, sender.clone())
         .map_err(|error| start_failure(&error))?;
     // Dropping `holder_queries` stops the thread that asks the store who holds the lock.
@@ -125,12 +125,12 @@ fn acquire_one(
             Err(RecvTimeoutError::Disconnected) => {
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
             }
-            Ok(Event::HolderFound(inspection))
+            Ok(RunEvent::HolderFound(inspection))
                 if inherited_locks::is_inherited(name.as_bytes(), &inspection) =>
             {
                 return Ok(Err(WaitResult::Nested(name.to_owned())));
             }
-            Ok(Event::HolderFound(inspection)) => {
+            Ok(RunEvent::HolderFound(inspection)) => {
                 reason_not_granted = None;
                 let holder_info = HolderInfo::from(&inspection);
                 if last_holder.as_ref() != Some(&holder_info.label) {
@@ -138,7 +138,7 @@ fn acquire_one(
                     last_holder = Some(holder_info.label);
                 }
             }
-            Ok(Event::RequestFinished(result)) => {
+            Ok(RunEvent::RequestFinished(result)) => {
                 drop(holder_queries);
                 let refusal = match result {
                     Ok(Attempt::Acquired(lock)) => return Ok(Ok(lock)),
@@ -149,29 +149,29 @@ fn acquire_one(
                 };
                 return Ok(Err(WaitResult::Refused(name.to_owned(), refusal)));
             }
-            Ok(Event::Signal(SIGCHLD | SIGCONT)) => {}
-            Ok(Event::Signal(SIGTSTP)) => {
+            Ok(RunEvent::Signal(SIGCHLD | SIGCONT)) => {}
+            Ok(RunEvent::Signal(SIGTSTP)) => {
                 // Suspend this process only if a shell can resume it.
                 if can_be_resumed() {
                     let _ = emulate_default_handler(SIGTSTP);
                 }
             }
-            Ok(Event::Signal(signal)) => return Ok(Err(WaitResult::Interrupted(signal))),
-            Ok(Event::StoreProblem(None)) => store_problem = None,
-            Ok(Event::StoreProblem(Some(why))) if store_problem.as_ref() != Some(&why) => {
+            Ok(RunEvent::Signal(signal)) => return Ok(Err(WaitResult::Interrupted(signal))),
+            Ok(RunEvent::StoreProblem(None)) => store_problem = None,
+            Ok(RunEvent::StoreProblem(Some(why))) if store_problem.as_ref() != Some(&why) => {
                 if reports_store_problem {
                     messages.print(&format!("waiting for `{readable_name}`: {why}"));
                 }
                 (store_problem, last_holder) = (Some(why), None);
             }
-            Ok(Event::NotGranted(why))
+            Ok(RunEvent::NotGranted(why))
                 if store_problem.is_none() && reason_not_granted.as_ref() != Some(&why) =>
             {
                 messages.print_verbose(&format!("waiting for `{readable_name}`: {why}"));
                 (reason_not_granted, last_holder) = (Some(why), None);
             }
-            Ok(Event::StoreProblem(_) | Event::NotGranted(_)) => {}
-            Ok(Event::Lost(..) | Event::Released(_) | Event::FinalWorkDone) => {}
+            Ok(RunEvent::StoreProblem(_) | RunEvent::NotGranted(_)) => {}
+            Ok(RunEvent::Lost(..) | RunEvent::Released(_) | RunEvent::FinalWorkDone) => {}
         }
     }
 }
@@ -180,7 +180,7 @@ fn acquire_one(
 fn send_request(
     wait_limit: WaitLimit,
     request: Request,
-    sender: Sender<Event>,
+    sender: Sender<RunEvent>,
 ) -> std::io::Result<()> {
     let thread = thread::Builder::new().name("tenure-request".to_owned());
     thread.spawn(move || {
@@ -189,13 +189,17 @@ fn send_request(
             _ => request.acquire().map(Attempt::Acquired),
         };
         // If the main thread no longer receives events, the event is dropped, which releases the lock.
-        let _ = sender.send(Event::RequestFinished(result));
+        let _ = sender.send(RunEvent::RequestFinished(result));
     })?;
     Ok(())
 }
 
 /// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the returned sender is dropped.
-fn start_holder_queries(name: &OsStr, locks: &Locks, sender: Sender<Event>) -> Option<Sender<()>> {
+fn start_holder_queries(
+    name: &OsStr,
+    locks: &Locks,
+    sender: Sender<RunEvent>,
+) -> Option<Sender<()>> {
     let (keep_running, stopped) = channel();
     let (name, locks) = (name.to_owned(), locks.clone());
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
@@ -218,9 +222,9 @@ fn start_holder_queries(name: &OsStr, locks: &Locks, sender: Sender<Event>) -> O
                         }
                     });
             let _ = match inspection {
-                Ok(Some(inspection)) => sender.send(Event::HolderFound(inspection)),
+                Ok(Some(inspection)) => sender.send(RunEvent::HolderFound(inspection)),
                 Ok(None) => Ok(()),
-                Err(error) => sender.send(Event::NotGranted(error.to_string())),
+                Err(error) => sender.send(RunEvent::NotGranted(error.to_string())),
             };
             if stopped.recv_timeout(HOLDER_POLL_PAUSE) != Err(RecvTimeoutError::Timeout) {
                 return;

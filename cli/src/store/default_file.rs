@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
 
-use crate::exit::{CANNOT_CREATE_STORE, Failure};
+use crate::exit::{CANNOT_CREATE_STORE, ExitError};
 
 const ADVICE: &str = "or use --store URL, for example sqlite:PATH or redis://localhost/";
 
 /// Creates the file and its folders if they do not exist, and returns the URL of the file.
-pub(super) fn create_and_get_url() -> Result<String, Failure> {
-    let failure = |text| Failure::new(CANNOT_CREATE_STORE, "no-file", text);
+pub(super) fn create_and_get_url() -> Result<String, ExitError> {
+    let failure = |text| ExitError::new(CANNOT_CREATE_STORE, "no-file", text);
     let path = path().ok_or_else(|| {
         failure(format!(
             "there is no home directory for the default store; set XDG_STATE_HOME, {ADVICE}"

@@ -9,12 +9,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::args::StoreArgs;
-use crate::exit::Failure;
+use crate::exit::ExitError;
 use crate::text::readable;
 
 /// The setting that selects the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum StoreSource {
     /// The option `--store`.
     CommandLine,
     /// The variable `TENURE_STORE`.
@@ -29,25 +29,25 @@ pub(super) enum Source {
 const MACHINE_SETTINGS_FOLDER: &str = "/etc/tenure";
 
 /// Returns the URL of the store and the setting that contains the URL. Returns `None` if no setting selects a store.
-pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, Source)>, Failure> {
+pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, StoreSource)>, ExitError> {
     if let Some(url) = &args.store {
         return match url.is_empty() {
-            true => Err(Failure::usage(
+            true => Err(ExitError::usage(
                 "--store is empty; remove it to use the default store",
             )),
-            false => Ok(Some((url.clone(), Source::CommandLine))),
+            false => Ok(Some((url.clone(), StoreSource::CommandLine))),
         };
     }
     if let Some(url) = non_empty_variable("TENURE_STORE")? {
         let url = url.into_string();
         let url = url.map_err(|_| {
-            Failure::usage("TENURE_STORE is not valid UTF-8; percent-encode the URL")
+            ExitError::usage("TENURE_STORE is not valid UTF-8; percent-encode the URL")
         })?;
-        return Ok(Some((url, Source::Environment)));
+        return Ok(Some((url, StoreSource::Environment)));
     }
     if let Some(path) = non_empty_variable("TENURE_STORE_FILE")? {
         let path = PathBuf::from(path);
-        return Ok(Some((read_url(&path)?, Source::File(path))));
+        return Ok(Some((read_url(&path)?, StoreSource::File(path))));
     }
     let folder = match non_empty_variable("TENURE_CONFIG_DIR")? {
         None => PathBuf::from(MACHINE_SETTINGS_FOLDER),
@@ -57,14 +57,14 @@ pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, Source)>,
             let text = format!(
                 "TENURE_CONFIG_DIR names {folder}, which is not a directory; correct it, or unset it for {MACHINE_SETTINGS_FOLDER}"
             );
-            return Err(Failure::usage(text));
+            return Err(ExitError::usage(text));
         }
         Some(folder) => PathBuf::from(folder),
     };
     let path = folder.join("store");
     match fs::symlink_metadata(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        _ => Ok(Some((read_url(&path)?, Source::File(path)))),
+        _ => Ok(Some((read_url(&path)?, StoreSource::File(path)))),
     }
 }
 
@@ -73,9 +73,9 @@ pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, Source)>,
 /// # Errors
 /// Fails if the value is empty. An empty value can come from a script that has failed to find the URL. `tenure` must not use the default
 /// store then, because processes on other machines would not see locks in a local file.
-fn non_empty_variable(name: &str) -> Result<Option<OsString>, Failure> {
+fn non_empty_variable(name: &str) -> Result<Option<OsString>, ExitError> {
     match env::var_os(name) {
-        Some(value) if value.is_empty() => Err(Failure::usage(format!(
+        Some(value) if value.is_empty() => Err(ExitError::usage(format!(
             "{name} is set but empty; unset it to use the default store"
         ))),
         value => Ok(value),
@@ -83,10 +83,10 @@ fn non_empty_variable(name: &str) -> Result<Option<OsString>, Failure> {
 }
 
 /// Reads the URL from a file. Ignores blank lines and comments.
-fn read_url(path: &Path) -> Result<String, Failure> {
+fn read_url(path: &Path) -> Result<String, ExitError> {
     let readable_path = readable(path.as_os_str().as_encoded_bytes());
     let text = fs::read_to_string(path).map_err(|error| {
-        Failure::usage(format!(
+        ExitError::usage(format!(
             "{readable_path} contains the URL of the store, but cannot be read: {error}; allow this user to read it, or use --store URL"
         ))
     })?;
@@ -94,22 +94,22 @@ fn read_url(path: &Path) -> Result<String, Failure> {
     let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     match (lines.next(), lines.next()) {
         (Some(url), None) => Ok(url.to_owned()),
-        (None, _) => Err(Failure::usage(format!(
+        (None, _) => Err(ExitError::usage(format!(
             "{readable_path} contains no URL; write the URL of the store into the file, or remove the file"
         ))),
-        _ => Err(Failure::usage(format!(
+        _ => Err(ExitError::usage(format!(
             "{readable_path} has more than one line; keep only the URL of the store, and comments that start with #"
         ))),
     }
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for StoreSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Source::CommandLine => f.write_str("--store"),
-            Source::Environment => f.write_str("TENURE_STORE"),
-            Source::File(path) => f.write_str(&readable(path.as_os_str().as_encoded_bytes())),
-            Source::Default => f.write_str("default"),
+            StoreSource::CommandLine => f.write_str("--store"),
+            StoreSource::Environment => f.write_str("TENURE_STORE"),
+            StoreSource::File(path) => f.write_str(&readable(path.as_os_str().as_encoded_bytes())),
+            StoreSource::Default => f.write_str("default"),
         }
     }
 }

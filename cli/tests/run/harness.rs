@@ -12,7 +12,7 @@ use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
 pub(crate) use tenure_tests::eventually;
 use tenure_tests::process::Folder;
-use tenure_tests::{Server, ServerKind, key_of};
+use tenure_tests::{Server, ServerVersion, key_of};
 
 /// The maximum time to wait for anything. A wait takes this long only if the test fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -41,7 +41,7 @@ impl Redis {
     }
 
     pub(crate) fn with_arguments(arguments: &[&str]) -> Redis {
-        let kinds = ServerKind::selected();
+        let kinds = ServerVersion::selected();
         let kind = *kinds.last().expect("a server to test on");
         Redis(Server::start(kind, arguments).expect("a server"))
     }

@@ -6,7 +6,7 @@ use std::thread;
 
 use serde_json::Value;
 use tenure_tests::process::Folder;
-use tenure_tests::{Authority, Server, ServerKind};
+use tenure_tests::{Authority, Server, ServerVersion};
 
 use crate::harness::{MINUTE, json_output, on_each_server, output_of, server, tenure_on};
 use crate::snapshots;
@@ -82,13 +82,13 @@ fn problems(list: &[(&str, &str)]) -> Vec<(String, String)> {
         .collect()
 }
 
-fn start(kind: ServerKind, arguments: &[&str]) -> Server {
+fn start(kind: ServerVersion, arguments: &[&str]) -> Server {
     Server::start(kind, arguments).unwrap()
 }
 
 #[test]
 fn doctor_finds_no_problem_on_a_healthy_server() {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start_with_data(kind, &[]).unwrap();
         assert_eq!(doctor_problems(&server.url()), (0, vec![]), "{kind}");
         let (status, text) = doctor_report(&server.url(), Some(&server));
@@ -120,11 +120,11 @@ fn doctor_leaves_only_one_counter_on_the_server() {
 #[test]
 fn doctor_warns_about_eviction_and_missing_persistence() {
     let arguments = ["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"];
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = start(kind, &arguments);
         let expected = problems(&[("eviction", "warn"), ("persistence", "warn")]);
         assert_eq!(doctor_problems(&server.url()), (0, expected), "{kind}");
-        if kind == ServerKind::Redis86 {
+        if kind == ServerVersion::Redis86 {
             let (_, text) = doctor_report(&server.url(), Some(&server));
             snapshots::assert_equals_block("command-line.md", "evicts", &text);
         }
@@ -155,7 +155,7 @@ fn doctor_lists_missing_permissions() {
             let expected = (check.to_owned(), check_status.to_owned());
             assert!(found.contains(&expected), "{expected:?}: {found:?}");
         }
-        if server.kind() == ServerKind::Redis86 {
+        if server.kind() == ServerVersion::Redis86 {
             let (_, text) = doctor_report(&url, Some(server));
             assert!(text.contains("allow +set for this user"), "{text}");
             snapshots::assert_equals_file("snapshots/doctor/no-rights.txt", &text);
@@ -172,7 +172,7 @@ fn doctor_lists_missing_permissions() {
 
 #[test]
 fn doctor_reports_a_missing_permission_to_release() {
-    let server = start(ServerKind::Redis86, &[]);
+    let server = start(ServerVersion::Redis86, &[]);
     let mut client = server.client().unwrap();
     let words = [
         "ACL", "SETUSER", "app", "on", ">s3cret", "~*", "+@all", "-delex", "-eval", "-evalsha",
@@ -189,7 +189,7 @@ fn doctor_reports_a_missing_permission_to_release() {
 
 #[test]
 fn doctor_distinguishes_a_primary_from_a_replica() {
-    let kind = ServerKind::Redis86;
+    let kind = ServerVersion::Redis86;
     let server = Server::start_with_data(kind, &[]).unwrap();
     let replica = server.start_replica().unwrap();
     let (status, text) = doctor_report(&server.url(), Some(&server));
@@ -215,7 +215,7 @@ fn doctor_fails_if_it_cannot_examine_the_server() {
         format!("redis://:s3cret@{}/", listener.local_addr().unwrap())
     };
     let http_url = http_server();
-    let cluster_node = start(ServerKind::Redis86, &["--cluster-enabled", "yes"]);
+    let cluster_node = start(ServerVersion::Redis86, &["--cluster-enabled", "yes"]);
     for (name, url) in [
         ("wrong-password", &wrong_password),
         ("nothing-listens", &closed_port),
@@ -251,7 +251,7 @@ fn http_server() -> String {
 fn doctor_checks_the_tls_certificate() {
     let authority = Authority::new().unwrap();
     let key_pair = authority.server(&["127.0.0.1"]).unwrap();
-    let setup = Server::setup(ServerKind::Redis86).tls(&key_pair, &authority, "no");
+    let setup = Server::setup(ServerVersion::Redis86).tls(&key_pair, &authority, "no");
     let server = setup.start().unwrap();
     let ca_file = authority.write(server.dir(), "ca.pem").unwrap();
     let url = format!("{}?ca={}", server.url(), ca_file.display());

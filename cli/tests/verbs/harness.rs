@@ -12,7 +12,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tenure::Config;
 use tenure::blocking::{Lock, Locks};
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 
@@ -78,14 +78,14 @@ pub(crate) fn json_output(command: &mut Command) -> (i32, Value) {
 
 /// Runs a test on a server of each selected kind.
 pub(crate) fn on_each_server(test: impl Fn(&Server)) {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         test(&Server::start(kind, &[]).unwrap());
     }
 }
 
 /// Starts a server. If several kinds of servers are selected, uses the newest one.
 pub(crate) fn server() -> Server {
-    let kinds = ServerKind::selected();
+    let kinds = ServerVersion::selected();
     Server::start(*kinds.last().expect("a server to test on"), &[]).unwrap()
 }
 

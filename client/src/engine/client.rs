@@ -8,11 +8,11 @@ use std::time::Duration;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
 use tenure_core::lease::OpKind;
-use tenure_core::leases::{LeaseId, LeaseTable, Op, Request};
+use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::queries::{LockInfo, Queries, Query, QueryId, QueryStep, Ttl};
 use tenure_core::redis::{ConnectionEvent, RedisConfig};
 use tenure_core::store::{Reply, ReplyPart};
-use tenure_core::time::{Deadline, Reason, Tick};
+use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Bytes, ChangeCheckSettings, Engine, KeyInfo, StoreError};
 use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob};
@@ -57,7 +57,7 @@ pub(super) struct EngineClient<E: Engine> {
     queries: Queries,
     jobs: Arc<JobQueue<E>>,
     settings: RedisConfig,
-    connection: ConnectionState,
+    connection: EngineState,
     /// How many times in a row the store could not be opened or used.
     failures: u32,
     /// Results and events that have not been reported yet.
@@ -75,7 +75,7 @@ pub(super) struct EngineClient<E: Engine> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ConnectionState {
+enum EngineState {
     /// The store is not open. The value is the time of the next attempt to open it.
     Closed(Tick),
     Opening,
@@ -97,7 +97,7 @@ impl<E: Engine> EngineClient<E> {
             queries: Queries::new(settings.names.clone(), timeout),
             jobs,
             settings,
-            connection: ConnectionState::Closed(Tick::ZERO),
+            connection: EngineState::Closed(Tick::ZERO),
             failures: 0,
             machine_events: VecDeque::new(),
             change_check_settings: ChangeCheckSettings::default(),
@@ -111,8 +111,8 @@ impl<E: Engine> EngineClient<E> {
     /// Queues jobs for all operations and queries that are due, and withdraws jobs that are no longer needed.
     fn queue_jobs(&mut self, now: Tick) {
         match self.connection {
-            ConnectionState::Closed(at) if now >= at && !self.leases.is_finished() => {
-                self.connection = ConnectionState::Opening;
+            EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
+                self.connection = EngineState::Opening;
                 // A waiting caller sometimes executes the job on its own thread. So the job must end before the caller's wait ends.
                 let due = self.leases.timer().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
@@ -122,8 +122,8 @@ impl<E: Engine> EngineClient<E> {
                     .min(time_left.max(MIN_OPEN_TIMEOUT));
                 self.jobs.push(Job::Open, limit);
             }
-            ConnectionState::Open => {}
-            ConnectionState::Closed(_) | ConnectionState::Opening => {
+            EngineState::Open => {}
+            EngineState::Closed(_) | EngineState::Opening => {
                 return self.withdraw_cancelled(now);
             }
         }
@@ -138,7 +138,7 @@ impl<E: Engine> EngineClient<E> {
             }
         }
         // After a failure, queries wait until the store is open again.
-        while self.connection == ConnectionState::Open || self.failures == 0 {
+        while self.connection == EngineState::Open || self.failures == 0 {
             let Some(id) = self.queries.poll_step() else {
                 break;
             };
@@ -158,7 +158,7 @@ impl<E: Engine> EngineClient<E> {
     fn time_limit(&self, op: &Op, now: Tick) -> Duration {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
             // A waiting caller sometimes executes the command on its own thread. So the command must end before the caller's wait ends.
-            Some(Deadline::At(at, Reason::WaitEnds)) => at.saturating_since(now),
+            Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
         time_left.min(self.leases.reply_timeout(op))
@@ -180,7 +180,7 @@ impl<E: Engine> EngineClient<E> {
         // notifications are disabled.
         let is_enabled =
             self.settings.notifications || self.change_check_settings.checks_while_idle;
-        let can_check = is_enabled && self.connection == ConnectionState::Open;
+        let can_check = is_enabled && self.connection == EngineState::Open;
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
         let checks_without_waiters =
             self.leases.holds_any() || self.change_check_settings.checks_while_idle;
@@ -213,13 +213,13 @@ impl<E: Engine> EngineClient<E> {
         }
         match result {
             JobResult::Opened(Ok(())) => {
-                self.connection = ConnectionState::Open;
+                self.connection = EngineState::Open;
                 let up = ConnectionEvent::Up(ServerInfo::default());
                 self.machine_events.push_back(MachineEvent::Connection(up));
                 self.leases.handle_connection_up(now);
                 self.queries.handle_connection_up();
             }
-            JobResult::Opened(Err(error)) => self.reopen(now, error, ConnectionState::Opening),
+            JobResult::Opened(Err(error)) => self.reopen(now, error, EngineState::Opening),
             JobResult::ChangesChecked(changed) => {
                 self.last_checked_at = Some(now);
                 match changed {
@@ -233,7 +233,7 @@ impl<E: Engine> EngineClient<E> {
                     }
                     Ok(None) => {}
                     Err(error) if error.fault == StoreFault::Busy => {}
-                    Err(error) => self.reopen(now, error, ConnectionState::Open),
+                    Err(error) => self.reopen(now, error, EngineState::Open),
                 }
             }
             JobResult::Executed(replies) => {
@@ -304,22 +304,21 @@ impl<E: Engine> EngineClient<E> {
             // moment: if a lease ends before the store works again, its lock needs no release.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
-            _ => self.reopen(now, error, ConnectionState::Open),
+            _ => self.reopen(now, error, EngineState::Open),
         }
     }
 
     /// Marks the store as closed, and schedules the next attempt to open it. `state_at_error` is the connection state when the error
     /// occurred. If the state has changed since then, this method does nothing.
-    fn reopen(&mut self, now: Tick, error: StoreError, state_at_error: ConnectionState) {
+    fn reopen(&mut self, now: Tick, error: StoreError, state_at_error: EngineState) {
         if self.connection != state_at_error {
             return;
         }
-        let was_open = self.connection == ConnectionState::Open;
+        let was_open = self.connection == EngineState::Open;
         let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
         let delay = FIRST_REOPEN_DELAY * (1 << self.failures.min(10));
         self.failures += 1;
-        self.connection =
-            ConnectionState::Closed(now + delay.min(self.settings.max_reconnect_delay));
+        self.connection = EngineState::Closed(now + delay.min(self.settings.max_reconnect_delay));
         let is_command_or_query = |job: &Job<E>| matches!(job, Job::Execute(..) | Job::Query(..));
         for (job, _) in self.jobs.withdraw(is_command_or_query) {
             match job {
@@ -354,7 +353,7 @@ impl<E: Engine> EngineClient<E> {
 }
 
 /// Returns the first option of the request that session locks do not support.
-fn unsupported_by_session(request: &Request<'_>) -> Option<&'static str> {
+fn unsupported_by_session(request: &LeaseRequest<'_>) -> Option<&'static str> {
     let options = &request.options;
     let options = [
         ("shared", options.sharing.is_shared()),
@@ -463,7 +462,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         &self.leases
     }
 
-    fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Result<LeaseId, ConfigError> {
+    fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError> {
         if request.options.replicas.is_some() {
             return Err(ConfigError::NoReplicas);
         }
@@ -495,7 +494,7 @@ impl<E: Engine> Machine for EngineClient<E> {
     }
 
     fn needs_random(&self) -> bool {
-        self.connection == ConnectionState::Open && self.leases.needs_random()
+        self.connection == EngineState::Open && self.leases.needs_random()
     }
 
     fn provide_random(&mut self, random_bytes: Option<[u8; 16]>) {
@@ -515,7 +514,7 @@ impl<E: Engine> Machine for EngineClient<E> {
 
     fn deadline(&self, now: Tick) -> Option<Tick> {
         let reopen_at = match self.connection {
-            ConnectionState::Closed(at) if !self.leases.is_finished() => Some(at),
+            EngineState::Closed(at) if !self.leases.is_finished() => Some(at),
             _ => None,
         };
         let leases = self.leases.timer().at(now);

@@ -7,8 +7,7 @@ use std::time::Duration;
 use tenure_core::error::StoreFault;
 use tenure_core::store::{Command, Reply};
 
-/// The bytes of a key or a token.
-pub type Bytes = Box<[u8]>;
+pub use tenure_core::record::Bytes;
 
 /// Stores the keys of locks.
 ///

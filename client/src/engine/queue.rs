@@ -24,7 +24,7 @@ use crate::process::OwnerProcess;
 use crate::watchers;
 
 /// The clock of the runtime.
-pub(super) type Clock = Box<dyn Fn() -> Tick + Send + Sync>;
+pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
 /// A job for the engine.
 pub(super) enum Job<E> {
@@ -66,13 +66,13 @@ pub(super) struct FinishedJob {
 pub(super) struct JobQueue<E> {
     /// `None` after the client has ended.
     engine: Mutex<Option<E>>,
-    state: Arc<Mutex<State<E>>>,
+    state: Arc<Mutex<QueueState<E>>>,
     /// Whether the store has reported a change since the last call of [`Engine::changes`].
     was_notified: Arc<AtomicBool>,
     /// Wakes the worker when there is a job, or when the queue is stopped.
     worker_condvar: Condvar,
     names: Names,
-    clock: Clock,
+    clock: ClockFn,
     owner_process: OwnerProcess,
 }
 
@@ -80,7 +80,7 @@ pub(super) struct JobQueue<E> {
 type Jobs<E> = VecDeque<(Job<E>, Duration)>;
 
 /// The state of the queue. A thread locks this state only for a short time, and never while the engine executes a job.
-struct State<E> {
+struct QueueState<E> {
     jobs: Jobs<E>,
     finished: VecDeque<FinishedJob>,
     driver_waker: Option<Waker>,
@@ -89,8 +89,8 @@ struct State<E> {
 }
 
 impl<E: Engine> JobQueue<E> {
-    pub(super) fn new(mut engine: E, names: Names, clock: Clock) -> Arc<JobQueue<E>> {
-        let state = Arc::new(Mutex::new(State {
+    pub(super) fn new(mut engine: E, names: Names, clock: ClockFn) -> Arc<JobQueue<E>> {
+        let state = Arc::new(Mutex::new(QueueState {
             jobs: VecDeque::new(),
             finished: VecDeque::new(),
             driver_waker: None,
@@ -166,7 +166,7 @@ impl<E: Engine> JobQueue<E> {
             while let Some(driver_waker) = self.run_next_job(true) {
                 driver_waker.into_iter().for_each(Waker::wake);
             }
-            let is_idle = |state: &mut State<E>| state.jobs.is_empty() && !state.is_stopped;
+            let is_idle = |state: &mut QueueState<E>| state.jobs.is_empty() && !state.is_stopped;
             let state = self.worker_condvar.wait_while(lock(&self.state), is_idle);
             let mut state = state.unwrap_or_else(PoisonError::into_inner);
             if state.is_stopped {
@@ -292,7 +292,7 @@ impl<E> Drop for JobQueue<E> {
 /// Creates the [`ChangeNotifier`] of a store. When the store reports a change, this queues a [`Job::CheckChanges`] and wakes the driver,
 /// which makes sure that the job is executed.
 fn create_change_notifier<E: Engine>(
-    state: &Arc<Mutex<State<E>>>,
+    state: &Arc<Mutex<QueueState<E>>>,
     was_notified: &Arc<AtomicBool>,
 ) -> ChangeNotifier {
     let (state, was_notified) = (Arc::clone(state), Arc::clone(was_notified));

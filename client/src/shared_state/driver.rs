@@ -92,14 +92,14 @@ impl Future for Driver {
 /// A future that is polled as a part of a larger task, but only if its own waker was called.
 struct SubTask {
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
-    wake_flag: Arc<WakeFlag>,
+    wake_flag: Arc<FlaggingWaker>,
     waker: Waker,
     /// The waker of the larger task at the last poll.
     task_waker: Waker,
 }
 
 /// Wakes the larger task, and records that this part of it was woken.
-struct WakeFlag {
+struct FlaggingWaker {
     is_woken: AtomicBool,
     task_waker: Mutex<Waker>,
 }
@@ -107,7 +107,7 @@ struct WakeFlag {
 impl SubTask {
     fn new(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> SubTask {
         let task_waker = Waker::noop().clone();
-        let wake_flag = Arc::new(WakeFlag {
+        let wake_flag = Arc::new(FlaggingWaker {
             // Start with `true`, because nothing can wake this part before its first poll.
             is_woken: AtomicBool::new(true),
             task_waker: Mutex::new(task_waker.clone()),
@@ -135,7 +135,7 @@ impl SubTask {
     }
 }
 
-impl WakeFlag {
+impl FlaggingWaker {
     fn task_waker(&self) -> MutexGuard<'_, Waker> {
         self.task_waker
             .lock()
@@ -143,7 +143,7 @@ impl WakeFlag {
     }
 }
 
-impl Wake for WakeFlag {
+impl Wake for FlaggingWaker {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::Release);
         let task_waker = self.task_waker().clone();

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use tenure_core::lease;
-use tenure_core::leases::{EventKind, Request};
+use tenure_core::leases::{EventKind, LeaseRequest};
 use tenure_core::queries::Query;
 use tenure_core::time::Tick;
 
@@ -48,7 +48,7 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
             if state.is_closed || state.driver_ended {
                 return Err(Error::Closed);
             }
-            let request = Request {
+            let request = LeaseRequest {
                 name: lock_state.name(),
                 timing: state.timing(&options.lease)?,
                 options: options.options,

@@ -4,7 +4,7 @@ use alloc::string::ToString as _;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Call, CommandForm, confirm};
+use super::{CommandForm, Exchange, confirm};
 use crate::config::Sharing;
 use crate::names::{FENCE_SUFFIX, FORCED_RELEASE_SUFFIX, QUEUE_SUFFIX, WAITER_LEASES_SUFFIX};
 use crate::resp::Arg;
@@ -18,7 +18,7 @@ const CLIENT_CACHING: [Arg<'_>; 3] = [
     Arg::Bytes(b"YES"),
 ];
 
-impl Call {
+impl Exchange {
     /// Calls `on_command` with the arguments of each command. Send the commands in the same order. Pass the arguments to
     /// [`encode`](crate::resp::encode), or convert them for another client library.
     ///

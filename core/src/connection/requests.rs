@@ -7,7 +7,7 @@ use bytes::Buf as _;
 
 use super::UnansweredRequest;
 use crate::resp::Buffer;
-use crate::time::{Deadline, Reason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick};
 
 /// The requests that have no complete reply yet.
 #[derive(Clone, Debug)]
@@ -174,7 +174,7 @@ impl<T: Copy> Requests<T> {
     /// Returns when to call [`is_overdue`](Requests::is_overdue).
     pub(super) fn deadline(&self) -> Deadline {
         match self.earliest_due {
-            Some(at) => Deadline::At(at, Reason::ReplyOverdue),
+            Some(at) => Deadline::At(at, DeadlineReason::ReplyOverdue),
             None => Deadline::Never,
         }
     }

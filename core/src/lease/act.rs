@@ -8,7 +8,9 @@ use super::rotation::Rotation;
 use super::table::{self, Act, Input, State};
 use super::waiting::{ChangeDetection, KnownHolder};
 use super::watch::Notification;
-use super::{Cause, CurrentOp, KeyLoss, Lease, LeaseEvent, LeaseOp, Loss, OpKind, Outcome, Phase};
+use super::{
+    Cause, CurrentOp, KeyLoss, Lease, LeaseEvent, LeaseOp, LeasePhase, Loss, OpKind, Outcome,
+};
 use crate::error::{Failure, ServerError};
 use crate::time::Tick;
 
@@ -114,7 +116,7 @@ impl Lease {
     fn handle_granted(&mut self, now: Tick, kind: OpKind, sent_at: Tick) -> Input {
         self.update_confirmed_attempt(kind);
         let validity = self.timing().validity();
-        let Phase::Waiting(wait) = &mut self.phase else {
+        let LeasePhase::Waiting(wait) = &mut self.phase else {
             self.extend_validity(sent_at);
             return Input::Granted;
         };
@@ -135,7 +137,7 @@ impl Lease {
             wait.last_held_at = Some(sent_at);
             return Input::GrantedLate;
         }
-        self.phase = Phase::Granted(Hold::new(sent_at, now));
+        self.phase = LeasePhase::Granted(Hold::new(sent_at, now));
         Input::Granted
     }
 
@@ -151,7 +153,7 @@ impl Lease {
             false => ChangeDetection::Polling,
         };
         match &mut self.phase {
-            Phase::Waiting(wait) => {
+            LeasePhase::Waiting(wait) => {
                 wait.last_held_at = None;
                 wait.holder = KnownHolder {
                     valid_until,
@@ -162,7 +164,7 @@ impl Lease {
                     false => Input::Refused,
                 }
             }
-            Phase::Granted(hold) => {
+            LeasePhase::Granted(hold) => {
                 hold.key_loss = Some(key_loss);
                 Input::Refused
             }
@@ -301,7 +303,7 @@ impl Lease {
             Act::RememberToken => {
                 self.attempts_on_server.push_confirmed(confirmed_attempt);
                 let limit = self.reply_timeout().min(self.timing().lease());
-                if let Phase::Granted(hold) = &mut self.phase {
+                if let LeasePhase::Granted(hold) = &mut self.phase {
                     hold.release_reply_due_at = Some(now + limit);
                 }
             }

@@ -4,7 +4,7 @@ use core::time::Duration;
 
 use super::hold::Hold;
 use super::watch::{KeyRead, Watch};
-use super::{CurrentOp, Lease, Phase, Settings, State};
+use super::{CurrentOp, Lease, LeasePhase, LeaseSettings, State};
 use crate::config::Wait;
 use crate::time::{Tick, micros};
 
@@ -21,7 +21,7 @@ pub(crate) struct CompactHold {
 }
 
 impl Lease {
-    pub(crate) fn settings(&self) -> Settings {
+    pub(crate) fn settings(&self) -> LeaseSettings {
         self.settings
     }
 
@@ -59,7 +59,7 @@ impl Lease {
     }
 
     /// Restores a lease from its compact form.
-    pub(crate) fn from_compact(compact: &CompactHold, settings: &Settings) -> Lease {
+    pub(crate) fn from_compact(compact: &CompactHold, settings: &LeaseSettings) -> Lease {
         // The seed includes the time of the next renewal. So locks that were renewed at the same time get different random delays for later
         // renewals.
         let next_action_at = compact.next_action_at.unwrap_or(Tick::MAX);
@@ -71,7 +71,7 @@ impl Lease {
         // The time of the grant matters only for locks with a minimum or maximum hold time. Such locks have no compact form.
         let hold = Hold::new(compact.validity_start, compact.validity_start);
         Lease {
-            phase: Phase::Granted(hold),
+            phase: LeasePhase::Granted(hold),
             settings: *settings,
             next_action_at: compact.next_action_at,
             last_failure: None,

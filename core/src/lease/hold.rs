@@ -3,7 +3,7 @@
 use core::time::Duration;
 
 use super::table::{Act, Input};
-use super::{Cause, KeyLoss, Lease, LeaseEvent, Loss, Phase, State};
+use super::{Cause, KeyLoss, Lease, LeaseEvent, LeasePhase, Loss, State};
 use crate::error::Failure;
 use crate::time::Tick;
 
@@ -35,8 +35,8 @@ impl Hold {
 impl Lease {
     pub(super) fn hold(&self) -> Option<&Hold> {
         match &self.phase {
-            Phase::Granted(hold) => Some(hold),
-            Phase::Waiting(_) => None,
+            LeasePhase::Granted(hold) => Some(hold),
+            LeasePhase::Waiting(_) => None,
         }
     }
 
@@ -75,7 +75,7 @@ impl Lease {
     pub(super) fn extend_validity(&mut self, sent_at: Tick) {
         // The validity must not exceed `max_hold`, even if the server keeps the key for longer.
         let latest = self.renewals_allowed_until().unwrap_or(Tick::MAX);
-        if let Phase::Granted(hold) = &mut self.phase {
+        if let LeasePhase::Granted(hold) = &mut self.phase {
             hold.validity_start = hold.validity_start.max(sent_at.min(latest));
         }
     }
@@ -95,7 +95,7 @@ impl Lease {
     /// does not apply, because no work was done under the lock.
     pub fn cancel(&mut self, now: Tick) {
         self.drop_guard(now);
-        if let Phase::Granted(hold) = &mut self.phase {
+        if let LeasePhase::Granted(hold) = &mut self.phase {
             hold.granted_at = None;
         }
     }
@@ -109,7 +109,7 @@ impl Lease {
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
-            Phase::Granted(hold) if is_valid && hold.key_loss.is_none() => {
+            LeasePhase::Granted(hold) if is_valid && hold.key_loss.is_none() => {
                 hold.key_loss = Some(key_loss);
                 if self.state.is_held() {
                     self.report(LeaseEvent::NoLongerHeld);

@@ -60,7 +60,7 @@ use crate::config::{
 };
 use crate::error::Failure;
 use crate::rng::Rng;
-use crate::time::{Deadline, Reason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick};
 
 pub use attempts::AttemptsOnServer;
 #[cfg(feature = "alloc")]
@@ -75,7 +75,7 @@ use watch::{KeyRead, Watch};
 
 /// The settings of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub(crate) struct LeaseSettings {
     timing: Timing,
     /// The reply timeout of every operation except renewals, in milliseconds.
     reply_timeout_ms: u32,
@@ -87,7 +87,7 @@ pub(crate) struct Settings {
 
 /// The details of a waiting request or of a granted lock.
 #[derive(Clone, Copy, Debug)]
-enum Phase {
+enum LeasePhase {
     Waiting(Waiting),
     Granted(Hold),
 }
@@ -105,8 +105,8 @@ enum CurrentOp {
 #[must_use]
 pub struct Lease {
     state: State,
-    phase: Phase,
-    settings: Settings,
+    phase: LeasePhase,
+    settings: LeaseSettings,
     /// The time at which the next attempt, renewal or clean-up is due.
     next_action_at: Option<Tick>,
     /// The time at which all tokens of this lease on the server have expired. It is set when the connection is lost, and cleared when the
@@ -146,8 +146,8 @@ impl Lease {
     ) -> Lease {
         Lease {
             state: State::Queued,
-            phase: Phase::Waiting(Waiting::new(now, wait, single_try_timeout)),
-            settings: Settings {
+            phase: LeasePhase::Waiting(Waiting::new(now, wait, single_try_timeout)),
+            settings: LeaseSettings {
                 timing,
                 reply_timeout_ms: millis(DEFAULT_REPLY_TIMEOUT),
                 max_poll_interval_ms: millis(DEFAULT_MAX_POLL_INTERVAL),
@@ -307,29 +307,34 @@ impl Lease {
             tick.map_or(Deadline::Never, |tick| Deadline::At(tick, reason))
         };
         let key_read_deadline = || match self.watch.key_read {
-            KeyRead::Due => at(self.watch.no_read_before, Reason::ReadDue),
+            KeyRead::Due => at(self.watch.no_read_before, DeadlineReason::ReadDue),
             _ => Deadline::Never,
         };
-        let wait_deadline = || at(self.waiting().and_then(Waiting::end), Reason::WaitEnds);
+        let wait_deadline = || {
+            at(
+                self.waiting().and_then(Waiting::end),
+                DeadlineReason::WaitEnds,
+            )
+        };
         let clean_up_deadline = || {
-            at(self.all_tokens_expired_at, Reason::CleanUpUnneeded)
-                .or_earlier(at(self.next_action_at, Reason::CleanUpRetry))
+            at(self.all_tokens_expired_at, DeadlineReason::CleanUpUnneeded)
+                .or_earlier(at(self.next_action_at, DeadlineReason::CleanUpRetry))
         };
         match self.state {
-            State::Backoff => at(self.next_action_at, Reason::Retry)
+            State::Backoff => at(self.next_action_at, DeadlineReason::Retry)
                 .or_earlier(key_read_deadline())
                 .or_earlier(wait_deadline()),
-            State::Held | State::Checking => at(self.give_up_at(), Reason::GiveUp)
-                .or_earlier(at(self.next_action_at, Reason::RenewDue))
+            State::Held | State::Checking => at(self.give_up_at(), DeadlineReason::GiveUp)
+                .or_earlier(at(self.next_action_at, DeadlineReason::RenewDue))
                 .or_earlier(key_read_deadline()),
-            State::Renewing => at(self.give_up_at(), Reason::GiveUp),
+            State::Renewing => at(self.give_up_at(), DeadlineReason::GiveUp),
             State::Releasing => {
                 let release_reply_due_at = self.hold().and_then(|hold| hold.release_reply_due_at);
-                at(release_reply_due_at, Reason::ReleaseReplyOverdue)
+                at(release_reply_due_at, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
             // In this state, `next_action_at` is set only if the client was closed. It is then the time at which all tokens have expired.
-            State::Lost => at(self.next_action_at, Reason::CleanUpUnneeded),
+            State::Lost => at(self.next_action_at, DeadlineReason::CleanUpUnneeded),
             State::Ending => clean_up_deadline(),
             State::Done => Deadline::Never,
             _ => wait_deadline(),
@@ -408,7 +413,7 @@ impl Lease {
     /// Renews the lease now if its next renewal is due within 1/64 of the renewal interval. Returns `true` if the lease is being renewed.
     pub fn renew_early(&mut self, now: Tick) -> bool {
         let max_time_left = self.timing().renew_every().unwrap_or_default() / 64;
-        let is_due_soon = matches!(self.deadline(), Deadline::At(at, Reason::RenewDue) if at <= now + max_time_left);
+        let is_due_soon = matches!(self.deadline(), Deadline::At(at, DeadlineReason::RenewDue) if at <= now + max_time_left);
         let renews = is_due_soon && self.state == State::Held && !self.exceeds_max_hold(now);
         if renews {
             self.apply(Input::RenewDue, now);
@@ -518,16 +523,16 @@ impl Lease {
                 _ => return,
             };
             let input = match reason {
-                Reason::WaitEnds => Input::WaitEnded,
-                Reason::RenewDue if self.exceeds_max_hold(now) => {
+                DeadlineReason::WaitEnds => Input::WaitEnded,
+                DeadlineReason::RenewDue if self.exceeds_max_hold(now) => {
                     self.next_action_at = None;
                     continue;
                 }
-                Reason::RenewDue => Input::RenewDue,
-                Reason::ReadDue => Input::KeyChanged,
-                Reason::GiveUp => Input::GiveUp,
-                Reason::ReleaseReplyOverdue => Input::ReleaseReplyOverdue,
-                Reason::CleanUpUnneeded => Input::NothingLeft,
+                DeadlineReason::RenewDue => Input::RenewDue,
+                DeadlineReason::ReadDue => Input::KeyChanged,
+                DeadlineReason::GiveUp => Input::GiveUp,
+                DeadlineReason::ReleaseReplyOverdue => Input::ReleaseReplyOverdue,
+                DeadlineReason::CleanUpUnneeded => Input::NothingLeft,
                 _ => Input::RetryDue,
             };
             self.apply(input, now);

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use super::{CurrentOp, Lease, LeaseEvent, OpKind, Phase};
+use super::{CurrentOp, Lease, LeaseEvent, LeasePhase, OpKind};
 use crate::config::Wait;
 use crate::error::Failure;
 use crate::time::{Tick, micros};
@@ -112,8 +112,8 @@ impl Waiting {
 impl Lease {
     pub(super) fn waiting(&self) -> Option<&Waiting> {
         match &self.phase {
-            Phase::Waiting(wait) => Some(wait),
-            Phase::Granted(_) => None,
+            LeasePhase::Waiting(wait) => Some(wait),
+            LeasePhase::Granted(_) => None,
         }
     }
 
@@ -123,7 +123,7 @@ impl Lease {
     /// `failure` is the reason why the holder is unknown, or `None` if a holder was seen. `released_at` is the time at which this process
     /// released the lock, if it was the holder.
     pub fn handle_known_holder(&mut self, failure: Option<Failure>, released_at: Option<Tick>) {
-        if let Phase::Waiting(wait) = &mut self.phase {
+        if let LeasePhase::Waiting(wait) = &mut self.phase {
             self.last_failure = failure;
             wait.last_held_at = released_at;
         }
@@ -131,14 +131,14 @@ impl Lease {
 
     /// Sets how long the last command and its reply took. The request uses this time to make its last attempt early enough for the reply.
     pub fn handle_round_trip(&mut self, trip: Duration) {
-        if let Phase::Waiting(wait) = &mut self.phase {
+        if let LeasePhase::Waiting(wait) = &mut self.phase {
             wait.round_trip_us = u32::try_from(micros(trip)).unwrap_or(u32::MAX);
         }
     }
 
     /// Forgets the holder, because the key may have changed since the last reply.
     pub(super) fn forget_holder(&mut self) {
-        if let Phase::Waiting(wait) = &mut self.phase {
+        if let LeasePhase::Waiting(wait) = &mut self.phase {
             wait.holder = KnownHolder::default();
         }
     }
@@ -147,7 +147,7 @@ impl Lease {
         let attempt = self.attempt + 1;
         self.next_action_at = None;
         self.watch.begin_read(now);
-        if let Phase::Waiting(wait) = &mut self.phase {
+        if let LeasePhase::Waiting(wait) = &mut self.phase {
             let failed_attempts = wait.failed_attempts.unwrap_or(0);
             wait.failed_attempts = (now < wait.last_attempt_at()).then_some(failed_attempts);
         }
@@ -157,7 +157,7 @@ impl Lease {
     /// Schedules the next attempt.
     pub(super) fn schedule_attempt(&mut self, now: Tick) {
         let waiter_lease = self.waiter_lease();
-        let Phase::Waiting(wait) = &mut self.phase else {
+        let LeasePhase::Waiting(wait) = &mut self.phase else {
             return;
         };
         let Some(failed_attempts) = wait.failed_attempts else {

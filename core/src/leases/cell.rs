@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use core::cell::OnceCell;
 use core::ops::{Deref, DerefMut};
 
-use crate::lease::{CompactHold, Lease, Settings};
+use crate::lease::{CompactHold, Lease, LeaseSettings};
 
 /// A lease in its full or its compact form. When a compact lease is used, its full form is restored.
 #[derive(Clone)]
@@ -14,7 +14,7 @@ pub(super) struct LeaseCell {
     /// The full form. It is empty while only the compact form is needed.
     full: OnceCell<Box<Lease>>,
     /// The compact form. It is `None` after the lease has changed.
-    compact: Option<(CompactHold, Arc<Settings>)>,
+    compact: Option<(CompactHold, Arc<LeaseSettings>)>,
 }
 
 impl LeaseCell {
@@ -27,7 +27,7 @@ impl LeaseCell {
 
     /// Converts the lease to its compact form if no operation is under way. `cached` contains the settings of the last lease that was made
     /// compact. If this lease has the same settings, it shares their memory.
-    pub(super) fn compact(&mut self, cached: &mut Option<Arc<Settings>>) {
+    pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;
         };

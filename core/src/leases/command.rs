@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 use core::time::Duration;
 
-use super::{Extras, Holder, LeaseId, LeaseTable, Op, Slot};
+use super::{Holder, LeaseExtras, LeaseId, LeaseTable, Op, Slot};
 use crate::error::Failure;
 use crate::lease::{Lease, OpKind, Outcome, State};
 use crate::names::{ALL_HOLDERS, Token, TokenKind, escape_text, label_of_forced_release};
@@ -88,7 +88,8 @@ impl LeaseTable {
         let requested_at = self.now;
         if let Some(slot) = self.slot_mut(id) {
             slot.lease.make_fair();
-            slot.extras.get_or_insert_with(|| Extras::new(requested_at));
+            slot.extras
+                .get_or_insert_with(|| LeaseExtras::new(requested_at));
         }
     }
 

@@ -5,19 +5,19 @@ use alloc::vec::Vec;
 use core::mem::replace;
 
 use super::make_room;
-use crate::time::{Deadline, Reason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick};
 
 const ABSENT: u32 = u32::MAX;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeadlineHeap {
-    entries: Vec<(Tick, u32, Reason)>,
+    entries: Vec<(Tick, u32, DeadlineReason)>,
     /// The position of each lease in `entries`, or `ABSENT` if the lease has no deadline.
     positions: Vec<u32>,
 }
 
 impl DeadlineHeap {
-    pub(super) fn first(&self) -> Option<(Tick, u32, Reason)> {
+    pub(super) fn first(&self) -> Option<(Tick, u32, DeadlineReason)> {
         self.entries.first().copied()
     }
 
@@ -114,7 +114,10 @@ mod tests {
             let lease = (rng.next_u64() % 50) as u32;
             let deadline = match rng.next_u64() % 4 {
                 0 => Deadline::Never,
-                _ => Deadline::At(Tick::from_micros(rng.next_u64() % 100), Reason::Retry),
+                _ => Deadline::At(
+                    Tick::from_micros(rng.next_u64() % 100),
+                    DeadlineReason::Retry,
+                ),
             };
             heap.set(lease, deadline);
             match deadline {

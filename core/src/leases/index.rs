@@ -15,14 +15,14 @@ pub(super) struct KeyIndex {
     /// The first lease of each bucket.
     buckets: Vec<u32>,
     /// The entry of each lease.
-    entries: Vec<Entry>,
+    entries: Vec<IndexEntry>,
     len: usize,
     /// The seed is random, so that nobody can choose many names that all end up in the same bucket.
     seed: [u64; 2],
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct IndexEntry {
     hash: u32,
     /// The next lease in the same bucket.
     next: u32,
@@ -79,7 +79,7 @@ impl KeyIndex {
     }
 
     fn ensure_entry(&mut self, lease: u32) {
-        let empty_entry = Entry {
+        let empty_entry = IndexEntry {
             hash: 0,
             next: NO_LEASE,
         };
@@ -92,7 +92,7 @@ impl KeyIndex {
     fn link(&mut self, hash: u32, lease: u32) {
         let bucket = self.bucket(hash);
         let next = core::mem::replace(&mut self.buckets[bucket], lease);
-        self.entries[lease as usize] = Entry { hash, next };
+        self.entries[lease as usize] = IndexEntry { hash, next };
     }
 
     /// Returns the field that points to this lease: the start of its bucket, or `next` of the previous lease in the bucket.
@@ -116,7 +116,7 @@ impl KeyIndex {
         let split_bucket = new_bucket & !(1 << new_bucket.ilog2());
         let mut lease = core::mem::replace(&mut self.buckets[split_bucket], NO_LEASE);
         while lease != NO_LEASE {
-            let Entry { hash, next } = self.entries[lease as usize];
+            let IndexEntry { hash, next } = self.entries[lease as usize];
             self.link(hash, lease);
             lease = next;
         }

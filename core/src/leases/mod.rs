@@ -11,14 +11,14 @@
 //! use core::time::Duration;
 //! use tenure_core::config::{LeaseConfig, Wait};
 //! use tenure_core::lease::{OpKind, Outcome};
-//! use tenure_core::leases::{LeaseTable, EventKind, Options, Request};
+//! use tenure_core::leases::{LeaseTable, EventKind, Options, LeaseRequest};
 //! use tenure_core::names::Names;
 //! use tenure_core::time::Tick;
 //!
 //! let mut leases = LeaseTable::new(Names::new("lock:", "doc")?, 1);
 //! let now = Tick::from_micros(0);
 //! let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-//! let request = Request { name: b"order:42", timing, wait: Wait::Now, options: Options::default(), secret: [7; 16], requested_at_ms: 0 };
+//! let request = LeaseRequest { name: b"order:42", timing, wait: Wait::Now, options: Options::default(), secret: [7; 16], requested_at_ms: 0 };
 //! let id = leases.acquire(now, &request)?;
 //!
 //! // Execute the operations. This store grants everything.
@@ -56,7 +56,7 @@ use core::time::Duration;
 
 use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT, Sharing};
 use crate::error::Failure;
-use crate::lease::{KeyLoss, Lease, OpKind, Outcome, Seq, Settings, State};
+use crate::lease::{KeyLoss, Lease, LeaseSettings, OpKind, Outcome, Seq, State};
 use crate::names::{Names, Token};
 use crate::replicas::Replicas;
 use crate::rng::Rng;
@@ -67,7 +67,7 @@ use heap::DeadlineHeap;
 use index::KeyIndex;
 use queue::QueuePlace;
 use rotation::RotationSecrets;
-pub use types::{LeaseId, Op, Options, Request};
+pub use types::{LeaseId, LeaseRequest, Op, Options};
 
 /// What is known about the lock from the last refusal or error. When another request becomes the first in the local queue, it gets a copy.
 #[derive(Clone, Debug, Default)]
@@ -86,7 +86,7 @@ struct LastSeen {
 
 /// The data that only a few leases need.
 #[derive(Clone)]
-struct Extras {
+struct LeaseExtras {
     /// The number that the fencing token must exceed, if a fencing token was requested. A grant that came too late for the caller does not
     /// raise this number: all holders of a shared lock have the same fencing token, so the next grant has to return the same token again.
     fence_floor: Option<u64>,
@@ -100,10 +100,10 @@ struct Extras {
     rotation: RotationSecrets,
 }
 
-impl Extras {
+impl LeaseExtras {
     /// Creates the data of a request without options.
-    fn new(requested_at: Tick) -> Box<Extras> {
-        Box::new(Extras {
+    fn new(requested_at: Tick) -> Box<LeaseExtras> {
+        Box::new(LeaseExtras {
             fence_floor: None,
             fence: None,
             requested_at,
@@ -131,7 +131,7 @@ struct Slot {
     in_op_queue: bool,
     last_seen: Option<Box<LastSeen>>,
     /// Allocated separately, because only a few leases need it.
-    extras: Option<Box<Extras>>,
+    extras: Option<Box<LeaseExtras>>,
 }
 
 /// The table of leases. See the [module documentation](self).
@@ -167,7 +167,7 @@ pub struct LeaseTable {
     /// The last time at which the store reported that all keys were deleted.
     last_flush: Option<Tick>,
     /// The settings of the last lease that was converted to its compact form. Leases with the same settings share their memory.
-    cached_settings: Option<Arc<Settings>>,
+    cached_settings: Option<Arc<LeaseSettings>>,
 }
 
 impl LeaseTable {

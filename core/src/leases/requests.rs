@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::cell::LeaseCell;
 use super::index::NO_LEASE;
 use super::queue::QueuePlace;
-use super::{Extras, LeaseId, LeaseTable, Options, Request, Slot, make_room};
+use super::{LeaseExtras, LeaseId, LeaseRequest, LeaseTable, Options, Slot, make_room};
 use crate::config::{DEFAULT_WAITER_LEASE, MAX_LEASE, MIN_WAITER_LEASE};
 use crate::error::{ConfigError, Failure};
 use crate::fence::MAX_FENCE;
@@ -19,7 +19,11 @@ impl LeaseTable {
     /// [`ConfigError::Name`], [`ConfigError::FenceAbove`], [`ConfigError::WaiterLease`], [`ConfigError::MaxWaiters`],
     /// [`ConfigError::Replicas`], [`ConfigError::ZeroLimit`] or [`ConfigError::SharedMinHold`] if one of the options is not valid. In this
     /// case, no command is sent.
-    pub fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Result<LeaseId, ConfigError> {
+    pub fn acquire(
+        &mut self,
+        now: Tick,
+        request: &LeaseRequest<'_>,
+    ) -> Result<LeaseId, ConfigError> {
         let now = self.advance_clock(now);
         if let Some(fence_floor @ MAX_FENCE..) = request.options.fence_above {
             return Err(ConfigError::FenceAbove(fence_floor));
@@ -156,7 +160,7 @@ impl LeaseTable {
             .is_some()
     }
 
-    fn take_slot(&mut self, lease: Lease, request: &Request<'_>) -> Result<u32, ConfigError> {
+    fn take_slot(&mut self, lease: Lease, request: &LeaseRequest<'_>) -> Result<u32, ConfigError> {
         let index = match self.free_slots.last() {
             Some(index) => *index,
             None => {
@@ -188,7 +192,7 @@ impl LeaseTable {
         slot.in_op_queue = false;
         let options = request.options;
         slot.extras = (options != Options::default()).then(|| {
-            let mut extras = Extras::new(self.now);
+            let mut extras = LeaseExtras::new(self.now);
             extras.fence_floor = options.fence_above;
             extras.max_waiters = options.max_waiters;
             extras.sharing = options.sharing;

@@ -43,14 +43,14 @@ impl LeaseTable {
     /// # use core::time::Duration;
     /// # use tenure_core::config::{LeaseConfig, Wait};
     /// # use tenure_core::lease::{OpKind, Outcome};
-    /// # use tenure_core::leases::{LeaseTable, Options, Request};
+    /// # use tenure_core::leases::{LeaseTable, Options, LeaseRequest};
     /// # use tenure_core::names::Names;
     /// # use tenure_core::time::Tick;
     /// # let mut leases = LeaseTable::new(Names::new("lock:", "doc")?, 1);
     /// # let now = Tick::from_micros(0);
     /// # let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
     /// let options = Options { rotate: true, ..Options::default() };
-    /// # let request = Request { name: b"a", timing, wait: Wait::Now, options, secret: [7; 16], requested_at_ms: 0 };
+    /// # let request = LeaseRequest { name: b"a", timing, wait: Wait::Now, options, secret: [7; 16], requested_at_ms: 0 };
     /// # let id = leases.acquire(now, &request)?;
     /// # let op = leases.poll_op(now).unwrap();
     /// # leases.handle_outcome(now, op.id, op.seq, Outcome::Granted { sent_at: now });

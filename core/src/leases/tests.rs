@@ -36,7 +36,7 @@ fn acquire_with(
     options: Options,
 ) -> LeaseId {
     let timing = LeaseConfig::new(MS * 1_000).build().unwrap();
-    let request = Request {
+    let request = LeaseRequest {
         name,
         timing,
         wait,

@@ -38,7 +38,7 @@ impl LeaseId {
 
 /// A request for a lock.
 #[derive(Clone, Copy)]
-pub struct Request<'a> {
+pub struct LeaseRequest<'a> {
     /// The name of the lock: 1 to 1,024 bytes. All byte values are allowed.
     pub name: &'a [u8],
     /// The validated timing settings.
@@ -101,9 +101,9 @@ pub struct Op {
     pub may_be_lost: bool,
 }
 
-impl fmt::Debug for Request<'_> {
+impl fmt::Debug for LeaseRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Request")
+        f.debug_struct("LeaseRequest")
             .field("name", &String::from_utf8_lossy(self.name))
             .field("timing", &self.timing)
             .field("wait", &self.wait)

@@ -1,7 +1,7 @@
 //! Sends queries on the same connection as the operations of the leases.
 
 use super::RedisClient;
-use crate::commands::{Call, InfoSection, QueryCall};
+use crate::commands::{Exchange, InfoSection, QueryExchange};
 use crate::connection::Connection;
 use crate::error::ConfigError;
 use crate::queries::{Query, QueryId};
@@ -11,8 +11,8 @@ use crate::time::Tick;
 /// The purpose of a request on the connection. The connection returns the tag with each reply to the request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestTag {
-    Lease(Call),
-    Query(QueryCall),
+    Lease(Exchange),
+    Query(QueryExchange),
     Check(InfoSection),
 }
 
@@ -59,13 +59,13 @@ impl RedisClient {
         let Some(id) = self.queries.poll_step() else {
             return false;
         };
-        let query_call = QueryCall::new(&self.capabilities, id);
+        let query_exchange = QueryExchange::new(&self.capabilities, id);
         let replica_delay = self.replica_delay(None);
         let (queries, timeout) = (&self.queries, self.config.reply_timeout + replica_delay);
         if self.connection.is_ready() {
             self.connection
-                .submit(RequestTag::Query(query_call), timeout, |out| {
-                    query_call.commands(queries, |args| encode_to(args, out))
+                .submit(RequestTag::Query(query_exchange), timeout, |out| {
+                    query_exchange.commands(queries, |args| encode_to(args, out))
                 });
         }
         true
@@ -75,6 +75,7 @@ impl RedisClient {
 /// Removes the current step of a query from the transmit buffer. Returns `false` if the first byte of the step was sent, or if the buffer
 /// has no step of this query.
 pub(super) fn withdraw(connection: &mut Connection<RequestTag>, id: QueryId) -> bool {
-    connection
-        .remove_unsent(|tag| matches!(tag, RequestTag::Query(query_call) if query_call.id == id))
+    connection.remove_unsent(
+        |tag| matches!(tag, RequestTag::Query(query_exchange) if query_exchange.id == id),
+    )
 }

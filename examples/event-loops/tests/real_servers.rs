@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
-use tenure_tests::{Cut, Failure, Proxy, Server, ServerKind, Side, eventually, key_of};
+use tenure_tests::{Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of};
 
 type Outcome = Result<(), Failure>;
 
@@ -82,7 +82,7 @@ impl Drop for Program {
 
 /// A program that says `held`, `renewed`, and `lost` on a line of its own, with a key of the same name as its lock.
 fn lives_through_trouble(path: &str, address: impl Fn(&Proxy) -> String) -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let proxy = Proxy::start(server.addr())?;
@@ -141,7 +141,7 @@ fn poll_keeps_one_lease() -> Outcome {
 fn own_connection_keeps_a_lease_between_other_commands() -> Outcome {
     let path = env!("CARGO_BIN_EXE_own_connection");
     lives_through_trouble(path, Proxy::url)?;
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let mut first = Program::start(path, &[&server.url(), "journal"])?;
@@ -169,7 +169,7 @@ fn own_frames_keeps_one_lease() -> Outcome {
 
 #[test]
 fn thousand_renews_many_in_few_writes() -> Outcome {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let proxy = Proxy::start(server.addr())?;
@@ -198,7 +198,7 @@ fn thousand_renews_many_in_few_writes() -> Outcome {
 #[test]
 fn embedded_opens_the_valve_while_it_holds() -> Outcome {
     let path = env!("CARGO_BIN_EXE_embedded");
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let proxy = Proxy::start(server.addr())?;

@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure_client::{Config, Event, LockContext, Locks, ObservedLock, Observer};
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
@@ -57,7 +57,7 @@ impl Store {
             _folder: folder,
             path,
         };
-        let servers = ServerKind::selected().into_iter();
+        let servers = ServerVersion::selected().into_iter();
         let servers = servers.map(|kind| Store::Redis(Box::new(Server::start(kind, &[]).unwrap())));
         servers.chain([sqlite]).collect()
     }

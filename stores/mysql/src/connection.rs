@@ -26,29 +26,29 @@ const MAY_BE_CLOSED_AFTER: Duration = Duration::from_secs(1);
 /// How long to wait when the connection is closed gracefully.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-type Answer = Result<Vec<Row>, StoreError>;
+type RowsResult = Result<Vec<Row>, StoreError>;
 
 /// A message that was sent, or is being sent. Returns the reply, and the connection unless it has ended.
-type Exchange = Pin<Box<dyn Future<Output = (Option<Conn>, Answer)> + Send>>;
+type RunningStatement = Pin<Box<dyn Future<Output = (Option<Conn>, RowsResult)> + Send>>;
 
 /// A connection to the server, which is one session there.
-pub(crate) struct Connection {
+pub(crate) struct DatabaseConnection {
     /// `None` only while the connection is dropped.
     runtime: Option<Runtime>,
-    session: Session,
+    session: SessionState,
     used_at: Instant,
 }
 
-enum Session {
+enum SessionState {
     Idle(Conn),
     /// The caller gave up waiting for a reply. It is read before the next message is sent.
-    Busy(Exchange),
+    Busy(RunningStatement),
     Closed,
 }
 
-impl Connection {
+impl DatabaseConnection {
     /// Connects within `limit`.
-    pub(crate) fn open(server: &Opts, limit: Duration) -> Result<Connection, StoreError> {
+    pub(crate) fn open(server: &Opts, limit: Duration) -> Result<DatabaseConnection, StoreError> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -58,13 +58,13 @@ impl Connection {
             })?;
         let connect = async { timeout(limit, Conn::new(server.clone())).await };
         let session = match drive(&runtime, connect) {
-            Ok(Ok(conn)) => Ok(Session::Idle(conn)),
+            Ok(Ok(conn)) => Ok(SessionState::Idle(conn)),
             Ok(Err(error)) => Err(error::of(&error)),
             Err(_) => Err(error::no_answer(limit)),
         };
-        let mut connection = Connection {
+        let mut connection = DatabaseConnection {
             runtime: Some(runtime),
-            session: Session::Closed,
+            session: SessionState::Closed,
             used_at: Instant::now(),
         };
         connection.session = session.map_err(|error| StoreError {
@@ -81,21 +81,21 @@ impl Connection {
 
     /// Returns whether messages can be sent.
     pub(crate) fn is_open(&self) -> bool {
-        !matches!(self.session, Session::Closed)
+        !matches!(self.session, SessionState::Closed)
     }
 
     /// Returns the id of the session that the server sent when the client connected.
     pub(crate) fn id(&self) -> Option<u32> {
         match &self.session {
-            Session::Idle(conn) => Some(conn.id()),
+            SessionState::Idle(conn) => Some(conn.id()),
             _ => None,
         }
     }
 
     /// Executes the statements of a message. Returns the rows of the last statement that has any.
-    pub(crate) fn query(&mut self, limit: Duration, sql: String) -> Answer {
+    pub(crate) fn query(&mut self, limit: Duration, sql: String) -> RowsResult {
         let until = Instant::now() + limit;
-        if let Session::Busy(_) = self.session {
+        if let SessionState::Busy(_) = self.session {
             let earlier = self.wait(until);
             if earlier.is_none() {
                 return Err(StoreError {
@@ -104,34 +104,35 @@ impl Connection {
                 });
             }
         }
-        self.session = match mem::replace(&mut self.session, Session::Closed) {
-            Session::Idle(conn) => Session::Busy(Box::pin(execute(conn, sql))),
-            Session::Busy(_) | Session::Closed => return Err(error::closed()),
+        self.session = match mem::replace(&mut self.session, SessionState::Closed) {
+            SessionState::Idle(conn) => SessionState::Busy(Box::pin(execute(conn, sql))),
+            SessionState::Busy(_) | SessionState::Closed => return Err(error::closed()),
         };
         self.wait(until)
             .unwrap_or_else(|| Err(error::no_answer(limit)))
     }
 
     /// Waits for the reply to the last message. `None` if it does not arrive in time.
-    fn wait(&mut self, until: Instant) -> Option<Answer> {
-        let (Some(runtime), Session::Busy(exchange)) = (&self.runtime, &mut self.session) else {
+    fn wait(&mut self, until: Instant) -> Option<RowsResult> {
+        let (Some(runtime), SessionState::Busy(exchange)) = (&self.runtime, &mut self.session)
+        else {
             return None;
         };
         let left = until.saturating_duration_since(Instant::now());
         let (conn, answer) = drive(runtime, async { timeout(left, exchange).await }).ok()?;
         self.used_at = Instant::now();
-        self.session = conn.map_or(Session::Closed, Session::Idle);
+        self.session = conn.map_or(SessionState::Closed, SessionState::Idle);
         Some(answer)
     }
 }
 
-impl Drop for Connection {
+impl Drop for DatabaseConnection {
     fn drop(&mut self) {
         let Some(runtime) = self.runtime.take() else {
             return;
         };
-        match mem::replace(&mut self.session, Session::Closed) {
-            Session::Idle(conn) => {
+        match mem::replace(&mut self.session, SessionState::Closed) {
+            SessionState::Idle(conn) => {
                 let disconnect = async { timeout(DISCONNECT_TIMEOUT, conn.disconnect()).await };
                 let _ = drive(&runtime, disconnect);
             }
@@ -158,7 +159,7 @@ fn drive<T: Send>(runtime: &Runtime, work: impl Future<Output = T> + Send) -> T 
 }
 
 /// Executes a message.
-async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, Answer) {
+async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, RowsResult) {
     let mut was_executed = false;
     let error = match read(&mut conn, &sql, &mut was_executed).await {
         Ok(rows) => return (Some(conn), Ok(rows)),
@@ -210,7 +211,7 @@ mod tests {
     fn error_in_any_statement_is_reported_and_rolls_back_the_transaction() {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
-            let mut connection = Connection::open(&url, LIMIT).unwrap();
+            let mut connection = DatabaseConnection::open(&url, LIMIT).unwrap();
             let mut query = |sql: &str| connection.query(LIMIT, sql.to_owned());
             query("create table kept (id int primary key)").unwrap();
             for wrong in ["select 1; select nothing", "do 1; select nothing; select 1"] {

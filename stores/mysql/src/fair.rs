@@ -8,10 +8,10 @@ use tenure_core::config::Sharing;
 use tenure_core::store::Waiter;
 
 use crate::connection::BEGIN;
-use crate::table::{DAY, Hex, NOW, State, Table, clamp, columns, list, micros};
+use crate::table::{DAY, Hex, KeyRow, NOW, Table, clamp, columns, list, micros};
 
 /// A request to acquire a lock, with the values for its statements.
-pub(crate) struct Request<'a> {
+pub(crate) struct AttemptParameters<'a> {
     pub(crate) key: &'a [u8],
     /// The token to write if the lock is granted.
     pub(crate) token: &'a [u8],
@@ -23,10 +23,10 @@ pub(crate) struct Request<'a> {
     pub(crate) max_waiters: Option<u32>,
 }
 
-/// The result of a [`Request`].
-pub(crate) struct Outcome {
+/// The result of an attempt.
+pub(crate) struct AttemptOutcome {
     /// The state of the key after the request.
-    pub(crate) state: State,
+    pub(crate) state: KeyRow,
     /// Whether it was the turn of the request. If no fencing token can be issued, the lock is not granted even then.
     pub(crate) is_turn: bool,
     pub(crate) is_granted: bool,
@@ -34,7 +34,7 @@ pub(crate) struct Outcome {
     pub(crate) is_full: bool,
 }
 
-impl Request<'_> {
+impl AttemptParameters<'_> {
     /// Returns the token under which the request waits, as SQL.
     pub(crate) fn waiting(&self) -> String {
         self.waiter
@@ -65,7 +65,10 @@ impl Request<'_> {
 
 /// Acquires the lock if it is the turn of this request. Otherwise adds the request to the queue. If the message is executed twice, the
 /// request may already have the lock.
-pub(crate) fn acquire(table: &mut Table<'_>, request: &Request<'_>) -> Result<Outcome, StoreError> {
+pub(crate) fn acquire(
+    table: &mut Table<'_>,
+    request: &AttemptParameters<'_>,
+) -> Result<AttemptOutcome, StoreError> {
     let (name, token, ttl) = (Hex(request.key), Hex(request.token), request.ttl_us);
     let waiting = request.waiting();
     let (fence, mintable) = match request.floor.map(clamp) {
@@ -104,7 +107,7 @@ pub(crate) fn acquire(table: &mut Table<'_>, request: &Request<'_>) -> Result<Ou
         columns = columns("@us"),
     );
     let (state, [is_full, is_turn, is_granted]) = table.flags(sql)?;
-    Ok(Outcome {
+    Ok(AttemptOutcome {
         state,
         is_turn,
         is_granted,
@@ -120,7 +123,7 @@ pub(crate) fn release(
     own: &[Bytes],
     leaving: &[u8],
     next: Option<(&[u8], Waiter)>,
-) -> Result<State, StoreError> {
+) -> Result<KeyRow, StoreError> {
     let (name, leaving) = (Hex(key), Hex(leaving));
     let sql = format!(
         "{lock}

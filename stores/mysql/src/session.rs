@@ -10,7 +10,7 @@ use tenure_client::engine::{Bytes, Owner, Session, StoreError};
 use tenure_client::system::Clock;
 use tenure_core::time::Tick;
 
-use crate::connection::Connection;
+use crate::connection::DatabaseConnection;
 use crate::error;
 use crate::table::{Hex, number, value};
 
@@ -48,7 +48,7 @@ fn hash(name: &[u8]) -> String {
 pub(crate) struct LockSession {
     server: Opts,
     /// The connection, or the reason why there is none.
-    connection: Result<Connection, StoreError>,
+    connection: Result<DatabaseConnection, StoreError>,
     /// Whether the server ignores the case of a name. MySQL does, MariaDB does not.
     ignores_case: bool,
     idle_limit: Option<Duration>,
@@ -100,7 +100,7 @@ impl Session for LockSession {
 
     fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
         let until = Instant::now() + limit;
-        let mut connection = Connection::open(&self.server, limit)?;
+        let mut connection = DatabaseConnection::open(&self.server, limit)?;
         let announced = connection.id();
         let left = until.saturating_duration_since(Instant::now());
         let mut greeting = connection.query(left, GREETING.to_owned())?;
@@ -124,7 +124,10 @@ impl Session for LockSession {
     }
 
     fn has_ended(&self) -> bool {
-        !self.connection.as_ref().is_ok_and(Connection::is_open)
+        !self
+            .connection
+            .as_ref()
+            .is_ok_and(DatabaseConnection::is_open)
     }
 
     fn name(&self, key: &[u8]) -> String {

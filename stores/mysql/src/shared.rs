@@ -14,9 +14,9 @@ use tenure_client::engine::{Bytes, StoreError};
 use tenure_core::store::Waiter;
 
 use crate::connection::BEGIN;
-use crate::fair::{Outcome, Request, first, join, lock};
+use crate::fair::{AttemptOutcome, AttemptParameters, first, join, lock};
 use crate::table::{
-    DAY, Hex, NOW, Renewal, State, Table, bytes, clamp, column, columns, list, micros,
+    DAY, Hex, KeyRow, NOW, Renewal, Table, bytes, clamp, column, columns, list, micros,
 };
 
 /// Acquires a share of the lock if there is room and no earlier waiter, or if the request was already admitted. Otherwise the request can
@@ -26,9 +26,9 @@ use crate::table::{
 /// lock was granted for the second one.
 pub(crate) fn acquire(
     table: &mut Table<'_>,
-    request: &Request<'_>,
+    request: &AttemptParameters<'_>,
     earlier: &[Bytes],
-) -> Result<Outcome, StoreError> {
+) -> Result<AttemptOutcome, StoreError> {
     let (name, token, ttl) = (Hex(request.key), Hex(request.token), request.ttl_us);
     let most = request.sharing.max_holders();
     let waiting = request.waiting();
@@ -89,7 +89,7 @@ pub(crate) fn acquire(
     if is_awaited {
         let _ = admit(table, request.key);
     }
-    Ok(Outcome {
+    Ok(AttemptOutcome {
         state,
         is_turn,
         is_granted,
@@ -107,7 +107,7 @@ pub(crate) fn release(
     (own, holding_count): (&[Bytes], usize),
     leaving: &[u8],
     next: Option<(&[u8], Waiter)>,
-) -> Result<(State, bool), StoreError> {
+) -> Result<(KeyRow, bool), StoreError> {
     let (name, leaving) = (Hex(key), Hex(leaving));
     let held = &own[..holding_count.min(own.len())];
     let [own, held] = [own, held].map(|tokens| list(tokens.iter().map(|token| &**token)));
@@ -222,7 +222,7 @@ pub(crate) fn swap(
     key: &[u8],
     tokens: [&[u8]; 2],
     ttl: Duration,
-) -> Result<(State, bool), StoreError> {
+) -> Result<(KeyRow, bool), StoreError> {
     let change = change(key, tokens, ttl);
     let (state, [has_place]) = table.flags(change + &place(key, tokens[1]))?;
     Ok((state, has_place))
@@ -233,7 +233,7 @@ pub(crate) fn read(
     table: &mut Table<'_>,
     key: &[u8],
     token: &[u8],
-) -> Result<(State, bool), StoreError> {
+) -> Result<(KeyRow, bool), StoreError> {
     let (state, [has_place]) = table.flags(place(key, token))?;
     Ok((state, has_place))
 }
@@ -331,7 +331,7 @@ mod tests {
     use super::*;
     use crate::clock::ServerClock;
     use crate::common::{Server, on_both};
-    use crate::connection::Connection;
+    use crate::connection::DatabaseConnection;
     use tenure_core::config::Sharing;
 
     const LIMIT: Duration = Duration::from_secs(60);
@@ -348,7 +348,7 @@ mod tests {
     fn with_table(server: &Server, test: impl Fn(&mut Table<'_>)) {
         let url = crate::server(&server.url()).unwrap();
         let mut table = Table {
-            connection: &mut Connection::open(&url, LIMIT).unwrap(),
+            connection: &mut DatabaseConnection::open(&url, LIMIT).unwrap(),
             clock: &ServerClock::new(),
             limit: LIMIT,
         };
@@ -378,7 +378,7 @@ mod tests {
             with_table(server, |table| {
                 table.query(ONE_HOLDER.to_owned()).unwrap();
                 let mut attempt = |token: &[u8], waiting: &[u8]| {
-                    let request = Request {
+                    let request = AttemptParameters {
                         key: b"lock",
                         token,
                         ttl_us: micros(LIMIT),

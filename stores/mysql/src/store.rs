@@ -15,12 +15,12 @@ use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
 use crate::clock::ServerClock;
-use crate::connection::Connection;
+use crate::connection::DatabaseConnection;
 use crate::error;
-use crate::fair::{self, Outcome};
+use crate::fair::{self, AttemptOutcome};
 use crate::shared;
-use crate::table::{Renewal, State, Table, micros};
-use crate::watch::Watch;
+use crate::table::{KeyRow, Renewal, Table, micros};
+use crate::watch::WatchedKeys;
 
 /// The largest number of commands in one round trip.
 const BATCH: usize = 1_000;
@@ -33,9 +33,9 @@ const SWEEP_EVERY: usize = 10_000;
 pub(crate) struct MySql {
     server: Opts,
     /// The connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
-    connection: Result<Connection, StoreError>,
+    connection: Result<DatabaseConnection, StoreError>,
     clock: ServerClock,
-    watch: Watch,
+    watch: WatchedKeys,
     /// How many calls remain until old rows are deleted again.
     until_sweep: usize,
 }
@@ -48,7 +48,7 @@ impl MySql {
             server,
             connection: Err(error::closed()),
             clock: ServerClock::new(),
-            watch: Watch::default(),
+            watch: WatchedKeys::default(),
             until_sweep: random as usize % SWEEP_EVERY,
         }
     }
@@ -73,7 +73,10 @@ impl MySql {
     ) -> Result<T, StoreError> {
         let until = Instant::now() + limit;
         let left = || until.saturating_duration_since(Instant::now());
-        let is_idle = self.connection.as_ref().is_ok_and(Connection::is_idle);
+        let is_idle = self
+            .connection
+            .as_ref()
+            .is_ok_and(DatabaseConnection::is_idle);
         let mut table = self.table(limit)?;
         if is_repeatable || !is_idle {
             let answer = query(&mut table);
@@ -180,8 +183,8 @@ impl MySql {
 
 /// Returns the connection, or why there is none. In that case, nothing was executed.
 fn open_connection(
-    connection: &mut Result<Connection, StoreError>,
-) -> Result<&mut Connection, StoreError> {
+    connection: &mut Result<DatabaseConnection, StoreError>,
+) -> Result<&mut DatabaseConnection, StoreError> {
     connection.as_mut().map_err(|error| StoreError {
         maybe_executed: false,
         ..error.clone()
@@ -191,7 +194,7 @@ fn open_connection(
 impl Engine for MySql {
     fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
         self.connection = Err(error::closed());
-        self.connection = Connection::open(&self.server, limit);
+        self.connection = DatabaseConnection::open(&self.server, limit);
         let prepared = self.table(limit)?.prepare();
         if let Err(error) = &prepared {
             self.connection = Err(error.clone());
@@ -394,7 +397,7 @@ fn take_turn(
     queue: QueueOptions,
 ) -> Result<Option<Reply<'static>>, StoreError> {
     let (token, waiting) = (command.tokens.token(attempt), command.tokens.waiter_token());
-    let request = fair::Request {
+    let request = fair::AttemptParameters {
         key: command.key,
         token: token.as_bytes(),
         ttl_us: micros(command.ttl),
@@ -412,17 +415,17 @@ fn take_turn(
         false => fair::acquire(table, &request)?,
     };
     Ok(match outcome {
-        Outcome {
+        AttemptOutcome {
             is_granted: true,
             state,
             ..
         } => Some(granted(&state, command.fence)),
-        Outcome {
+        AttemptOutcome {
             is_turn: true,
             state,
             ..
         } => fence_error(&state, command.fence),
-        Outcome { state, is_full, .. } => {
+        AttemptOutcome { state, is_full, .. } => {
             let found = key_state(state, |_| false);
             Some(match is_full {
                 true => Reply::QueueFull(found),
@@ -509,7 +512,7 @@ fn new_token(command: &Command<'_>) -> Bytes {
 }
 
 /// Returns the reply to an attempt to write `token`, depending on the state of the key. `None` if the key has become free.
-fn answer(state: State, token: &[u8], floor: Option<u64>) -> Option<Reply<'static>> {
+fn answer(state: KeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply<'static>> {
     if state.token.as_deref() == Some(token) {
         return Some(granted(&state, floor));
     }
@@ -519,7 +522,7 @@ fn answer(state: State, token: &[u8], floor: Option<u64>) -> Option<Reply<'stati
     }
 }
 
-fn granted(state: &State, floor: Option<u64>) -> Reply<'static> {
+fn granted(state: &KeyRow, floor: Option<u64>) -> Reply<'static> {
     Reply::Granted {
         fence: floor.map(|_| unsigned(state.fence)),
     }
@@ -529,7 +532,7 @@ fn granted(state: &State, floor: Option<u64>) -> Reply<'static> {
 const ENDLESS: i64 = i64::MAX;
 
 /// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-fn key_state(state: State, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
+fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
     let (is_held, is_shared) = (state.is_held(), state.is_shared());
     let remaining = remaining(&state);
     let token = state.token.filter(|token| is_held || is_own(token));
@@ -547,7 +550,7 @@ fn key_state(state: State, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> 
 }
 
 /// Describes the lock for a request that no longer holds a share of it.
-fn key_state_for_other(state: State) -> KeyState<'static> {
+fn key_state_for_other(state: KeyRow) -> KeyState<'static> {
     let is_shared = state.is_shared();
     let mut found = key_state(state, |_| false);
     if is_shared {
@@ -557,13 +560,13 @@ fn key_state_for_other(state: State) -> KeyState<'static> {
 }
 
 /// Returns how long the last token remains valid. `None` if it never expires, or if there is none.
-fn remaining(state: &State) -> Option<Duration> {
+fn remaining(state: &KeyRow) -> Option<Duration> {
     let left = unsigned(state.until_us.saturating_sub(state.now_us));
     (state.token.is_some() && state.until_us != ENDLESS).then(|| Duration::from_micros(left))
 }
 
 /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &State, floor: Option<u64>) -> Option<Reply<'static>> {
+fn fence_error(state: &KeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
     let counter = Some(unsigned(state.fence));
     fence::new_fence(unsigned(state.now_us), counter, floor?)
         .err()

@@ -18,7 +18,7 @@ use tenure_client::engine::{Bytes, StoreError};
 use tenure_core::names::ALL_HOLDERS;
 
 use crate::clock::ServerClock;
-use crate::connection::{BEGIN, Connection};
+use crate::connection::{BEGIN, DatabaseConnection};
 use crate::error;
 
 /// The statements that create the tables of this store. [`open`](crate::open) executes them if the tables are missing. If the user of your
@@ -56,7 +56,7 @@ select cast(@@global.read_only as char), (select count(*) from information_schem
 
 /// The state of a key, as its row describes it.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct KeyRow {
     /// The token, even if its lease has ended. `None` after a release. A shared lock has the token `*` here, and the tokens of its holders
     /// in another table.
     pub(crate) token: Option<Bytes>,
@@ -68,11 +68,11 @@ pub(crate) struct State {
     pub(crate) now_us: i64,
 }
 
-impl State {
+impl KeyRow {
     /// Reads the columns that [`columns`] selects, starting at the column `first`.
-    pub(crate) fn of(row: &mut Row, first: usize) -> State {
+    pub(crate) fn of(row: &mut Row, first: usize) -> KeyRow {
         let full = |bytes: &Bytes| !bytes.is_empty();
-        State {
+        KeyRow {
             token: bytes(row, first).filter(full),
             until_us: number(row, first + 1),
             fence: number(row, first + 2),
@@ -92,14 +92,14 @@ impl State {
     }
 }
 
-/// Returns the columns of a [`State`], for a row `l` of `tenure_locks`. `now` is a column or variable that contains the time.
+/// Returns the columns of a [`KeyRow`], for a row `l` of `tenure_locks`. `now` is a column or variable that contains the time.
 pub(crate) fn columns(now: &str) -> String {
     format!("l.token, l.until_us, l.fence, if(l.note_until_us > {now}, l.note, null), {now}")
 }
 
 /// A connection on which statements are executed, with a time limit for each.
 pub(crate) struct Table<'a> {
-    pub(crate) connection: &'a mut Connection,
+    pub(crate) connection: &'a mut DatabaseConnection,
     pub(crate) clock: &'a ServerClock,
     pub(crate) limit: Duration,
 }
@@ -125,7 +125,7 @@ impl Table<'_> {
         }
     }
 
-    pub(crate) fn read(&mut self, key: &[u8]) -> Result<State, StoreError> {
+    pub(crate) fn read(&mut self, key: &[u8]) -> Result<KeyRow, StoreError> {
         self.state(read(key))
     }
 
@@ -136,7 +136,7 @@ impl Table<'_> {
         token: &[u8],
         ttl: Duration,
         floor: Option<u64>,
-    ) -> Result<State, StoreError> {
+    ) -> Result<KeyRow, StoreError> {
         let (name, new, ttl) = (Hex(key), Hex(token), micros(ttl));
         // MySQL executes the assignments in order. The first one decides, and the others depend on its result.
         let insert = match floor.map(clamp) {
@@ -163,7 +163,7 @@ impl Table<'_> {
         [old, new]: [&[u8]; 2],
         ttl: Duration,
         floor: Option<u64>,
-    ) -> Result<State, StoreError> {
+    ) -> Result<KeyRow, StoreError> {
         let (name, old, new, ttl) = (Hex(key), Hex(old), Hex(new), micros(ttl));
         let (fence, mintable) = match floor.map(clamp) {
             None => Default::default(),
@@ -211,7 +211,7 @@ impl Table<'_> {
         key: &[u8],
         (tokens, holding_count): (&[Bytes], usize),
         keep: Option<(&[u8], Duration)>,
-    ) -> Result<State, StoreError> {
+    ) -> Result<KeyRow, StoreError> {
         let held = &tokens[..holding_count.min(tokens.len())];
         let set = match keep {
             Some((placeholder, rest)) if !held.is_empty() => {
@@ -260,14 +260,14 @@ impl Table<'_> {
         &mut self,
         keys: &[&[u8]],
         admits: &str,
-    ) -> Result<Vec<(Bytes, State, bool)>, StoreError> {
+    ) -> Result<Vec<(Bytes, KeyRow, bool)>, StoreError> {
         let (columns, keys) = (columns(NOW), list(keys.iter().copied()));
         let rows = self.query(format!(
             "select l.name, {admits}, {columns} from tenure_locks l where l.name in ({keys})"
         ))?;
         let read = |mut row| {
             let admits = number(&mut row, 1) != 0;
-            Some((bytes(&mut row, 0)?, State::of(&mut row, 2), admits))
+            Some((bytes(&mut row, 0)?, KeyRow::of(&mut row, 2), admits))
         };
         Ok(rows.into_iter().filter_map(read).collect())
     }
@@ -316,10 +316,10 @@ impl Table<'_> {
         self.query(sql).map(drop)
     }
 
-    /// Executes a message whose last row is a [`State`].
-    pub(crate) fn state(&mut self, sql: String) -> Result<State, StoreError> {
+    /// Executes a message whose last row is a [`KeyRow`].
+    pub(crate) fn state(&mut self, sql: String) -> Result<KeyRow, StoreError> {
         let mut rows = self.query(sql)?;
-        let state = rows.first_mut().map(|row| State::of(row, 0));
+        let state = rows.first_mut().map(|row| KeyRow::of(row, 0));
         let state = state.unwrap_or_default();
         self.clock.handle_reply(state.now_us);
         Ok(state)
@@ -329,10 +329,10 @@ impl Table<'_> {
     pub(crate) fn flags<const N: usize>(
         &mut self,
         sql: String,
-    ) -> Result<(State, [bool; N]), StoreError> {
+    ) -> Result<(KeyRow, [bool; N]), StoreError> {
         let mut rows = self.query(sql)?;
         let row = rows.first_mut().ok_or_else(error::closed)?;
-        let state = State::of(row, N);
+        let state = KeyRow::of(row, N);
         self.clock.handle_reply(state.now_us);
         Ok((state, array::from_fn(|at| number(row, at) != 0)))
     }
@@ -350,7 +350,7 @@ pub(crate) struct Renewal {
     pub(crate) ttl: Duration,
 }
 
-/// Returns the statement that reads a [`State`]. It returns a row even if the key has none.
+/// Returns the statement that reads a [`KeyRow`]. It returns a row even if the key has none.
 fn read(key: &[u8]) -> String {
     let (columns, name) = (columns("c.us"), Hex(key));
     format!("select {columns} from (select {NOW} us) c left join tenure_locks l on l.name = {name}")
@@ -418,7 +418,7 @@ mod tests {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
             let mut table = Table {
-                connection: &mut Connection::open(&url, LIMIT).unwrap(),
+                connection: &mut DatabaseConnection::open(&url, LIMIT).unwrap(),
                 clock: &ServerClock::new(),
                 limit: LIMIT,
             };

@@ -9,7 +9,7 @@ use tenure_core::config::Sharing;
 use tenure_core::store::{Action, AfterRelease, Tokens};
 
 use crate::shared;
-use crate::table::{State, list};
+use crate::table::{KeyRow, list};
 
 /// How much longer than its lease a key is checked, because the request may make its next attempt a little late.
 const EXTRA_TIME: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ const CHECK_ROOM_EVERY: Duration = Duration::from_millis(250);
 
 /// The keys to check.
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct WatchedKeys {
     keys: BTreeMap<Bytes, Watched>,
     checked_room_at: Option<Instant>,
 }
@@ -29,12 +29,12 @@ struct Watched {
     /// The token of the exclusive lock that this client holds.
     held: Option<Bytes>,
     /// The waiting requests of this client.
-    waiting: Vec<Waiting>,
+    waiting: Vec<WatchedWaiter>,
     /// When to stop checking the key. By then the request has made another attempt, or the lock was renewed.
     until: Instant,
 }
 
-struct Waiting {
+struct WatchedWaiter {
     /// The token that a fair lock gets when it is handed over to this request.
     token: Bytes,
     /// How many requests may share the lock with this one. `None` if the request is not in the queue.
@@ -52,7 +52,7 @@ impl Watched {
     }
 }
 
-impl Watch {
+impl WatchedKeys {
     /// Records from a reply what this client holds, and what it waits for.
     pub(crate) fn handle_reply(&mut self, command: &Command<'_>, reply: &Reply<'_>) {
         let tokens = &command.tokens;
@@ -117,9 +117,9 @@ impl Watch {
     }
 
     /// Compares the keys with their new states. Returns the keys of locks that were lost, or that can be acquired.
-    pub(crate) fn compare(&mut self, states: Vec<(Bytes, State, bool)>) -> Vec<Bytes> {
+    pub(crate) fn compare(&mut self, states: Vec<(Bytes, KeyRow, bool)>) -> Vec<Bytes> {
         let states = states.into_iter();
-        let states: BTreeMap<Bytes, (State, bool)> = states
+        let states: BTreeMap<Bytes, (KeyRow, bool)> = states
             .map(|(key, state, admits)| (key, (state, admits)))
             .collect();
         let mut changed = Vec::new();
@@ -131,7 +131,7 @@ impl Watch {
                 (None, None) => true,
                 (None, Some((state, admits))) => {
                     // The lock is shared now, so a request that is not in the queue must join it.
-                    let concerns = |waiting: &Waiting| {
+                    let concerns = |waiting: &WatchedWaiter| {
                         token == Some(&waiting.token)
                             || (state.is_shared() && waiting.queued.is_none())
                     };
@@ -161,7 +161,7 @@ impl Watch {
         let watched = self.watch(key, time);
         watched.leave(tokens);
         let token = tokens.waiter_token().as_bytes().into();
-        watched.waiting.push(Waiting { token, queued });
+        watched.waiting.push(WatchedWaiter { token, queued });
     }
 
     fn watch(&mut self, key: &[u8], time: Duration) -> &mut Watched {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use common::{Server, on_both};
 use tenure_blocking::{Attempt, Config, Error, Lock, Locks, open_with};
-use xtask::servers::ServerKind;
+use xtask::servers::ServerVersion;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -55,7 +55,7 @@ fn second_client_waits_until_the_first_releases_the_lock() {
 /// The store has its own tokio runtime, and must not block on it from a thread of the caller's runtime.
 #[tokio::test]
 async fn store_works_on_a_tokio_runtime() {
-    for kind in ServerKind::SQL {
+    for kind in ServerVersion::SQL {
         let server = Server::start(kind);
         let config = Config::from_url(&server.url()).unwrap();
         let locks = tenure_tokio::open_with(&config, tenure_mysql::open).unwrap();

@@ -10,23 +10,23 @@ use std::time::Duration;
 use common::Server;
 use processes::{Race, compete};
 use tenure_blocking::{Config, Locks, open_with};
-use xtask::servers::ServerKind;
+use xtask::servers::ServerVersion;
 
 #[test]
 fn mariadb() {
     if !compete(connect) {
-        race_for_one_and_many("mariadb", ServerKind::MariaDb);
+        race_for_one_and_many("mariadb", ServerVersion::MariaDb);
     }
 }
 
 #[test]
 fn mysql() {
     if !compete(connect) {
-        race_for_one_and_many("mysql", ServerKind::MySql);
+        race_for_one_and_many("mysql", ServerVersion::MySql);
     }
 }
 
-fn race_for_one_and_many(test: &'static str, kind: ServerKind) {
+fn race_for_one_and_many(test: &'static str, kind: ServerVersion) {
     let server = Server::start(kind);
     for mode in ["", "&mode=session"] {
         let urls = vec![server.url() + mode; 10];

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use common::{Server, on_both};
 use tenure_blocking::{Attempt, Cause, Locks};
-use xtask::servers::ServerKind;
+use xtask::servers::ServerVersion;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -79,7 +79,7 @@ fn session_lock_names_ignore_case_only_on_mysql() {
         let (ours, theirs) = (connect(server), connect(server));
         let held = ours.acquire("Ab").unwrap();
         let is_same = is_taken(&theirs, "aB");
-        assert_eq!(is_same, server.kind == ServerKind::MySql);
+        assert_eq!(is_same, server.kind == ServerVersion::MySql);
         assert_eq!(is_taken(&ours, "aB"), is_same);
         assert!(held.is_held() && is_taken(&theirs, "Ab"));
         held.release().unwrap();

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use common::Server;
 use tenure_blocking::{Config, Locks, open_with};
-use xtask::servers::ServerKind;
+use xtask::servers::ServerVersion;
 
 #[test]
 fn server_certificate_is_checked() {
@@ -16,7 +16,7 @@ fn server_certificate_is_checked() {
     let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     fs::write(path("certificate"), pair.cert.pem()).unwrap();
     fs::write(path("key"), pair.signing_key.serialize_pem()).unwrap();
-    for kind in ServerKind::SQL {
+    for kind in ServerVersion::SQL {
         println!("on {kind}");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();

@@ -9,19 +9,19 @@ use tenure_core::store::{Action, AfterRelease};
 
 use crate::shared;
 use crate::store::{Postgres, key_state, released, unsigned};
-use crate::table::{Acquired, Acquisition, Release, Renewal};
+use crate::table::{Acquired, Acquisition, Renewal, TokenToRelease};
 
 /// The replies, with their keys. A command without a reply must be executed alone.
-type Replies = Result<Vec<(Bytes, Reply<'static>)>, StoreError>;
+type KeyedReplies = Result<Vec<(Bytes, Reply<'static>)>, StoreError>;
 
 /// Which commands a statement can execute together, and the function that does it.
-type Kind = (
+type BatchKind = (
     fn(&Command<'_>) -> bool,
-    fn(&Postgres, &[&Command<'_>], Duration) -> Replies,
+    fn(&Postgres, &[&Command<'_>], Duration) -> KeyedReplies,
 );
 
 /// Renewals come first, because they are the most urgent.
-const KINDS: [Kind; 4] = [
+const KINDS: [BatchKind; 4] = [
     (is_renewal, Postgres::renew),
     (is_shared_renewal, Postgres::renew_shared),
     (is_release, Postgres::release),
@@ -73,7 +73,7 @@ impl Postgres {
     }
 
     /// Acquires locks that are not fair. Omits keys that other clients have changed at the same time.
-    pub(crate) fn acquire(&self, commands: &[&Command<'_>], limit: Duration) -> Replies {
+    pub(crate) fn acquire(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
         let awaited = &self.listener.awaited;
         let wanted = commands.iter().map(|command| {
             awaited.add(command.key, None);
@@ -117,7 +117,7 @@ impl Postgres {
     }
 
     /// Releases locks that are not fair. Omits keys that have none of the tokens.
-    pub(crate) fn release(&self, commands: &[&Command<'_>], limit: Duration) -> Replies {
+    pub(crate) fn release(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
         let mut releases = Vec::with_capacity(commands.len());
         for command in commands {
             if let Action::Release {
@@ -130,12 +130,14 @@ impl Postgres {
                     AfterRelease::KeepTaken(rest) => rest,
                     _ => Duration::ZERO,
                 };
-                releases.extend(attempts.iter().enumerate().map(|(place, attempt)| Release {
-                    key: command.key.to_vec(),
-                    token: command.tokens.token(*attempt).as_bytes().to_vec(),
-                    is_hold: place < holding_count,
-                    placeholder: command.tokens.placeholder().as_bytes().to_vec(),
-                    rest,
+                releases.extend(attempts.iter().enumerate().map(|(place, attempt)| {
+                    TokenToRelease {
+                        key: command.key.to_vec(),
+                        token: command.tokens.token(*attempt).as_bytes().to_vec(),
+                        is_hold: place < holding_count,
+                        placeholder: command.tokens.placeholder().as_bytes().to_vec(),
+                        rest,
+                    }
                 }));
             }
         }
@@ -145,7 +147,7 @@ impl Postgres {
     }
 
     /// Renews locks. Omits keys that have another token, or whose row is locked by another transaction.
-    fn renew(&self, commands: &[&Command<'_>], limit: Duration) -> Replies {
+    fn renew(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
         let renewals = commands.iter().map(|command| Renewal {
             key: command.key.to_vec(),
             token: new_token(command),
@@ -157,7 +159,7 @@ impl Postgres {
     }
 
     /// Renews shared locks, and replaces their tokens if necessary. Omits keys that no longer have the token.
-    pub(crate) fn renew_shared(&self, commands: &[&Command<'_>], limit: Duration) -> Replies {
+    pub(crate) fn renew_shared(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
         let connection = self.table(limit)?.connection;
         let renewed = shared::renew(connection, limit, commands)?;
         Ok(renewed.into_iter().map(granted).collect())

@@ -31,7 +31,7 @@ const TRIES: u32 = 20;
 pub(crate) type Param = (Box<dyn ToSql + Sync + Send>, Type);
 
 /// A connection to the server, which is one session there.
-pub(crate) struct Connection {
+pub(crate) struct DatabaseConnection {
     runtime: OwnRuntime,
     client: Arc<Client>,
     notifications: Receiver<Result<Bytes, StoreError>>,
@@ -53,13 +53,13 @@ pub(crate) struct Listener {
     pub(crate) change_notifier: ChangeNotifier,
 }
 
-impl Connection {
+impl DatabaseConnection {
     /// Connects within `limit`.
     pub(crate) fn open(
         address: &Address,
         listener: Listener,
         limit: Duration,
-    ) -> Result<Connection, StoreError> {
+    ) -> Result<DatabaseConnection, StoreError> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("tenure-postgres")
@@ -82,7 +82,7 @@ impl Connection {
             _ => runtime.run(limit, connect(server, NoTls, listener))?,
         };
         let (client, process) = connected.map_err(|error| error::of(&error))?;
-        Ok(Connection {
+        Ok(DatabaseConnection {
             runtime,
             client: Arc::new(client),
             notifications,

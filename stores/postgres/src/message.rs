@@ -8,11 +8,11 @@ use std::time::Duration;
 use tenure_client::engine::{Bytes, StoreError};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
-use crate::connection::Connection;
+use crate::connection::DatabaseConnection;
 use crate::table::lock_timeout_ms;
 
 /// A placeholder in capitals, its SQL type, and the value that replaces it.
-pub(crate) type Value = (&'static str, &'static str, String);
+pub(crate) type Parameter = (&'static str, &'static str, String);
 
 /// Locks the row of `KEY`. Creates the row if it is missing.
 pub(crate) const LOCK: &str = "insert into tenure_locks as l (key) values (KEY) on conflict (key) do update set key = excluded.key where false";
@@ -20,10 +20,10 @@ pub(crate) const LOCK: &str = "insert into tenure_locks as l (key) values (KEY) 
 /// Executes statements, and returns all rows. Each statement uses some of the values. If the server can keep a statement under a name, it
 /// plans the statement only once.
 pub(crate) fn execute(
-    connection: &Connection,
+    connection: &DatabaseConnection,
     limit: Duration,
     statements: &[&'static str],
-    values: &[Value],
+    values: &[Parameter],
 ) -> Result<Vec<SimpleQueryRow>, StoreError> {
     let lock_timeout = lock_timeout_ms(limit);
     let mut sql = format!(
@@ -83,11 +83,14 @@ fn fill(sql: &str, values: &[(&str, &str)]) -> String {
     filled
 }
 
-pub(crate) fn bytes(word: &'static str, value: Option<&[u8]>) -> Value {
+pub(crate) fn bytes(word: &'static str, value: Option<&[u8]>) -> Parameter {
     (word, "bytea", literal(value))
 }
 
-pub(crate) fn list<T: AsRef<[u8]>>(word: &'static str, values: impl Iterator<Item = T>) -> Value {
+pub(crate) fn list<T: AsRef<[u8]>>(
+    word: &'static str,
+    values: impl Iterator<Item = T>,
+) -> Parameter {
     let values = values.map(|value| literal(Some(value.as_ref())));
     let values: Vec<String> = values.collect();
     (
@@ -97,12 +100,12 @@ pub(crate) fn list<T: AsRef<[u8]>>(word: &'static str, values: impl Iterator<Ite
     )
 }
 
-pub(crate) fn number(word: &'static str, value: Option<impl ToString>) -> Value {
+pub(crate) fn number(word: &'static str, value: Option<impl ToString>) -> Parameter {
     let value = value.map_or_else(|| "null".to_owned(), |value| value.to_string());
     (word, "bigint", format!("{value}::bigint"))
 }
 
-pub(crate) fn numbers(word: &'static str, values: impl Iterator<Item = i64>) -> Value {
+pub(crate) fn numbers(word: &'static str, values: impl Iterator<Item = i64>) -> Parameter {
     let values: Vec<String> = values.map(|value| value.to_string()).collect();
     (
         word,

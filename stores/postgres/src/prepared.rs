@@ -13,13 +13,13 @@ use tokio_postgres::{Client, Statement};
 /// The statements that the server has prepared, by their text.
 #[derive(Default)]
 pub(crate) struct Prepared {
-    statements: Mutex<HashMap<&'static str, Progress>>,
+    statements: Mutex<HashMap<&'static str, Preparation>>,
     /// The names of prepared statements that are used in messages.
     names: Mutex<HashMap<&'static str, String>>,
     count: AtomicU32,
 }
 
-enum Progress {
+enum Preparation {
     UsedOnce,
     Asked,
     Ready(Statement),
@@ -36,19 +36,19 @@ impl Prepared {
     ) -> Option<Statement> {
         let mut statements = lock(&self.statements);
         match statements.get(sql) {
-            None => drop(statements.insert(sql, Progress::UsedOnce)),
-            Some(Progress::UsedOnce) => {
-                statements.insert(sql, Progress::Asked);
+            None => drop(statements.insert(sql, Preparation::UsedOnce)),
+            Some(Preparation::UsedOnce) => {
+                statements.insert(sql, Preparation::Asked);
                 let (kept, client) = (Arc::clone(self), Arc::clone(client));
                 let types: Vec<Type> = types.collect();
                 runtime.spawn(async move {
                     if let Ok(statement) = client.prepare_typed(sql, &types).await {
-                        lock(&kept.statements).insert(sql, Progress::Ready(statement));
+                        lock(&kept.statements).insert(sql, Preparation::Ready(statement));
                     }
                 });
             }
-            Some(Progress::Asked) => {}
-            Some(Progress::Ready(statement)) => return Some(statement.clone()),
+            Some(Preparation::Asked) => {}
+            Some(Preparation::Ready(statement)) => return Some(statement.clone()),
         }
         None
     }

@@ -12,7 +12,7 @@ use tenure_core::time::Tick;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::connection::{Connection, Listener, Param};
+use crate::connection::{DatabaseConnection, Listener, Param};
 use crate::error;
 use crate::url::Address;
 
@@ -67,7 +67,7 @@ pub fn lock_id(name: impl AsRef<[u8]>) -> i64 {
 pub(crate) struct LockSession {
     address: Address,
     /// The connection, or the reason why there is none.
-    connection: Result<Connection, StoreError>,
+    connection: Result<DatabaseConnection, StoreError>,
     idle_limit: Option<Duration>,
     change_notifier: ChangeNotifier,
     clock: Clock,
@@ -119,7 +119,7 @@ impl Session for LockSession {
             awaited: Arc::default(),
             change_notifier: self.change_notifier.clone(),
         };
-        let mut connection = Connection::open(&self.address, listener, limit)?;
+        let mut connection = DatabaseConnection::open(&self.address, listener, limit)?;
         let left = until.saturating_duration_since(Instant::now());
         let rows = connection.query(left, GREETING, Vec::new())?;
         let greeting = rows.first().ok_or_else(error::closed)?;
@@ -145,7 +145,10 @@ impl Session for LockSession {
     }
 
     fn has_ended(&self) -> bool {
-        !self.connection.as_ref().is_ok_and(Connection::is_open)
+        !self
+            .connection
+            .as_ref()
+            .is_ok_and(DatabaseConnection::is_open)
     }
 
     fn name(&self, key: &[u8]) -> i64 {

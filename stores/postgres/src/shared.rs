@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tenure_client::engine::{Action, Bytes, Command, StoreError};
 
-use crate::connection::Connection;
+use crate::connection::DatabaseConnection;
 use crate::message::{LOCK, bytes, execute, hex, list, numbers};
 use crate::table::{is_shared, micros, now};
 
@@ -177,7 +177,7 @@ const REMOVE: &str = concat!(
 /// Renews shared locks, and replaces their tokens if necessary. Returns the keys of those that are still held. Each command must have a
 /// different key.
 pub(crate) fn renew(
-    connection: &Connection,
+    connection: &DatabaseConnection,
     limit: Duration,
     commands: &[&Command<'_>],
 ) -> Result<Vec<Bytes>, StoreError> {
@@ -201,7 +201,7 @@ pub(crate) fn renew(
 
 /// Releases a key by force, for all holders or only for the one with the token `only_token`. Returns one of the removed tokens.
 pub(crate) fn remove(
-    connection: &Connection,
+    connection: &DatabaseConnection,
     limit: Duration,
     key: &[u8],
     by: &str,

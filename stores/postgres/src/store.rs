@@ -15,11 +15,11 @@ use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions
 
 use crate::batch;
 use crate::clock::ServerClock;
-use crate::connection::{Connection, Listener};
+use crate::connection::{DatabaseConnection, Listener};
 use crate::error;
-use crate::fair::{self, Outcome};
+use crate::fair::{self, AttemptOutcome};
 use crate::shared;
-use crate::table::{State, Table};
+use crate::table::{KeyRow, Table};
 use crate::url::Address;
 
 /// The largest number of commands in one round trip.
@@ -37,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Postgres {
     address: Address,
     /// The connection, or the reason why there is none.
-    connection: Result<Connection, StoreError>,
+    connection: Result<DatabaseConnection, StoreError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
     is_pooled: bool,
     pub(crate) listener: Listener,
@@ -78,9 +78,9 @@ impl Postgres {
     }
 
     /// Connects, creates the tables if they are missing, and subscribes to notifications.
-    fn connect(&mut self, limit: Duration) -> Result<Connection, StoreError> {
+    fn connect(&mut self, limit: Duration) -> Result<DatabaseConnection, StoreError> {
         let until = Instant::now() + limit;
-        let mut connection = Connection::open(&self.address, self.listener.clone(), limit)?;
+        let mut connection = DatabaseConnection::open(&self.address, self.listener.clone(), limit)?;
         let table = Table {
             connection: &connection,
             clock: &self.clock,
@@ -260,15 +260,15 @@ impl Postgres {
         awaited.add(command.key, Some(waiting.as_bytes()));
         Ok(
             match fair::acquire(table.connection, limit, command, attempt, queue)? {
-                Outcome::Granted { fence } => {
+                AttemptOutcome::Granted { fence } => {
                     awaited.remove(command.key, Some(waiting.as_bytes()));
                     Some(Reply::Granted {
                         fence: command.fence.map(|_| unsigned(fence)),
                     })
                 }
-                Outcome::NoFence(state) => fence_error(&state, command.fence),
-                Outcome::Refused { .. } if self.subscribe_to_releases(limit)? => None,
-                Outcome::Refused { state, is_full } => {
+                AttemptOutcome::NoFence(state) => fence_error(&state, command.fence),
+                AttemptOutcome::Refused { .. } if self.subscribe_to_releases(limit)? => None,
+                AttemptOutcome::Refused { state, is_full } => {
                     let found = key_state(state, |_| false);
                     Some(match is_full {
                         true => Reply::QueueFull(found),
@@ -322,7 +322,7 @@ impl Engine for Postgres {
 
     fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
         let states = self.table(DEFAULT_REPLY_TIMEOUT)?.inspect(keys)?;
-        let info = |(state, tokens): (State, Vec<Bytes>)| KeyInfo {
+        let info = |(state, tokens): (KeyRow, Vec<Bytes>)| KeyInfo {
             remaining: state.remaining().filter(|_| !tokens.is_empty()),
             fence: (state.fence > 0).then(|| unsigned(state.fence)),
             tokens,
@@ -396,7 +396,7 @@ pub(crate) fn released(was_held: bool, note: Option<Bytes>) -> Reply<'static> {
 }
 
 /// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-pub(crate) fn key_state(state: State, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
+pub(crate) fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
     let is_held = state.until_us > state.now_us;
     let (is_shared, remaining) = (state.is_shared(), state.remaining());
     let token = state.token.filter(|token| is_held || is_own(token));
@@ -412,7 +412,7 @@ pub(crate) fn key_state(state: State, is_own: impl Fn(&[u8]) -> bool) -> KeyStat
 }
 
 /// Describes the lock for a request whose token it does not have. If the request shares the lock, the other holders do not matter.
-fn key_state_for_other(mut state: State, command: &Command<'_>) -> KeyState<'static> {
+fn key_state_for_other(mut state: KeyRow, command: &Command<'_>) -> KeyState<'static> {
     if state.is_shared() && command.sharing.is_shared() {
         state.token = None;
     }
@@ -420,7 +420,7 @@ fn key_state_for_other(mut state: State, command: &Command<'_>) -> KeyState<'sta
 }
 
 /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &State, floor: Option<u64>) -> Option<Reply<'static>> {
+fn fence_error(state: &KeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
     let counter = Some(unsigned(state.fence));
     fence::new_fence(unsigned(state.now_us), counter, floor?)
         .err()

@@ -14,7 +14,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::clock::ServerClock;
-use crate::connection::{Connection, Param};
+use crate::connection::{DatabaseConnection, Param};
 use crate::error;
 
 /// The statements that create the tables. Execute them if Tenure may not create tables in your database.
@@ -75,7 +75,7 @@ macro_rules! day {
     };
 }
 
-/// The columns of a row that `State` reads.
+/// The columns of a row that `KeyRow` reads.
 macro_rules! state {
     ($row:literal) => {
         concat!(
@@ -235,7 +235,7 @@ const SWEEP: &str = concat!(
 
 /// The state of a key, as its row describes it.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct KeyRow {
     /// The token, even if its lease has ended.
     pub(crate) token: Option<Bytes>,
     pub(crate) until_us: i64,
@@ -246,12 +246,12 @@ pub(crate) struct State {
     pub(crate) now_us: i64,
 }
 
-impl State {
+impl KeyRow {
     /// Reads the columns, starting at the column `first`.
-    fn of(row: &Row, first: usize) -> State {
+    fn of(row: &Row, first: usize) -> KeyRow {
         let number = |column| row.get::<_, Option<i64>>(first + column).unwrap_or(0);
         let bytes = |column| row.get::<_, Option<&[u8]>>(first + column).map(Bytes::from);
-        State {
+        KeyRow {
             token: bytes(0),
             until_us: number(1),
             fence: number(2),
@@ -287,12 +287,12 @@ pub(crate) enum Acquired {
         fence: i64,
     },
     /// Another client holds the lock.
-    Refused(State),
+    Refused(KeyRow),
 }
 
 /// A connection on which statements are executed, with a time limit for each.
 pub(crate) struct Table<'a> {
-    pub(crate) connection: &'a Connection,
+    pub(crate) connection: &'a DatabaseConnection,
     pub(crate) clock: &'a ServerClock,
     pub(crate) limit: Duration,
 }
@@ -354,7 +354,7 @@ impl Table<'_> {
     }
 
     /// Returns the state of a key. If the lock is shared, also checks whether `own` is one of the holders.
-    pub(crate) fn read(&self, key: &[u8], own: Option<&[u8]>) -> Result<State, StoreError> {
+    pub(crate) fn read(&self, key: &[u8], own: Option<&[u8]>) -> Result<KeyRow, StoreError> {
         let own: Param = (Box::new(own.map(<[u8]>::to_vec)), Type::BYTEA);
         let rows = self.query(READ, vec![bytes(key), own])?;
         Ok(rows
@@ -427,7 +427,7 @@ impl Table<'_> {
     /// forced release.
     pub(crate) fn release(
         &self,
-        releases: &[Release],
+        releases: &[TokenToRelease],
     ) -> Result<Vec<(Bytes, bool, Option<Bytes>)>, StoreError> {
         let params = vec![
             column(releases, Type::BYTEA_ARRAY, |one| one.key.clone()),
@@ -447,13 +447,13 @@ impl Table<'_> {
     }
 
     /// Returns the state of each of these keys, and the tokens of all its holders.
-    pub(crate) fn inspect(&self, keys: &[Bytes]) -> Result<Vec<(State, Vec<Bytes>)>, StoreError> {
+    pub(crate) fn inspect(&self, keys: &[Bytes]) -> Result<Vec<(KeyRow, Vec<Bytes>)>, StoreError> {
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         let rows = self.query(INSPECT, vec![(Box::new(keys), Type::BYTEA_ARRAY)])?;
         let found = rows.iter().map(|row| {
             let tokens: Vec<&[u8]> = row.get(5);
             let tokens = tokens.into_iter().map(Bytes::from);
-            (State::of(row, 0), tokens.collect())
+            (KeyRow::of(row, 0), tokens.collect())
         });
         Ok(found.collect())
     }
@@ -494,8 +494,8 @@ impl Table<'_> {
         self.connection.start(SWEEP);
     }
 
-    fn state(&self, row: &Row, first: usize) -> State {
-        let state = State::of(row, first);
+    fn state(&self, row: &Row, first: usize) -> KeyRow {
+        let state = KeyRow::of(row, first);
         self.clock.handle_reply(state.now_us);
         state
     }
@@ -532,7 +532,7 @@ pub(crate) struct Renewal {
 }
 
 /// One of the tokens that a key may have when it is released.
-pub(crate) struct Release {
+pub(crate) struct TokenToRelease {
     pub(crate) key: Vec<u8>,
     pub(crate) token: Vec<u8>,
     /// Whether the token belongs to a holder, and not to an unanswered attempt.

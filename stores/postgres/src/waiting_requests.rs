@@ -24,11 +24,11 @@ const FORGET_AFTER: Duration = Duration::from_secs(30);
 
 /// The waiting requests for each key.
 #[derive(Default)]
-pub(crate) struct Awaited(Mutex<HashMap<Bytes, Requests>>);
+pub(crate) struct Awaited(Mutex<HashMap<Bytes, LastAttempts>>);
 
 /// The time of each request's last attempt. The key is the token under which the request may get the lock, or `None` for requests that are
 /// not in the queue.
-type Requests = HashMap<Option<Bytes>, Instant>;
+type LastAttempts = HashMap<Option<Bytes>, Instant>;
 
 impl Awaited {
     /// Records that an attempt is about to be made. This must happen before, because the attempt may be refused and the key may become free
@@ -90,7 +90,7 @@ impl Awaited {
         is_for_us.then_some(key)
     }
 
-    fn keys(&self) -> MutexGuard<'_, HashMap<Bytes, Requests>> {
+    fn keys(&self) -> MutexGuard<'_, HashMap<Bytes, LastAttempts>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

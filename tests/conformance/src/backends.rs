@@ -10,7 +10,7 @@ use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error};
 use tenure_sim::{Client as SimClient, ServerHandle, ServerMode, World};
 use tenure_tests::faults::{Busy, ServerFault};
-use tenure_tests::{Client, Cut, Failure, Proxy, Server, ServerKind, Side};
+use tenure_tests::{Client, Cut, Failure, Proxy, Server, ServerVersion, Side};
 
 use crate::backend::{Backend, Connected, Key, Link, NetworkFault, Refusal, ServerEvent};
 use crate::runtime::TestRuntime;
@@ -33,7 +33,7 @@ impl RealServer {
     ///
     /// # Errors
     /// If the server does not start.
-    pub fn start(kind: ServerKind) -> Result<Self, Failure> {
+    pub fn start(kind: ServerVersion) -> Result<Self, Failure> {
         let server = Server::start_with_data(kind, &[])?;
         let client = server.client()?;
         Ok(Self(Arc::new(Mutex::new(State {

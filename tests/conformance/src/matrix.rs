@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tenure_sim::ServerModel;
-use tenure_tests::ServerKind;
+use tenure_tests::ServerVersion;
 
 use crate::backend::Backend;
 use crate::backends::{Database, InDatabase, InFile, Memory, RealServer};
@@ -15,7 +15,7 @@ use crate::{Need, Outcome, Scenario, runtimes};
 #[derive(Clone, Copy, Debug)]
 pub enum Combination {
     /// On a real server.
-    Server(RuntimeKind, ServerKind),
+    Server(RuntimeKind, ServerVersion),
     /// In memory.
     Memory(RuntimeKind),
     /// In a file, by SQLite.
@@ -27,10 +27,10 @@ pub enum Combination {
 }
 
 /// The newest Redis, the newest Valkey, and the oldest tested Redis.
-const SERVERS: [ServerKind; 3] = [
-    ServerKind::Redis86,
-    ServerKind::Valkey91,
-    ServerKind::Redis70,
+const SERVERS: [ServerVersion; 3] = [
+    ServerVersion::Redis86,
+    ServerVersion::Valkey91,
+    ServerVersion::Redis70,
 ];
 const SERVER_MODELS: [ServerModel; 3] = [
     ServerModel::Redis8,
@@ -49,7 +49,7 @@ pub fn all() -> Vec<Combination> {
         combinations.extend(SERVERS.map(|server| Combination::Server(runtime, server)));
         if runtime.name == runtimes::REAL[0].name {
             // One runtime is enough for this version, because it differs only in the commands that it supports.
-            combinations.push(Combination::Server(runtime, ServerKind::Valkey81));
+            combinations.push(Combination::Server(runtime, ServerVersion::Valkey81));
         }
         combinations.push(Combination::Memory(runtime));
         combinations.push(Combination::File(runtime));
@@ -109,7 +109,7 @@ impl Combination {
     #[must_use]
     pub fn is_selected(&self) -> bool {
         match self {
-            Combination::Server(_, kind) => ServerKind::selected().contains(kind),
+            Combination::Server(_, kind) => ServerVersion::selected().contains(kind),
             Combination::Memory(_)
             | Combination::File(_)
             | Combination::Database(..)

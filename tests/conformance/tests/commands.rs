@@ -11,7 +11,7 @@ use tenure_conformance::Failure;
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::commands::{Quirks, TestedStore, compare, redis};
 use tenure_core::connection::{self, ServerInfo};
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 /// The default seeds. Each one gives a sequence of 60 steps.
 const SEEDS: Range<u64> = 0..60;
@@ -40,11 +40,11 @@ fn sqlite_replies_match_the_reference() {
 
 #[test]
 fn redis_and_valkey_replies_match_the_reference() {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[]).unwrap();
         let mut info = ServerInfo::default();
         info.server_kind = match kind {
-            ServerKind::Redis70 | ServerKind::Redis86 => connection::ServerKind::Redis,
+            ServerVersion::Redis70 | ServerVersion::Redis86 => connection::ServerKind::Redis,
             _ => connection::ServerKind::Valkey,
         };
         let mut version = server

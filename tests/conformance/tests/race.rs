@@ -16,7 +16,7 @@ use tenure_blocking::{Config, Locks, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::{Failure, Outcome, open};
 use tenure_core::rng::Rng;
-use tenure_tests::{Server, ServerKind};
+use tenure_tests::{Server, ServerVersion};
 
 const CONTENDERS: u64 = 8;
 const RACE_TIME: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ fn main() -> ExitCode {
             folder.path().join("locks.db").display()
         ))
     }));
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         trials.push(trial(&kind.to_string(), move || {
             race(&Server::start(kind, &[])?.url())
         }));

@@ -16,7 +16,7 @@ use tenure_conformance::runtime::TestRuntime;
 use tenure_conformance::test_client::ClientApi;
 use tenure_conformance::{Boxed, Failure, Guard, Outcome, runtimes};
 use tenure_tests::server::free_port;
-use tenure_tests::{Client, Server, ServerKind};
+use tenure_tests::{Client, Server, ServerVersion};
 
 /// The first argument of a child process.
 const RUN_ON: &str = "run-on";
@@ -64,8 +64,8 @@ fn main() -> ExitCode {
 fn run_on(runtime: &str) -> Outcome {
     let runtime = runtimes::REAL.iter().find(|kind| kind.name == runtime);
     let runtime = runtime.ok_or("there is no such runtime")?;
-    let kinds = ServerKind::selected();
-    let newest = kinds.iter().find(|kind| **kind == ServerKind::Redis86);
+    let kinds = ServerVersion::selected();
+    let newest = kinds.iter().find(|kind| **kind == ServerVersion::Redis86);
     let server = Server::start(*newest.or(kinds.first()).ok_or("no server")?, &[])?;
     let (config, server_client) = (Config::from_url(&server.url())?, server.client()?);
     let unreachable = format!("redis://127.0.0.1:{}/", free_port()?);

@@ -3,9 +3,9 @@
 use core::time::Duration;
 
 use tenure_core::config::{LeaseConfig, Wait};
-use tenure_core::leases::{EventKind, Options, Request};
-use tenure_core::redis::{ConnectionEvent, RedisClient, RedisConfig, Output};
+use tenure_core::leases::{EventKind, LeaseRequest, Options};
 use tenure_core::names::Names;
+use tenure_core::redis::{ConnectionEvent, Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
 /// Greeted, acquired, released. `Err` has the step.
@@ -19,7 +19,7 @@ pub(crate) fn life() -> Result<(), u8> {
     let timing = LeaseConfig::new(Duration::from_secs(30))
         .build()
         .map_err(|_| 2)?;
-    let request = Request {
+    let request = LeaseRequest {
         name: b"a",
         timing,
         wait: Wait::Forever,

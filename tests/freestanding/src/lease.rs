@@ -3,7 +3,7 @@
 use core::time::Duration;
 
 use tenure_core::config::{LeaseConfig, Wait};
-use tenure_core::lease::{LeaseEvent, Lease, OpKind, Outcome, State};
+use tenure_core::lease::{Lease, LeaseEvent, OpKind, Outcome, State};
 use tenure_core::resp::{Limits, Scanner, Value, encode, read};
 use tenure_core::time::Tick;
 

@@ -27,7 +27,7 @@ use std::time::Duration;
 use crate::machine::{Client, ServerHandle};
 use crate::tap::TapEvent;
 use crate::world::World;
-use holds::Hold;
+use holds::GrantedLock;
 pub(crate) use ledger::Ledger;
 pub use request::{CheckedRequest, Guard, HoldMarker};
 use tenure_client::{Event, NoNotifications, Observer, Wait};
@@ -149,13 +149,13 @@ impl RequestSpec {
 pub struct Checker {
     world: World,
     server: ServerHandle,
-    shared: Arc<Mutex<State>>,
+    shared: Arc<Mutex<CheckerState>>,
 }
 
-struct State {
+struct CheckerState {
     ledger: Ledger,
     clients: BTreeMap<usize, Client>,
-    holds: Vec<Hold>,
+    holds: Vec<GrantedLock>,
     /// The counts of requests and held locks, by client and name.
     event_counts: BTreeMap<(usize, Vec<u8>), EventCounts>,
     /// Set by [`Checker::check_outages`].
@@ -186,7 +186,7 @@ impl Checker {
     /// Creates a checker for everything that `server` and its clients do from now on.
     pub fn new(world: &World, server: &ServerHandle, assumed: Assumptions) -> Checker {
         world.tap();
-        let state = State {
+        let state = CheckerState {
             ledger: Ledger::new(assumed, server.drift_ppm()),
             clients: BTreeMap::new(),
             holds: Vec::new(),
@@ -385,7 +385,7 @@ impl Checker {
         state.tap_events = tap_events;
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, CheckerState> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,7 +6,7 @@ use tenure_core::time::Tick;
 
 /// The clock of one machine, derived from true time.
 #[derive(Clone, Debug)]
-pub(crate) struct Clock {
+pub(crate) struct MachineClock {
     /// True time and local time of the last change, in microseconds.
     anchor: (u64, u64),
     /// How many parts per million the clock runs fast. Negative if it runs slow.
@@ -15,10 +15,10 @@ pub(crate) struct Clock {
     stopped: Option<u64>,
 }
 
-impl Clock {
+impl MachineClock {
     /// Creates a clock that shows `local` at true time `now`.
-    pub(crate) fn new(now: Tick, local: Duration, drift_ppm: i64) -> Clock {
-        Clock {
+    pub(crate) fn new(now: Tick, local: Duration, drift_ppm: i64) -> MachineClock {
+        MachineClock {
             anchor: (now.as_micros(), local.as_micros() as u64),
             drift_ppm,
             stopped: None,
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn clock_can_drift_step_and_stop() {
         let at = |micros| Tick::from_micros(micros);
-        let mut clock = Clock::new(at(100), Duration::from_micros(5), 100_000);
+        let mut clock = MachineClock::new(at(100), Duration::from_micros(5), 100_000);
         assert_eq!(clock.read(at(100)), 5);
         assert_eq!(clock.read(at(1_100)), 1_105);
         assert!(clock.read(clock.when(at(100), 1_105)) >= 1_105);

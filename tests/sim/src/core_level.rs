@@ -13,21 +13,21 @@ use std::time::Duration;
 
 use tenure_core::config::{DEFAULT_WAITER_LEASE, Sharing, Wait};
 use tenure_core::lease::Cause;
-use tenure_core::leases::{EventKind, LeaseId, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use tenure_core::names::{Names, Token};
 use tenure_core::redis::Output;
 use tenure_core::rng::Rng;
 use tenure_core::time::Tick;
 
 use crate::checker::{Assumption, Assumptions, Ledger, RequestSpec, secret};
-use crate::clock::Clock;
+use crate::clock::MachineClock;
 use crate::encode::{encode, encode_push};
 use crate::history::{Fault, MIN_EVENTS, Report, sharing, waiter_lease};
 use crate::keys::ServerModel;
 use crate::server::Server;
 use crate::tap::CommandStream;
 use crate::tracking::Push;
-use machine::Machine;
+use machine::ReplayableClient;
 
 pub use faults::FAULTS;
 
@@ -66,14 +66,14 @@ struct History {
 struct Node {
     /// The client ID in the ledger. Clones of a process have the same ID.
     client: usize,
-    machine: Machine,
-    clock: Clock,
-    connection: Option<Connection>,
+    machine: ReplayableClient,
+    clock: MachineClock,
+    connection: Option<CoreConnection>,
     is_connecting: bool,
     leases: BTreeMap<u64, ActiveLease>,
 }
 
-struct Connection {
+struct CoreConnection {
     number: usize,
     /// The commands that the node has sent.
     up: CommandStream,
@@ -86,11 +86,11 @@ struct ActiveLease {
     id: LeaseId,
     /// The request ID in the ledger.
     request: u64,
-    phase: Phase,
+    phase: RequestPhase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum RequestPhase {
     Requested,
     Held,
     Releasing,
@@ -116,8 +116,8 @@ pub fn run(seed: u64, record: bool) -> Report {
         let drift = (rng.next_u64() % (2 * max as u64 + 1)) as i64 - max;
         Node {
             client,
-            machine: Machine::new(names, rng.next_u64(), !assumed.has(Assumption::A5)),
-            clock: Clock::new(start, Duration::ZERO, drift),
+            machine: ReplayableClient::new(names, rng.next_u64(), !assumed.has(Assumption::A5)),
+            clock: MachineClock::new(start, Duration::ZERO, drift),
             connection: None,
             is_connecting: false,
             leases: BTreeMap::new(),
@@ -126,7 +126,7 @@ pub fn run(seed: u64, record: bool) -> Report {
     let mut history = History {
         nodes: nodes.collect(),
         now: start,
-        server: Server::new(server_model, Clock::new(start, epoch, 0)),
+        server: Server::new(server_model, MachineClock::new(start, epoch, 0)),
         late_commands: Vec::new(),
         cloned_tokens: BTreeSet::new(),
         ledger: Ledger::new(assumed, 0),
@@ -221,7 +221,7 @@ impl History {
             if is_healed || self.below(5) > 0 {
                 self.connections += 1;
                 let this = &mut self.nodes[node];
-                this.connection = Some(Connection {
+                this.connection = Some(CoreConnection {
                     number: self.connections,
                     up: CommandStream::default(),
                     down: VecDeque::new(),
@@ -332,8 +332,8 @@ impl History {
         };
         let (request, phase) = (active.request, active.phase);
         let is_expected = match (kind, phase) {
-            (EventKind::Acquired { fence, .. }, Phase::Requested) => {
-                active.phase = Phase::Held;
+            (EventKind::Acquired { fence, .. }, RequestPhase::Requested) => {
+                active.phase = RequestPhase::Held;
                 self.report.grants += 1;
                 self.ledger.granted(request, self.now);
                 if let Err(broken) = self.ledger.check_fence(request, *fence) {
@@ -344,7 +344,7 @@ impl History {
             }
             (
                 EventKind::HeldByOther(_) | EventKind::TimedOut(_) | EventKind::Failed(_),
-                Phase::Requested,
+                RequestPhase::Requested,
             ) => {
                 self.ledger.end(request, stamp, self.now);
                 self.nodes[node].leases.remove(&id.to_bits());
@@ -352,10 +352,10 @@ impl History {
             }
             (
                 EventKind::Renewed { .. } | EventKind::RenewalFailed(_) | EventKind::NoLongerHeld,
-                Phase::Held,
+                RequestPhase::Held,
             ) => true,
-            (EventKind::Lost { lost, .. }, Phase::Held) => {
-                active.phase = Phase::Lost;
+            (EventKind::Lost { lost, .. }, RequestPhase::Held) => {
+                active.phase = RequestPhase::Lost;
                 self.ledger.lost(request, stamp);
                 self.report.losses += 1;
                 if matches!(lost.cause, Cause::Expired { .. }) {
@@ -365,14 +365,14 @@ impl History {
                 }
                 true
             }
-            (EventKind::Released { .. } | EventKind::Lost { .. }, Phase::Releasing) => {
+            (EventKind::Released { .. } | EventKind::Lost { .. }, RequestPhase::Releasing) => {
                 self.nodes[node].leases.remove(&id.to_bits());
                 return;
             }
             // The event was already queued when the release began.
             (
                 EventKind::Renewed { .. } | EventKind::RenewalFailed(_) | EventKind::NoLongerHeld,
-                Phase::Releasing,
+                RequestPhase::Releasing,
             ) => true,
             _ => false,
         };
@@ -505,7 +505,7 @@ impl History {
         let (request, _, timing) = self.ledger.register(client, name, spec);
         self.report.requests += 1;
         self.report.fair_grants_and_overtakes = self.ledger.fair_grants_and_overtakes();
-        let acquire = Request {
+        let acquire = LeaseRequest {
             name: name.as_bytes(),
             timing,
             wait,
@@ -528,7 +528,7 @@ impl History {
             let active = ActiveLease {
                 id,
                 request,
-                phase: Phase::Requested,
+                phase: RequestPhase::Requested,
             };
             self.nodes[node].leases.insert(id.to_bits(), active);
         }
@@ -549,8 +549,8 @@ impl History {
         };
         let (bits, id, request) = (*bits, active.id, active.request);
         let action = match (active.phase, what) {
-            (Phase::Held, 0..=3) => {
-                active.phase = Phase::Releasing;
+            (RequestPhase::Held, 0..=3) => {
+                active.phase = RequestPhase::Releasing;
                 self.ledger.guard_ended(request, false, stamp, true_now);
                 this.machine.release(now, id);
                 if this.machine.redis().leases().holds_at(id, now) {
@@ -558,17 +558,18 @@ impl History {
                 }
                 "releases"
             }
-            (Phase::Held, 4) => {
+            (RequestPhase::Held, 4) => {
                 this.leases.remove(&bits);
                 self.ledger.guard_ended(request, true, stamp, true_now);
                 this.machine.abandon(now, id);
                 "abandons"
             }
-            (Phase::Held, 5 | 6) => {
+            (RequestPhase::Held, 5 | 6) => {
                 this.machine.renew_now(now, id);
                 "renews"
             }
-            (Phase::Held | Phase::Requested | Phase::Releasing, 7) | (Phase::Lost, _) => {
+            (RequestPhase::Held | RequestPhase::Requested | RequestPhase::Releasing, 7)
+            | (RequestPhase::Lost, _) => {
                 this.leases.remove(&bits);
                 self.ledger.guard_ended(request, false, stamp, true_now);
                 this.machine.drop_guard(now, id);
@@ -598,7 +599,7 @@ impl History {
                 if !leases.holds_at(active.id, now) {
                     continue;
                 }
-                if active.phase != Phase::Held && active.phase != Phase::Requested {
+                if active.phase != RequestPhase::Held && active.phase != RequestPhase::Requested {
                     broken.push(format!(
                         "S1 node {number} holds a lock in phase {:?}",
                         active.phase

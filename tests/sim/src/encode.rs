@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame as _};
 use redis_protocol::{resp2, resp3};
 
-use crate::keys::Reply;
+use crate::keys::ServerReply;
 use crate::tracking::Push;
 
-pub(crate) fn encode(reply: &Reply, resp3: bool) -> Vec<u8> {
+pub(crate) fn encode(reply: &ServerReply, resp3: bool) -> Vec<u8> {
     if resp3 {
         encode_resp3(reply)
     } else {
@@ -16,7 +16,7 @@ pub(crate) fn encode(reply: &Reply, resp3: bool) -> Vec<u8> {
     }
 }
 
-fn encode_resp2(reply: &Reply) -> Vec<u8> {
+fn encode_resp2(reply: &ServerReply) -> Vec<u8> {
     let frame = resp2_frame(reply);
     let mut out = vec![0; frame.encode_len(false)];
     let len = resp2::encode::encode(&mut out, &frame, false).unwrap_or(0);
@@ -24,27 +24,27 @@ fn encode_resp2(reply: &Reply) -> Vec<u8> {
     out
 }
 
-fn resp2_frame(reply: &Reply) -> OwnedFrame {
+fn resp2_frame(reply: &ServerReply) -> OwnedFrame {
     let bulk = |text: &str| OwnedFrame::BulkString(text.as_bytes().to_vec());
     match reply {
-        Reply::Ok => OwnedFrame::SimpleString(b"OK".to_vec()),
-        Reply::Simple(text) => OwnedFrame::SimpleString(text.as_bytes().to_vec()),
-        Reply::Null => OwnedFrame::Null,
-        Reply::Int(n) => OwnedFrame::Integer(*n),
-        Reply::Bulk(bytes) => OwnedFrame::BulkString(bytes.clone()),
-        Reply::Error(text) => OwnedFrame::Error(text.clone()),
-        Reply::Hello(pairs) => OwnedFrame::Array(
+        ServerReply::Ok => OwnedFrame::SimpleString(b"OK".to_vec()),
+        ServerReply::Simple(text) => OwnedFrame::SimpleString(text.as_bytes().to_vec()),
+        ServerReply::Null => OwnedFrame::Null,
+        ServerReply::Int(n) => OwnedFrame::Integer(*n),
+        ServerReply::Bulk(bytes) => OwnedFrame::BulkString(bytes.clone()),
+        ServerReply::Error(text) => OwnedFrame::Error(text.clone()),
+        ServerReply::Hello(pairs) => OwnedFrame::Array(
             pairs
                 .iter()
                 .flat_map(|(key, value)| [bulk(key), hello_value(value)])
                 .collect(),
         ),
-        Reply::Array(items) => OwnedFrame::Array(items.iter().map(resp2_frame).collect()),
-        Reply::Map(pairs) => {
+        ServerReply::Array(items) => OwnedFrame::Array(items.iter().map(resp2_frame).collect()),
+        ServerReply::Map(pairs) => {
             let words = pairs.iter().flat_map(|(key, value)| [key, value]);
             OwnedFrame::Array(words.map(|word| bulk(word)).collect())
         }
-        Reply::Text(text) => bulk(text),
+        ServerReply::Text(text) => bulk(text),
     }
 }
 
@@ -56,7 +56,7 @@ fn hello_value(value: &str) -> OwnedFrame {
     }
 }
 
-fn encode_resp3(reply: &Reply) -> Vec<u8> {
+fn encode_resp3(reply: &ServerReply) -> Vec<u8> {
     use resp3::types::{OwnedFrame as Frame, Resp3Frame as _};
 
     let bulk = |data: &[u8]| Frame::BlobString {
@@ -69,19 +69,19 @@ fn encode_resp3(reply: &Reply) -> Vec<u8> {
     };
     let frame = match reply {
         // A fast path: these replies are very common, and have only one encoding.
-        Reply::Ok => return b"+OK\r\n".to_vec(),
-        Reply::Null => return b"_\r\n".to_vec(),
-        Reply::Simple(text) => simple(text),
-        Reply::Int(n) => Frame::Number {
+        ServerReply::Ok => return b"+OK\r\n".to_vec(),
+        ServerReply::Null => return b"_\r\n".to_vec(),
+        ServerReply::Simple(text) => simple(text),
+        ServerReply::Int(n) => Frame::Number {
             data: *n,
             attributes: None,
         },
-        Reply::Bulk(bytes) => bulk(bytes),
-        Reply::Error(text) => Frame::SimpleError {
+        ServerReply::Bulk(bytes) => bulk(bytes),
+        ServerReply::Error(text) => Frame::SimpleError {
             data: text.clone(),
             attributes: None,
         },
-        Reply::Hello(pairs) => {
+        ServerReply::Hello(pairs) => {
             // Encoded by hand, because the maps of `redis-protocol` are unordered and a seed must always produce the same bytes.
             let mut out = String::with_capacity(128);
             let _ = write!(out, "%{}\r\n", pairs.len());
@@ -94,14 +94,14 @@ fn encode_resp3(reply: &Reply) -> Vec<u8> {
             }
             return out.into_bytes();
         }
-        Reply::Array(items) => {
+        ServerReply::Array(items) => {
             let mut out = format!("*{}\r\n", items.len()).into_bytes();
             items
                 .iter()
                 .for_each(|reply| out.extend(encode_resp3(reply)));
             return out;
         }
-        Reply::Map(pairs) => {
+        ServerReply::Map(pairs) => {
             let mut out = format!("%{}\r\n", pairs.len());
             for (key, value) in pairs {
                 let _ = write!(out, "${}\r\n{key}\r\n", key.len());
@@ -109,7 +109,7 @@ fn encode_resp3(reply: &Reply) -> Vec<u8> {
             }
             return out.into_bytes();
         }
-        Reply::Text(text) => Frame::VerbatimString {
+        ServerReply::Text(text) => Frame::VerbatimString {
             data: text.as_bytes().to_vec(),
             format: resp3::types::VerbatimStringFormat::Text,
             attributes: None,

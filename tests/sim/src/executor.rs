@@ -8,17 +8,17 @@ use std::task::{Context, Wake, Waker};
 use tenure_core::rng::Rng;
 
 /// The client that a task belongs to, if any. The task does not run while this client is paused.
-pub(crate) type Owner = Option<usize>;
+pub(crate) type TaskOwner = Option<usize>;
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 #[derive(Default)]
 pub(crate) struct Executor {
-    tasks: Vec<Option<Running>>,
+    tasks: Vec<Option<RunningTask>>,
     ready: Arc<Mutex<Vec<usize>>>,
 }
 
-struct Running {
-    owner: Owner,
+struct RunningTask {
+    owner: TaskOwner,
     task: Task,
     waker: Waker,
 }
@@ -38,13 +38,13 @@ impl Wake for Wakeup {
 }
 
 impl Executor {
-    pub(crate) fn spawn(&mut self, owner: Owner, task: Task) {
+    pub(crate) fn spawn(&mut self, owner: TaskOwner, task: Task) {
         let number = self.tasks.len();
         let wakeup = Arc::new(Wakeup {
             task: number,
             ready: Arc::clone(&self.ready),
         });
-        self.tasks.push(Some(Running {
+        self.tasks.push(Some(RunningTask {
             owner,
             task,
             waker: Waker::from(wakeup),
@@ -56,7 +56,11 @@ impl Executor {
     }
 
     /// Takes one ready task whose owner may run.
-    pub(crate) fn pick(&mut self, rng: &mut Rng, runs: impl Fn(Owner) -> bool) -> Option<usize> {
+    pub(crate) fn pick(
+        &mut self,
+        rng: &mut Rng,
+        runs: impl Fn(TaskOwner) -> bool,
+    ) -> Option<usize> {
         let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
         let tasks = &self.tasks;
         ready.retain(|task| tasks[*task].is_some());

@@ -3,7 +3,7 @@
 use tenure_core::time::Tick;
 
 use crate::fence::NextFence;
-use crate::keys::{Keys, Reply, Scores, ServerModel, Value, number};
+use crate::keys::{KeyValue, Keys, Scores, ServerModel, ServerReply, number};
 use crate::server::{Server, ServerMode};
 use crate::shared::{Holders, is_lock};
 
@@ -18,7 +18,7 @@ pub(crate) struct ScriptRun<'a> {
     pub(crate) wrote: bool,
 }
 
-pub(crate) type ScriptResult<T> = Result<T, Reply>;
+pub(crate) type ScriptResult<T> = Result<T, ServerReply>;
 
 impl Server {
     /// `ACQUIRE_FAIR`
@@ -27,11 +27,11 @@ impl Server {
         now: Tick,
         keys: &[Vec<u8>],
         arguments: &[Vec<u8>],
-    ) -> Reply {
+    ) -> ServerReply {
         let ([key, _, _, counter], [token, ms, entry, waited_us, floor, max_waiters @ ..]) =
             (keys, arguments)
         else {
-            return Reply::Error(
+            return ServerReply::Error(
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
@@ -39,9 +39,9 @@ impl Server {
         run.read(key);
         let current = match run.server.keys.stored(key) {
             None => None,
-            Some(Value::Sorted(scores)) if is_lock(scores) => None,
-            Some(Value::Text(token)) => Some(token.clone()),
-            Some(Value::List(_) | Value::Sorted(_)) => return Reply::Int(0),
+            Some(KeyValue::Sorted(scores)) if is_lock(scores) => None,
+            Some(KeyValue::Text(token)) => Some(token.clone()),
+            Some(KeyValue::List(_) | KeyValue::Sorted(_)) => return ServerReply::Int(0),
         };
         let (max_waiters, limit) = (
             max_waiters
@@ -72,16 +72,16 @@ impl Server {
         now: Tick,
         keys: &[Vec<u8>],
         arguments: &[Vec<u8>],
-    ) -> Reply {
+    ) -> ServerReply {
         let ([key, _, _], [entry, next, waited_us, count, tokens @ ..]) = (keys, arguments) else {
-            return Reply::Error(
+            return ServerReply::Error(
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
         let mut run = ScriptRun::begin(self, now, keys);
         run.read(key);
         let current = match run.server.keys.stored(key) {
-            Some(Value::Text(token)) => Some(token.clone()),
+            Some(KeyValue::Text(token)) => Some(token.clone()),
             _ => None,
         };
         let holding_count = number(count).and_then(|count| usize::try_from(count).ok());
@@ -114,7 +114,7 @@ impl<'a> ScriptRun<'a> {
         (entry, waited_us, max_waiters): (&[u8], &[u8], Option<i64>),
         (counter, floor): (&[u8], &[u8]),
         shared_args: Option<(&Vec<u8>, &[Vec<u8>])>,
-    ) -> ScriptResult<Reply> {
+    ) -> ScriptResult<ServerReply> {
         self.remove_expired_waiters()?;
         let mut holders = self.holders_without(shared_args.map_or(&[], |(_, earlier)| earlier))?;
         let first = self.first()?;
@@ -152,7 +152,7 @@ impl<'a> ScriptRun<'a> {
             let Some((limit, _)) = shared_args else {
                 self.set(token, ms)?;
                 self.leave(entry)?;
-                return Ok(Reply::Int(fence));
+                return Ok(ServerReply::Int(fence));
             };
             if current.is_some() {
                 self.wrote = true;
@@ -168,7 +168,7 @@ impl<'a> ScriptRun<'a> {
                 self.mark_fence(common, u64::try_from(fence).unwrap_or_default())?;
             }
             self.admit()?;
-            return Ok(Reply::Int(fence));
+            return Ok(ServerReply::Int(fence));
         }
         if current.is_none()
             && holders.is_none()
@@ -185,19 +185,21 @@ impl<'a> ScriptRun<'a> {
         let ttl = self.server.keys.pttl(key, self.now_us / 1_000);
         if holders.is_some() && !full {
             let first = match self.server.keys.holders(key, b"1") {
-                Reply::Array(first) => first,
+                ServerReply::Array(first) => first,
                 _ => Vec::new(),
             };
-            return Ok(Reply::Array([first, vec![Reply::Int(-1)]].concat()));
+            return Ok(ServerReply::Array(
+                [first, vec![ServerReply::Int(-1)]].concat(),
+            ));
         }
-        let mut reply = vec![Reply::Bulk(current.unwrap_or_default()), ttl];
-        reply.extend(full.then_some(Reply::Int(1)));
-        Ok(Reply::Array(reply))
+        let mut reply = vec![ServerReply::Bulk(current.unwrap_or_default()), ttl];
+        reply.extend(full.then_some(ServerReply::Int(1)));
+        Ok(ServerReply::Array(reply))
     }
 
     /// Removes the tokens of `earlier` attempts from a shared lock, and returns its remaining holders.
     fn holders_without(&mut self, earlier: &[Vec<u8>]) -> ScriptResult<Option<Holders>> {
-        if let Some(Value::Sorted(_)) = self.server.keys.stored(&self.keys[0]) {
+        if let Some(KeyValue::Sorted(_)) = self.server.keys.stored(&self.keys[0]) {
             for token in earlier {
                 self.remove_member(token)?;
             }
@@ -215,7 +217,7 @@ impl<'a> ScriptRun<'a> {
         let digits = fence.to_string().into_bytes();
         self.server
             .keys
-            .put(counter, Value::Text(digits), Some(counter_expires));
+            .put(counter, KeyValue::Text(digits), Some(counter_expires));
         Ok(fence)
     }
 
@@ -225,12 +227,12 @@ impl<'a> ScriptRun<'a> {
         entry: &[u8],
         (next, waited_us): (&[u8], &[u8]),
         (holding_count, tokens): (usize, &[Vec<u8>]),
-    ) -> ScriptResult<Reply> {
+    ) -> ScriptResult<ServerReply> {
         self.remove_expired_waiters()?;
         self.leave(entry)?;
         let own = hand_over_token(entry);
         let is_shared = match self.server.keys.stored(&self.keys[0]) {
-            Some(Value::Sorted(scores)) => is_lock(scores),
+            Some(KeyValue::Sorted(scores)) => is_lock(scores),
             _ => false,
         };
         let mut was_held = false;
@@ -248,7 +250,7 @@ impl<'a> ScriptRun<'a> {
         }
         if is_shared && self.holders()?.is_some() {
             self.admit()?;
-            return Ok(Reply::Int(i64::from(was_held)));
+            return Ok(ServerReply::Int(i64::from(was_held)));
         }
         let is_ours = |current: &Vec<u8>| tokens.contains(current) || Some(&**current) == own;
         if is_shared || current.as_ref().is_some_and(is_ours) {
@@ -263,7 +265,7 @@ impl<'a> ScriptRun<'a> {
             .iter()
             .take(holding_count)
             .any(|token| Some(token) == current.as_ref());
-        Ok(Reply::Int(i64::from(was_held)))
+        Ok(ServerReply::Int(i64::from(was_held)))
     }
 
     pub(crate) fn now_ms(&self) -> i64 {
@@ -357,7 +359,7 @@ impl<'a> ScriptRun<'a> {
         ];
         let now_ms = self.now_us / 1_000;
         match self.server.keys.set(self.server.server_model, &set, now_ms) {
-            Reply::Ok => Ok(()),
+            ServerReply::Ok => Ok(()),
             other => Err(other),
         }
     }
@@ -365,7 +367,7 @@ impl<'a> ScriptRun<'a> {
     /// If the server is out of memory, it refuses a write that adds data, unless the script has already written something.
     pub(crate) fn check_memory(&mut self) -> ScriptResult<()> {
         if self.server.server_mode == ServerMode::OutOfMemory && !self.wrote {
-            return Err(Reply::Error(OUT_OF_MEMORY.to_owned()));
+            return Err(ServerReply::Error(OUT_OF_MEMORY.to_owned()));
         }
         self.wrote = true;
         Ok(())
@@ -386,7 +388,7 @@ impl Keys {
     pub(crate) fn scores(&self, key: &[u8]) -> ScriptResult<Scores> {
         match self.entries().get(key).map(|entry| &entry.stored) {
             None => Ok(Scores::new()),
-            Some(Value::Sorted(scores)) => Ok(scores.clone()),
+            Some(KeyValue::Sorted(scores)) => Ok(scores.clone()),
             Some(_) => Err(Keys::wrong_type()),
         }
     }
@@ -396,7 +398,7 @@ impl Keys {
         let expires = self.expires(key);
         let mut scores = self.scores(key)?;
         if scores.insert(member.to_vec(), score) != Some(score) {
-            self.put(key, Value::Sorted(scores), expires);
+            self.put(key, KeyValue::Sorted(scores), expires);
         }
         Ok(())
     }
@@ -409,7 +411,7 @@ impl Keys {
         if scores.remove(member).is_some() {
             match scores.is_empty() {
                 true => drop(self.remove(key)),
-                false => self.put(key, Value::Sorted(scores), expires),
+                false => self.put(key, KeyValue::Sorted(scores), expires),
             }
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_core::time::Tick;
 
-use crate::clock::Clock;
+use crate::clock::MachineClock;
 use crate::encode::{encode, encode_push};
 use crate::keys::ServerModel;
 use crate::server::Server;
@@ -36,11 +36,11 @@ use crate::tracking::Push;
 pub struct FakeServer {
     server: Server,
     now: Tick,
-    connections: BTreeMap<usize, Connection>,
+    connections: BTreeMap<usize, FakeConnection>,
 }
 
 #[derive(Default)]
-struct Connection {
+struct FakeConnection {
     resp3: bool,
     /// Bytes that the server has sent and `received` has not returned yet.
     down: Vec<u8>,
@@ -52,7 +52,7 @@ impl FakeServer {
         FakeServer {
             server: Server::new(
                 server_model,
-                Clock::new(Tick::ZERO, Duration::from_secs(1), 0),
+                MachineClock::new(Tick::ZERO, Duration::from_secs(1), 0),
             ),
             now: Tick::ZERO,
             connections: BTreeMap::new(),
@@ -70,7 +70,7 @@ impl FakeServer {
     /// assert_eq!(server.execute(&["TIME"]), b"*2\r\n$10\r\n1796000000\r\n$1\r\n0\r\n");
     /// ```
     pub fn set_clock(&mut self, unix: Duration) {
-        self.server.clock = Clock::new(self.now, unix, 0);
+        self.server.clock = MachineClock::new(self.now, unix, 0);
     }
 
     /// Advances the time. The server sends the notification for an expired key only when a command accesses the key, or in

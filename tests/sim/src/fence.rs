@@ -2,7 +2,7 @@
 
 use tenure_core::time::Tick;
 
-use crate::keys::{Reply, ServerModel, Value, number};
+use crate::keys::{KeyValue, ServerModel, ServerReply, number};
 use crate::server::{Server, ServerMode};
 
 const DAY_MS: u64 = 86_400_000;
@@ -21,9 +21,9 @@ impl Server {
         now: Tick,
         keys: &[Vec<u8>],
         arguments: &[Vec<u8>],
-    ) -> Reply {
+    ) -> ServerReply {
         let ([key, counter, ..], [token, ms, floor, replaced @ ..]) = (keys, arguments) else {
-            return Reply::Error(
+            return ServerReply::Error(
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
@@ -34,10 +34,10 @@ impl Server {
         }
         let current = match self.keys.text(key) {
             Ok(current) => current.cloned(),
-            Err(_) => return Reply::Int(0),
+            Err(_) => return ServerReply::Int(0),
         };
         if current.as_ref() != replaced.first() {
-            return current.map_or(Reply::Null, Reply::Bulk);
+            return current.map_or(ServerReply::Null, ServerReply::Bulk);
         }
         let now_us = self.clock.read(now);
         self.keys.track_read(counter);
@@ -49,17 +49,17 @@ impl Server {
             Err(refused) => return refused,
         };
         if self.server_mode == ServerMode::OutOfMemory {
-            return Reply::Error(
+            return ServerReply::Error(
                 "OOM command not allowed when used memory > 'maxmemory'.".to_owned(),
             );
         }
         let digits = fence.to_string().into_bytes();
         self.keys
-            .put(counter, Value::Text(digits), Some(counter_expires));
+            .put(counter, KeyValue::Text(digits), Some(counter_expires));
         let set = [key.clone(), token.clone(), b"PX".to_vec(), ms.clone()];
         let now_ms = self.now_ms(now);
         let reply = match self.keys.set(self.server_model, &set, now_ms) {
-            Reply::Ok => Reply::Int(i64::try_from(fence).unwrap_or(i64::MAX)),
+            ServerReply::Ok => ServerReply::Int(i64::try_from(fence).unwrap_or(i64::MAX)),
             other => other,
         };
         self.fail_if_injected(reply)
@@ -71,7 +71,7 @@ impl Server {
         now_us: u64,
         counter: &[u8],
         floor: &[u8],
-    ) -> Result<NextFence, Reply> {
+    ) -> Result<NextFence, ServerReply> {
         let last = match self.keys.text(counter) {
             Ok(None) => 0,
             Ok(Some(text)) if !text.is_empty() && text.iter().all(u8::is_ascii_digit) => {
@@ -79,15 +79,15 @@ impl Server {
                 // A number that overflows is rejected below as too high.
                 digits.parse().unwrap_or(u64::MAX)
             }
-            Ok(Some(_)) | Err(_) => return Err(Reply::Int(-3)),
+            Ok(Some(_)) | Err(_) => return Err(ServerReply::Int(-3)),
         };
         let floor = number(floor).unwrap_or(0).unsigned_abs();
         let max = (now_us + DAY_MS * 1_000).min(MAX_FENCE - 1);
         if floor > max {
-            return Err(Reply::Int(-1));
+            return Err(ServerReply::Int(-1));
         }
         if last > max || now_us > MAX_FENCE {
-            return Err(Reply::Int(-2));
+            return Err(ServerReply::Int(-2));
         }
         let fence = now_us.max(last + 1).max(floor + 1);
         Ok(NextFence {

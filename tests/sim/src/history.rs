@@ -28,7 +28,7 @@ pub const MIN_EVENTS: u64 = 200;
 pub const MIN_CLIENTS: usize = 2;
 /// One in this many histories is long.
 const LONG_ONE_IN: u64 = 50;
-/// One in this many histories is of [`Kind::Outages`], and one is of [`Kind::Notifications`].
+/// One in this many histories is of [`HistoryKind::Outages`], and one is of [`HistoryKind::Notifications`].
 const TIMING_CHECKS_ONE_IN: u64 = 12;
 /// One in this many histories has one replica, and one has two replicas.
 const REPLICATED_ONE_IN: u64 = 6;
@@ -89,7 +89,7 @@ struct SharedHistory {
     world: World,
     server: ServerHandle,
     checker: Checker,
-    kind: Kind,
+    kind: HistoryKind,
     /// How many replicas the server has.
     replicas: u8,
     has_shared_locks: bool,
@@ -98,7 +98,7 @@ struct SharedHistory {
     names: usize,
     scale: TimeScale,
     clients: Arc<Mutex<Vec<Client>>>,
-    running: Arc<Mutex<Running>>,
+    running: Arc<Mutex<UnfinishedTasks>>,
     /// How far the server's clock was stepped back, in milliseconds.
     clock_behind_ms: Arc<Mutex<i64>>,
     /// The number of periodic calls of `Checker::probe`.
@@ -109,7 +109,7 @@ struct SharedHistory {
 
 /// Which faults a history has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum HistoryKind {
     /// All faults are possible.
     Any,
     /// Only outages, so that the checker can test which of them a lock survives.
@@ -176,7 +176,7 @@ impl TimeScale {
 
 /// Tasks that have not ended.
 #[derive(Default)]
-struct Running {
+struct UnfinishedTasks {
     tasks: BTreeMap<u64, &'static str>,
     next: u64,
 }
@@ -227,11 +227,11 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
     // About half of the histories keep all assumptions except A7, so that no violation is excused.
     let mut assumed = Assumptions::ALL.without(Assumption::A7);
     let kind = match below(TIMING_CHECKS_ONE_IN) {
-        0 => Kind::Outages,
-        1 => Kind::Notifications,
-        _ => Kind::Any,
+        0 => HistoryKind::Outages,
+        1 => HistoryKind::Notifications,
+        _ => HistoryKind::Any,
     };
-    let drops_assumptions = below(2) == 0 && kind == Kind::Any;
+    let drops_assumptions = below(2) == 0 && kind == HistoryKind::Any;
     for assumption in [
         Assumption::A1,
         Assumption::A2,
@@ -243,22 +243,24 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
             assumed = assumed.without(assumption);
         }
     }
-    if kind == Kind::Notifications {
+    if kind == HistoryKind::Notifications {
         // These histories delete and replace keys to cause notifications.
         assumed = assumed.without(Assumption::A3).without(Assumption::A6);
     }
     let checker = Checker::new(&world, &server, assumed);
     let scale = match kind {
-        Kind::Any => TimeScale::draw(&mut below),
-        Kind::Outages | Kind::Notifications => TimeScale::for_timing_checks(&mut below),
+        HistoryKind::Any => TimeScale::draw(&mut below),
+        HistoryKind::Outages | HistoryKind::Notifications => {
+            TimeScale::for_timing_checks(&mut below)
+        }
     };
     match kind {
-        Kind::Any => {}
-        Kind::Outages => checker.check_outages(),
-        Kind::Notifications => checker.check_notifications(),
+        HistoryKind::Any => {}
+        HistoryKind::Outages => checker.check_outages(),
+        HistoryKind::Notifications => checker.check_notifications(),
     }
     let replicas = match (kind, seed % REPLICATED_ONE_IN) {
-        (Kind::Any, extra @ 1..=2) => extra as u8,
+        (HistoryKind::Any, extra @ 1..=2) => extra as u8,
         _ => 0,
     };
     for replica in 0..u64::from(replicas) {
@@ -272,7 +274,8 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         kind,
         replicas,
         has_shared_locks: (seed / REPLICATED_ONE_IN).is_multiple_of(SHARED_ONE_IN),
-        notifications_are_reliable: kind != Kind::Any || !kinds.contains(&Fault::LoseTracking),
+        notifications_are_reliable: kind != HistoryKind::Any
+            || !kinds.contains(&Fault::LoseTracking),
         names: 1 + below(3) as usize,
         scale,
         clients: Arc::default(),
@@ -292,13 +295,13 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
     let fault_counts = Arc::clone(&faults);
     sim.block_on(async move {
         match kind {
-            Kind::Outages => faults::start_outages(&history, &fault_counts),
-            Kind::Notifications => faults::start(
+            HistoryKind::Outages => faults::start_outages(&history, &fault_counts),
+            HistoryKind::Notifications => faults::start(
                 &history,
                 faults::NOTIFICATION_FAULTS.to_vec(),
                 &fault_counts,
             ),
-            Kind::Any => {
+            HistoryKind::Any => {
                 for _ in 0..1 + history.world.below(2) {
                     faults::start(&history, kinds.clone(), &fault_counts);
                 }
@@ -453,7 +456,7 @@ impl SharedHistory {
         lock(&self.clients).clone()
     }
 
-    fn running(&self) -> MutexGuard<'_, Running> {
+    fn running(&self) -> MutexGuard<'_, UnfinishedTasks> {
         lock(&self.running)
     }
 

@@ -5,15 +5,15 @@ use std::fmt::Write as _;
 
 use tenure_core::time::Tick;
 
-use crate::keys::{Reply, ServerModel};
+use crate::keys::{ServerModel, ServerReply};
 use crate::scan::matches;
 use crate::server::{Server, ServerMode};
 
 /// The settings that `CONFIG GET` returns.
-pub(crate) type Settings = BTreeMap<String, String>;
+pub(crate) type ServerSettings = BTreeMap<String, String>;
 
 /// Returns the settings of a server without a configuration file.
-pub(crate) fn defaults() -> Settings {
+pub(crate) fn defaults() -> ServerSettings {
     let settings = [
         ("appendonly", "no"),
         ("maxmemory-policy", "noeviction"),
@@ -25,7 +25,7 @@ pub(crate) fn defaults() -> Settings {
 
 impl Server {
     /// `CONFIG GET name-or-pattern..`
-    pub(crate) fn config_get(&self, wanted: &[Vec<u8>]) -> Reply {
+    pub(crate) fn config_get(&self, wanted: &[Vec<u8>]) -> ServerReply {
         let mut found = BTreeMap::new();
         for wanted in wanted {
             let pattern = wanted.to_ascii_lowercase();
@@ -41,11 +41,11 @@ impl Server {
                 }
             }
         }
-        Reply::Map(found.into_values().collect())
+        ServerReply::Map(found.into_values().collect())
     }
 
     /// `INFO [section..]`. Returns only the lines that a client may read.
-    pub(crate) fn info(&self, wanted: &[Vec<u8>], now: Tick) -> Reply {
+    pub(crate) fn info(&self, wanted: &[Vec<u8>], now: Tick) -> ServerReply {
         let mut text = String::new();
         let sections = ["Server", "Memory", "Persistence", "Replication"];
         for section in sections {
@@ -66,7 +66,7 @@ impl Server {
                 let _ = write!(text, "{name}:{value}\r\n");
             }
         }
-        Reply::Text(text)
+        ServerReply::Text(text)
     }
 
     fn lines(&self, section: &str, now: Tick) -> Vec<(&'static str, String)> {
@@ -119,12 +119,12 @@ impl Server {
     }
 
     /// `TIME`: seconds and microseconds.
-    pub(crate) fn time(&self, now: Tick) -> Reply {
+    pub(crate) fn time(&self, now: Tick) -> ServerReply {
         let micros = self.clock.read(now);
         let parts = [micros / 1_000_000, micros % 1_000_000];
-        Reply::Array(
+        ServerReply::Array(
             parts
-                .map(|part| Reply::Bulk(part.to_string().into_bytes()))
+                .map(|part| ServerReply::Bulk(part.to_string().into_bytes()))
                 .into(),
         )
     }
@@ -141,15 +141,15 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::clock::Clock;
+    use crate::clock::MachineClock;
 
     #[test]
     fn info_reports_the_actual_state_of_the_server() {
-        let clock = Clock::new(Tick::ZERO, Duration::ZERO, 0);
+        let clock = MachineClock::new(Tick::ZERO, Duration::ZERO, 0);
         let mut server = Server::new(ServerModel::Valkey9, clock);
         let now = Tick::ZERO + Duration::from_secs(70);
         let has_line = |server: &Server, line: &str| match server.info(&[], now) {
-            Reply::Text(text) => text.lines().any(|actual| actual == line),
+            ServerReply::Text(text) => text.lines().any(|actual| actual == line),
             _ => false,
         };
         for line in [

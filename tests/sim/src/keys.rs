@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::tracking::Tracking;
+use crate::tracking::TrackingTable;
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Value {
+pub(crate) enum KeyValue {
     Text(Vec<u8>),
     /// Only the length of a list is stored.
     List(i64),
@@ -17,15 +17,15 @@ pub(crate) enum Value {
 pub(crate) type Scores = BTreeMap<Vec<u8>, i64>;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub(crate) stored: Value,
+pub(crate) struct KeyEntry {
+    pub(crate) stored: KeyValue,
     /// In milliseconds of the server's wall clock.
     pub(crate) expires: Option<u64>,
 }
 
 /// A reply before it is encoded as RESP2 or RESP3.
 #[derive(Clone, PartialEq)]
-pub(crate) enum Reply {
+pub(crate) enum ServerReply {
     Ok,
     Null,
     Int(i64),
@@ -34,26 +34,26 @@ pub(crate) enum Reply {
     Simple(&'static str),
     /// The reply to `HELLO`.
     Hello(Box<[(&'static str, &'static str); 4]>),
-    Array(Vec<Reply>),
+    Array(Vec<ServerReply>),
     /// RESP2 encodes a map as a flat array of keys and values.
     Map(Vec<(String, String)>),
     /// A verbatim string in RESP3, and a bulk string in RESP2.
     Text(String),
 }
 
-impl std::fmt::Debug for Reply {
+impl std::fmt::Debug for ServerReply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Reply::Ok => f.write_str("OK"),
-            Reply::Null => f.write_str("null"),
-            Reply::Int(n) => write!(f, "{n}"),
-            Reply::Bulk(bytes) => write!(f, "{:?}", bytes.escape_ascii().to_string()),
-            Reply::Error(text) => write!(f, "-{text}"),
-            Reply::Simple(text) => f.write_str(text),
-            Reply::Hello(pairs) => write!(f, "{pairs:?}"),
-            Reply::Array(items) => write!(f, "{items:?}"),
-            Reply::Map(pairs) => write!(f, "{pairs:?}"),
-            Reply::Text(text) => write!(f, "{text:?}"),
+            ServerReply::Ok => f.write_str("OK"),
+            ServerReply::Null => f.write_str("null"),
+            ServerReply::Int(n) => write!(f, "{n}"),
+            ServerReply::Bulk(bytes) => write!(f, "{:?}", bytes.escape_ascii().to_string()),
+            ServerReply::Error(text) => write!(f, "-{text}"),
+            ServerReply::Simple(text) => f.write_str(text),
+            ServerReply::Hello(pairs) => write!(f, "{pairs:?}"),
+            ServerReply::Array(items) => write!(f, "{items:?}"),
+            ServerReply::Map(pairs) => write!(f, "{pairs:?}"),
+            ServerReply::Text(text) => write!(f, "{text:?}"),
         }
     }
 }
@@ -85,13 +85,13 @@ impl ServerModel {
     ];
 }
 
-pub(crate) type Entries = BTreeMap<Vec<u8>, Entry>;
+pub(crate) type Entries = BTreeMap<Vec<u8>, KeyEntry>;
 
 /// The keys of a server, and the connections that track them.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     entries: Entries,
-    pub(crate) tracking: Tracking,
+    pub(crate) tracking: TrackingTable,
     /// The removals that the tap has not collected yet. `None` if removals are not recorded.
     pub(crate) removals: Option<Vec<Removal>>,
     /// The number of changes so far, without expiries.
@@ -140,15 +140,16 @@ impl Keys {
         self.tracking.next_expiry(|key| self.expires(key))
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &Entry)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &KeyEntry)> {
         self.entries.iter()
     }
 
-    pub(crate) fn put(&mut self, key: &[u8], stored: Value, expires: Option<u64>) {
+    pub(crate) fn put(&mut self, key: &[u8], stored: KeyValue, expires: Option<u64>) {
         if let Some(old) = self.entries.get(key).filter(|old| old.stored != stored) {
             record_removal(&mut self.removals, key, &old.stored, RemovalCause::Replaced);
         }
-        self.entries.insert(key.to_vec(), Entry { stored, expires });
+        self.entries
+            .insert(key.to_vec(), KeyEntry { stored, expires });
         self.changes += 1;
         self.tracking.changed(key);
     }
@@ -165,9 +166,9 @@ impl Keys {
     }
 
     /// `DEL key..`
-    pub(crate) fn delete(&mut self, keys: &[Vec<u8>]) -> Reply {
+    pub(crate) fn delete(&mut self, keys: &[Vec<u8>]) -> ServerReply {
         let deleted = keys.iter().filter(|key| self.remove(key)).count();
-        Reply::Int(deleted as i64)
+        ServerReply::Int(deleted as i64)
     }
 
     /// Deletes all keys and notifies all tracking connections. `before_the_reply` says when the current connection gets its notification.
@@ -186,8 +187,8 @@ impl Keys {
         self.tracking.lose();
     }
 
-    pub(crate) fn wrong_type() -> Reply {
-        Reply::Error(WRONG_TYPE.to_owned())
+    pub(crate) fn wrong_type() -> ServerReply {
+        ServerReply::Error(WRONG_TYPE.to_owned())
     }
 
     pub(crate) fn entries(&self) -> &Entries {
@@ -195,15 +196,15 @@ impl Keys {
     }
 
     /// Returns the string in `key`, or a `WRONGTYPE` error.
-    pub(crate) fn text(&self, key: &[u8]) -> Result<Option<&Vec<u8>>, Reply> {
+    pub(crate) fn text(&self, key: &[u8]) -> Result<Option<&Vec<u8>>, ServerReply> {
         match self.entries.get(key).map(|entry| &entry.stored) {
             None => Ok(None),
-            Some(Value::Text(value)) => Ok(Some(value)),
-            Some(Value::List(_) | Value::Sorted(_)) => Err(Keys::wrong_type()),
+            Some(KeyValue::Text(value)) => Ok(Some(value)),
+            Some(KeyValue::List(_) | KeyValue::Sorted(_)) => Err(Keys::wrong_type()),
         }
     }
 
-    pub(crate) fn stored(&self, key: &[u8]) -> Option<&Value> {
+    pub(crate) fn stored(&self, key: &[u8]) -> Option<&KeyValue> {
         self.entries.get(key).map(|entry| &entry.stored)
     }
 
@@ -217,19 +218,19 @@ impl Keys {
         self.tracking.add_reader(key);
     }
 
-    pub(crate) fn get(&mut self, key: &[u8]) -> Reply {
+    pub(crate) fn get(&mut self, key: &[u8]) -> ServerReply {
         self.track_read(key);
         match self.text(key) {
-            Ok(Some(value)) => Reply::Bulk(value.clone()),
-            Ok(None) => Reply::Null,
+            Ok(Some(value)) => ServerReply::Bulk(value.clone()),
+            Ok(None) => ServerReply::Null,
             Err(error) => error,
         }
     }
 
     /// `GETRANGE key start end`. Both ends are inclusive, and negative positions count from the end.
-    pub(crate) fn get_range(&mut self, key: &[u8], start: &[u8], end: &[u8]) -> Reply {
+    pub(crate) fn get_range(&mut self, key: &[u8], start: &[u8], end: &[u8]) -> ServerReply {
         let (Some(start), Some(end)) = (number(start), number(end)) else {
-            return Reply::Error(NOT_A_NUMBER.to_owned());
+            return ServerReply::Error(NOT_A_NUMBER.to_owned());
         };
         self.track_read(key);
         let value = match self.text(key) {
@@ -247,69 +248,69 @@ impl Keys {
         let both_before = start < 0 && end < 0 && start > end;
         let (from, to) = (place(start), place(end).min(len - 1));
         if both_before || from > to {
-            return Reply::Bulk(Vec::new());
+            return ServerReply::Bulk(Vec::new());
         }
-        Reply::Bulk(value[from as usize..=to as usize].to_vec())
+        ServerReply::Bulk(value[from as usize..=to as usize].to_vec())
     }
 
-    pub(crate) fn pttl(&mut self, key: &[u8], now_ms: u64) -> Reply {
+    pub(crate) fn pttl(&mut self, key: &[u8], now_ms: u64) -> ServerReply {
         self.track_read(key);
-        Reply::Int(match self.entries.get(key) {
+        ServerReply::Int(match self.entries.get(key) {
             None => -2,
-            Some(Entry { expires: None, .. }) => -1,
-            Some(Entry {
+            Some(KeyEntry { expires: None, .. }) => -1,
+            Some(KeyEntry {
                 expires: Some(at), ..
             }) => at.saturating_sub(now_ms) as i64,
         })
     }
 
     /// `EXISTS key..`. A key that is listed twice counts twice.
-    pub(crate) fn exists(&mut self, keys: &[Vec<u8>]) -> Reply {
+    pub(crate) fn exists(&mut self, keys: &[Vec<u8>]) -> ServerReply {
         keys.iter().for_each(|key| self.track_read(key));
         let existing = keys.iter().filter(|key| self.entries.contains_key(*key));
-        Reply::Int(existing.count() as i64)
+        ServerReply::Int(existing.count() as i64)
     }
 
     /// `TYPE key`
-    pub(crate) fn kind(&mut self, key: &[u8]) -> Reply {
+    pub(crate) fn kind(&mut self, key: &[u8]) -> ServerReply {
         self.track_read(key);
-        Reply::Simple(match self.entries.get(key).map(|entry| &entry.stored) {
+        ServerReply::Simple(match self.entries.get(key).map(|entry| &entry.stored) {
             None => "none",
-            Some(Value::Text(_)) => "string",
-            Some(Value::List(_)) => "list",
-            Some(Value::Sorted(_)) => "zset",
+            Some(KeyValue::Text(_)) => "string",
+            Some(KeyValue::List(_)) => "list",
+            Some(KeyValue::Sorted(_)) => "zset",
         })
     }
 
     /// `RPUSH key element..`
-    pub(crate) fn push(&mut self, key: &[u8], elements: usize) -> Reply {
+    pub(crate) fn push(&mut self, key: &[u8], elements: usize) -> ServerReply {
         self.tracking.notify_if_expired(key);
-        let entry = self.entries.entry(key.to_vec()).or_insert(Entry {
-            stored: Value::List(0),
+        let entry = self.entries.entry(key.to_vec()).or_insert(KeyEntry {
+            stored: KeyValue::List(0),
             expires: None,
         });
         match &mut entry.stored {
-            Value::List(len) => {
+            KeyValue::List(len) => {
                 *len += elements as i64;
                 let len = *len;
                 self.tracking.changed(key);
-                Reply::Int(len)
+                ServerReply::Int(len)
             }
-            Value::Text(_) | Value::Sorted(_) => Keys::wrong_type(),
+            KeyValue::Text(_) | KeyValue::Sorted(_) => Keys::wrong_type(),
         }
     }
 
     /// `PEXPIRE key ms`
-    pub(crate) fn expire_in(&mut self, key: &[u8], ms: &[u8], now_ms: u64) -> Reply {
+    pub(crate) fn expire_in(&mut self, key: &[u8], ms: &[u8], now_ms: u64) -> ServerReply {
         let Some(ms) = number(ms) else {
-            return Reply::Error(NOT_A_NUMBER.to_owned());
+            return ServerReply::Error(NOT_A_NUMBER.to_owned());
         };
         let Some(at) = (now_ms as i64).checked_add(ms) else {
-            return Reply::Error("ERR invalid expire time in 'pexpire' command".to_owned());
+            return ServerReply::Error("ERR invalid expire time in 'pexpire' command".to_owned());
         };
         self.tracking.notify_if_expired(key);
         let Some(entry) = self.entries.get_mut(key) else {
-            return Reply::Int(0);
+            return ServerReply::Int(0);
         };
         let at = at.max(0) as u64;
         if at <= now_ms {
@@ -319,7 +320,7 @@ impl Keys {
             self.changes += 1;
             self.tracking.changed(key);
         }
-        Reply::Int(1)
+        ServerReply::Int(1)
     }
 
     /// `SET key value [NX] [GET] [IFEQ old] [PX ms | EX s]`
@@ -328,9 +329,11 @@ impl Keys {
         server_model: ServerModel,
         args: &[Vec<u8>],
         now_ms: u64,
-    ) -> Reply {
+    ) -> ServerReply {
         let [key, value, options @ ..] = args else {
-            return Reply::Error("ERR wrong number of arguments for 'set' command".to_owned());
+            return ServerReply::Error(
+                "ERR wrong number of arguments for 'set' command".to_owned(),
+            );
         };
         let options = match SetOptions::read(server_model, options, now_ms) {
             Ok(options) => options,
@@ -353,18 +356,18 @@ impl Keys {
             None => true,
         } && !(options.only_if_absent && exists);
         if writes {
-            self.put(key, Value::Text(value.clone()), options.expires);
+            self.put(key, KeyValue::Text(value.clone()), options.expires);
         }
         match (options.get, old) {
-            (true, Some(old)) => Reply::Bulk(old),
-            (true, None) => Reply::Null,
-            (false, _) if writes => Reply::Ok,
-            (false, _) => Reply::Null,
+            (true, Some(old)) => ServerReply::Bulk(old),
+            (true, None) => ServerReply::Null,
+            (false, _) if writes => ServerReply::Ok,
+            (false, _) => ServerReply::Null,
         }
     }
 
     /// Deletes `key` if it has the `expected` value.
-    pub(crate) fn delete_if(&mut self, key: &[u8], expected: &[u8]) -> Result<bool, Reply> {
+    pub(crate) fn delete_if(&mut self, key: &[u8], expected: &[u8]) -> Result<bool, ServerReply> {
         self.tracking.notify_if_expired(key);
         let equal = self.text(key)?.is_some_and(|value| value == expected);
         Ok(equal && self.remove(key))
@@ -374,13 +377,13 @@ impl Keys {
 fn record_removal(
     removals: &mut Option<Vec<Removal>>,
     key: &[u8],
-    stored: &Value,
+    stored: &KeyValue,
     cause: RemovalCause,
 ) {
     let Some(removals) = removals else { return };
     let value = match stored {
-        Value::Text(value) => Some(value.clone()),
-        Value::List(_) | Value::Sorted(_) => None,
+        KeyValue::Text(value) => Some(value.clone()),
+        KeyValue::List(_) | KeyValue::Sorted(_) => None,
     };
     removals.push(Removal {
         key: key.to_vec(),
@@ -402,8 +405,8 @@ impl SetOptions {
         server_model: ServerModel,
         words: &[Vec<u8>],
         now_ms: u64,
-    ) -> Result<SetOptions, Reply> {
-        let error = |text: &str| Err(Reply::Error(text.to_owned()));
+    ) -> Result<SetOptions, ServerReply> {
+        let error = |text: &str| Err(ServerReply::Error(text.to_owned()));
         let mut options = SetOptions::default();
         let mut ttl: Option<(i64, &Vec<u8>)> = None;
         let mut words = words.iter();

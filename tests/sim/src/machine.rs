@@ -8,7 +8,7 @@ use tenure_client::{Config, Error, Locks};
 use tenure_core::commands;
 use tenure_core::time::Tick;
 
-use crate::keys::{Entries, Value};
+use crate::keys::{Entries, KeyValue};
 use crate::net::Link;
 use crate::runtime::SimRuntime;
 use crate::server::{Executed, Server, ServerMode};
@@ -264,7 +264,7 @@ impl ServerHandle {
             let expires = ttl.map(|ttl| server.now_ms(now) + ttl.as_millis() as u64);
             server.keys.put(
                 key.as_bytes(),
-                Value::Text(value.as_bytes().to_vec()),
+                KeyValue::Text(value.as_bytes().to_vec()),
                 expires,
             );
         });
@@ -272,7 +272,7 @@ impl ServerHandle {
 
     /// Replaces a key with a list, as another program would.
     pub fn make_list(&self, key: &str) {
-        self.with(|server, _| server.keys.put(key.as_bytes(), Value::List(1), None));
+        self.with(|server, _| server.keys.put(key.as_bytes(), KeyValue::List(1), None));
     }
 
     /// Sets the server's clock forward, or back if `millis` is negative.
@@ -331,9 +331,9 @@ impl ServerHandle {
             let show = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let keys = server.keys.iter().map(|(key, entry)| {
                 let value = match &entry.stored {
-                    Value::Text(value) => show(value),
-                    Value::List(_) => "(a list)".to_owned(),
-                    Value::Sorted(_) => "(a sorted set)".to_owned(),
+                    KeyValue::Text(value) => show(value),
+                    KeyValue::List(_) => "(a list)".to_owned(),
+                    KeyValue::Sorted(_) => "(a sorted set)".to_owned(),
                 };
                 (
                     show(key),

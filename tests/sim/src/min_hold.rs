@@ -2,31 +2,36 @@
 
 use tenure_core::time::Tick;
 
-use crate::keys::{Reply, number};
+use crate::keys::{ServerReply, number};
 use crate::server::{Server, ServerMode};
 
 impl Server {
-    pub(crate) fn keep_taken(&mut self, now: Tick, key: &[u8], arguments: &[Vec<u8>]) -> Reply {
+    pub(crate) fn keep_taken(
+        &mut self,
+        now: Tick,
+        key: &[u8],
+        arguments: &[Vec<u8>],
+    ) -> ServerReply {
         let [placeholder, ms, count, tokens @ ..] = arguments else {
-            return Reply::Error(
+            return ServerReply::Error(
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
         self.keys.track_read(key);
         let current = match self.keys.text(key) {
             Ok(Some(current)) => current.clone(),
-            Ok(None) | Err(_) => return Reply::Int(0),
+            Ok(None) | Err(_) => return ServerReply::Int(0),
         };
         if current == *placeholder {
-            return Reply::Int(1);
+            return ServerReply::Int(1);
         }
         let Some(at) = tokens.iter().position(|token| *token == current) else {
-            return Reply::Int(0);
+            return ServerReply::Int(0);
         };
         let holding_count = number(count).unwrap_or(0);
         if at as i64 >= holding_count {
             self.keys.remove(key);
-            return self.fail_if_injected(Reply::Int(0));
+            return self.fail_if_injected(ServerReply::Int(0));
         }
         let now_ms = self.now_ms(now);
         let set = [
@@ -38,11 +43,11 @@ impl Server {
         if self.server_mode == ServerMode::OutOfMemory
             || matches!(
                 self.keys.set(self.server_model, &set, now_ms),
-                Reply::Error(_)
+                ServerReply::Error(_)
             )
         {
             self.keys.expire_in(key, ms, now_ms);
         }
-        self.fail_if_injected(Reply::Int(1))
+        self.fail_if_injected(ServerReply::Int(1))
     }
 }

@@ -1,6 +1,6 @@
 //! The links and connections between clients and servers.
 
-use crate::replicas::Wait;
+use crate::replicas::ReplicaWait;
 use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
@@ -79,7 +79,7 @@ impl Pipe {
 }
 
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct NetworkConnection {
     pub(crate) client: usize,
     pub(crate) server: usize,
     /// Client to server.
@@ -96,5 +96,5 @@ pub(crate) struct Connection {
     /// The value of `Keys::changes` after the last write on this connection.
     pub(crate) last_change: u64,
     /// The `WAIT` or `WAITAOF` that blocks this connection.
-    pub(crate) pending_wait: Option<Wait>,
+    pub(crate) pending_wait: Option<ReplicaWait>,
 }

@@ -8,18 +8,18 @@ use std::time::Duration;
 use tenure_core::time::Tick;
 
 use crate::encode::{encode, encode_push};
-use crate::keys::Reply;
+use crate::keys::ServerReply;
 use crate::net::{Link, Pipe};
-use crate::tap::{Command, TapEvent};
+use crate::tap::{SentCommand, TapEvent};
 use crate::tracking::Push;
-use crate::world::{Event, EventId, Inner};
+use crate::world::{EventId, ScheduledEvent, WorldState};
 
 /// The longest time that a server needs to find an expired key. Real servers search ten times per second. On a busy server, 130 ms were
 /// measured.
 const MAX_SWEEP_DELAY: Duration = Duration::from_millis(130);
 
-impl Inner {
-    pub(crate) fn schedule(&mut self, at: Tick, event: Event) -> EventId {
+impl WorldState {
+    pub(crate) fn schedule(&mut self, at: Tick, event: ScheduledEvent) -> EventId {
         self.sequence += 1;
         self.events.insert((at, self.sequence), event);
         (at, self.sequence)
@@ -32,23 +32,23 @@ impl Inner {
         }
     }
 
-    pub(crate) fn handle_event(&mut self, event: Event) -> Vec<Waker> {
+    pub(crate) fn handle_event(&mut self, event: ScheduledEvent) -> Vec<Waker> {
         match event {
-            Event::Wake(waker) => vec![waker],
-            Event::Arrive {
+            ScheduledEvent::Wake(waker) => vec![waker],
+            ScheduledEvent::Arrive {
                 connection,
                 to_server,
                 bytes,
             } => self.arrive(connection, to_server, bytes),
-            Event::End {
+            ScheduledEvent::End {
                 connection,
                 to_server,
             } => self.ended(connection, to_server),
-            Event::Replicated { server } => {
+            ScheduledEvent::Replicated { server } => {
                 self.replicated(server);
                 Vec::new()
             }
-            Event::Sweep { server } => {
+            ScheduledEvent::Sweep { server } => {
                 self.sweep(server);
                 Vec::new()
             }
@@ -84,7 +84,7 @@ impl Inner {
             let at = Tick::from_micros(pipe.last_arrival);
             self.schedule(
                 at,
-                Event::Arrive {
+                ScheduledEvent::Arrive {
                     connection: id,
                     to_server,
                     bytes: chunk.to_vec(),
@@ -149,7 +149,7 @@ impl Inner {
         let at = Tick::from_micros(pipe.last_arrival);
         self.schedule(
             at,
-            Event::End {
+            ScheduledEvent::End {
                 connection: id,
                 to_server,
             },
@@ -162,7 +162,7 @@ impl Inner {
             return;
         }
         let link = self.link(self.connections[id].client, self.connections[id].server);
-        let is_in_flight = |event: &Event| matches!(event, Event::Arrive { connection, to_server: true, .. } if *connection == id);
+        let is_in_flight = |event: &ScheduledEvent| matches!(event, ScheduledEvent::Arrive { connection, to_server: true, .. } if *connection == id);
         let keys: Vec<_> = self
             .events
             .iter()
@@ -171,7 +171,7 @@ impl Inner {
             .collect();
         let mut late: Vec<Vec<u8>> = Vec::new();
         for key in keys {
-            if let Some(Event::Arrive { bytes, .. }) = self.events.remove(&key) {
+            if let Some(ScheduledEvent::Arrive { bytes, .. }) = self.events.remove(&key) {
                 late.push(bytes);
             }
         }
@@ -184,7 +184,7 @@ impl Inner {
         for bytes in late {
             self.schedule(
                 at,
-                Event::Arrive {
+                ScheduledEvent::Arrive {
                     connection: id,
                     to_server: true,
                     bytes,
@@ -194,7 +194,7 @@ impl Inner {
         }
         self.schedule(
             at,
-            Event::End {
+            ScheduledEvent::End {
                 connection: id,
                 to_server: true,
             },
@@ -275,7 +275,7 @@ impl Inner {
                 return;
             }
             let (now, tap) = (self.now, &mut self.tap);
-            let mut on_executed = |command: &Arc<Command>, reply: &Reply| {
+            let mut on_executed = |command: &Arc<SentCommand>, reply: &ServerReply| {
                 if let Some(tap) = tap {
                     tap.push(TapEvent::Executed(Arc::clone(command), reply.clone(), now));
                 }
@@ -298,7 +298,7 @@ impl Inner {
                         let (until, server) = (wait.until(), connection.server);
                         connection.pending_wait = Some(wait);
                         if until > now && until != Tick::MAX {
-                            self.schedule(until, Event::Replicated { server });
+                            self.schedule(until, ScheduledEvent::Replicated { server });
                         }
                         continue;
                     }
@@ -400,7 +400,7 @@ impl Inner {
         let expired = this.clock.when(self.now, due * 1_000);
         let at = expired + self.rng.duration_up_to(MAX_SWEEP_DELAY);
         self.cancel_sweep(server);
-        let event_id = self.schedule(at, Event::Sweep { server });
+        let event_id = self.schedule(at, ScheduledEvent::Sweep { server });
         self.servers[server].1.next_sweep = Some((due, event_id));
     }
 

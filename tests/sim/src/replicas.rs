@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tenure_core::time::Tick;
 
-use crate::keys::{Entries, NOT_A_NUMBER, Reply, ServerModel, number};
+use crate::keys::{Entries, NOT_A_NUMBER, ServerModel, ServerReply, number};
 use crate::machine::{ServerHandle, Snapshot};
 use crate::server::{Server, ServerMode};
-use crate::tap::Command;
-use crate::world::{Event, Inner};
+use crate::tap::SentCommand;
+use crate::world::{ScheduledEvent, WorldState};
 
 #[derive(Debug)]
 pub(crate) struct Replica {
@@ -25,8 +25,8 @@ pub(crate) struct Replica {
 
 /// A `WAIT` or `WAITAOF` that blocks its connection.
 #[derive(Debug)]
-pub(crate) struct Wait {
-    pub(crate) command: Arc<Command>,
+pub(crate) struct ReplicaWait {
+    pub(crate) command: Arc<SentCommand>,
     /// The number of the last change made on this connection. If this is 0, every replica counts as up to date.
     last_change: u64,
     count: usize,
@@ -34,21 +34,25 @@ pub(crate) struct Wait {
     until: Tick,
 }
 
-impl Wait {
+impl ReplicaWait {
     pub(crate) fn until(&self) -> Tick {
         self.until
     }
 
     /// Returns the reply if enough replicas have confirmed, or if the timeout has passed.
-    pub(crate) fn reply(&self, server: &Server, now: Tick) -> Option<Reply> {
+    pub(crate) fn reply(&self, server: &Server, now: Tick) -> Option<ServerReply> {
         let confirmed = server.replicas.iter();
         let confirmed = confirmed.filter(|replica| replica.received.0 >= self.last_change);
         let confirmed = confirmed.count();
         let is_done = confirmed >= self.count || now >= self.until;
-        is_done.then(|| match (self.on_disk, Reply::Int(confirmed as i64)) {
-            (false, confirmed) => confirmed,
-            (true, confirmed) => Reply::Array(vec![Reply::Int(server.has_aof().into()), confirmed]),
-        })
+        is_done.then(
+            || match (self.on_disk, ServerReply::Int(confirmed as i64)) {
+                (false, confirmed) => confirmed,
+                (true, confirmed) => {
+                    ServerReply::Array(vec![ServerReply::Int(server.has_aof().into()), confirmed])
+                }
+            },
+        )
     }
 }
 
@@ -57,9 +61,9 @@ impl Server {
     pub(crate) fn wait(
         &self,
         now: Tick,
-        command: &Arc<Command>,
+        command: &Arc<SentCommand>,
         last_change: u64,
-    ) -> Option<Result<Wait, Reply>> {
+    ) -> Option<Result<ReplicaWait, ServerReply>> {
         let (name, args) = command.words.split_first()?;
         let on_disk = name.eq_ignore_ascii_case(b"WAITAOF");
         if !(on_disk || name.eq_ignore_ascii_case(b"WAIT"))
@@ -69,20 +73,20 @@ impl Server {
         }
         let wait = self
             .parse_wait_args(on_disk, args, now)
-            .map(|(count, until)| Wait {
+            .map(|(count, until)| ReplicaWait {
                 command: Arc::clone(command),
                 last_change,
                 count,
                 on_disk,
                 until,
             });
-        Some(wait.map_err(|text| Reply::Error(text.to_owned())))
+        Some(wait.map_err(|text| ServerReply::Error(text.to_owned())))
     }
 
     /// Replies to `WAIT` or `WAITAOF` without blocking, as if the timeout had passed.
-    pub(crate) fn wait_at_once(&self, name: &[u8], args: &[Vec<u8>], now: Tick) -> Reply {
+    pub(crate) fn wait_at_once(&self, name: &[u8], args: &[Vec<u8>], now: Tick) -> ServerReply {
         let words = [&[name.to_vec()], args].concat();
-        let command = Arc::new(Command {
+        let command = Arc::new(SentCommand {
             client: 0,
             connection: 0,
             words,
@@ -91,9 +95,9 @@ impl Server {
             stamp: 0,
         });
         match self.wait(now, &command, self.keys.changes) {
-            Some(Ok(wait)) => wait.reply(self, Tick::MAX).unwrap_or(Reply::Null),
+            Some(Ok(wait)) => wait.reply(self, Tick::MAX).unwrap_or(ServerReply::Null),
             Some(Err(refused)) => refused,
-            None => Reply::Error("ERR unknown command 'WAITAOF'".to_owned()),
+            None => ServerReply::Error("ERR unknown command 'WAITAOF'".to_owned()),
         }
     }
 
@@ -146,7 +150,7 @@ impl Server {
     }
 }
 
-impl Inner {
+impl WorldState {
     /// Sends the current keys of a server to its replicas.
     pub(crate) fn replicate(&mut self, server: usize) {
         for at in 0..self.servers[server].1.replicas.len() {
@@ -158,7 +162,7 @@ impl Inner {
             let tick = (now + replica.lag).max(last);
             replica.stream.push_back((tick, changes, entries));
             if !replica.frozen {
-                self.schedule(tick, Event::Replicated { server });
+                self.schedule(tick, ScheduledEvent::Replicated { server });
             }
         }
     }
@@ -209,7 +213,7 @@ impl ServerHandle {
         }
         let all: Vec<Tick> = replica.stream.iter().map(|(tick, ..)| *tick).collect();
         for tick in all {
-            inner.schedule(tick, Event::Replicated { server: self.id });
+            inner.schedule(tick, ScheduledEvent::Replicated { server: self.id });
         }
     }
 

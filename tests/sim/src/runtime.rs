@@ -64,7 +64,7 @@ impl Runtime for SimRuntime {
             Endpoint::Tcp { host, .. } => host.clone(),
             _ => String::new(),
         };
-        Dial {
+        SimDial {
             runtime: self.clone(),
             host,
             connection: None,
@@ -100,17 +100,17 @@ impl Runtime for SimRuntime {
     }
 }
 
-struct Dial {
+struct SimDial {
     runtime: SimRuntime,
     host: String,
     connection: Option<usize>,
 }
 
-impl Future for Dial {
+impl Future for SimDial {
     type Output = io::Result<SimStream>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<SimStream>> {
-        let Dial {
+        let SimDial {
             runtime,
             host,
             connection,
@@ -132,7 +132,7 @@ impl Future for Dial {
     }
 }
 
-impl Drop for Dial {
+impl Drop for SimDial {
     fn drop(&mut self) {
         if let Some(connection) = self.connection {
             self.runtime.world.abort(connection);

@@ -1,6 +1,6 @@
 //! `SCAN`, and the patterns of `MATCH`.
 
-use crate::keys::{Keys, NOT_A_NUMBER, Reply, SYNTAX, ServerModel, Value, number};
+use crate::keys::{KeyValue, Keys, NOT_A_NUMBER, SYNTAX, ServerModel, ServerReply, number};
 
 impl Keys {
     /// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
@@ -12,8 +12,8 @@ impl Keys {
         server_model: ServerModel,
         cursor: &[u8],
         options: &[Vec<u8>],
-    ) -> Reply {
-        let error = |text: &str| Reply::Error(text.to_owned());
+    ) -> ServerReply {
+        let error = |text: &str| ServerReply::Error(text.to_owned());
         let cursor = std::str::from_utf8(cursor).ok().map(str::parse::<u64>);
         let Some(Ok(cursor)) = cursor else {
             return error("ERR invalid cursor");
@@ -57,20 +57,22 @@ impl Keys {
                         .as_deref()
                         .is_none_or(|kind| kind == name(&entry.stored))
             });
-        let page = page.map(|(_, key, _)| Reply::Bulk(key.clone())).collect();
+        let page = page
+            .map(|(_, key, _)| ServerReply::Bulk(key.clone()))
+            .collect();
         let next = more.map_or(0, |last| last + 1);
-        Reply::Array(vec![
-            Reply::Bulk(next.to_string().into_bytes()),
-            Reply::Array(page),
+        ServerReply::Array(vec![
+            ServerReply::Bulk(next.to_string().into_bytes()),
+            ServerReply::Array(page),
         ])
     }
 }
 
-fn name(stored: &Value) -> &'static [u8] {
+fn name(stored: &KeyValue) -> &'static [u8] {
     match stored {
-        Value::Text(_) => b"string",
-        Value::List(_) => b"list",
-        Value::Sorted(_) => b"zset",
+        KeyValue::Text(_) => b"string",
+        KeyValue::List(_) => b"list",
+        KeyValue::Sorted(_) => b"zset",
     }
 }
 
@@ -156,7 +158,7 @@ mod tests {
     #[test]
     fn scan_returns_every_key_that_exists_throughout() {
         let mut keys = Keys::default();
-        let put = |keys: &mut Keys, key: &str| keys.put(key.as_bytes(), Value::List(1), None);
+        let put = |keys: &mut Keys, key: &str| keys.put(key.as_bytes(), KeyValue::List(1), None);
         for n in 0..50 {
             put(&mut keys, &format!("stays{n}"));
             put(&mut keys, &format!("goes{n}"));
@@ -164,10 +166,10 @@ mod tests {
         let (mut cursor, mut seen, mut pages) = (b"0".to_vec(), Vec::new(), 0);
         loop {
             let options = [b"COUNT".to_vec(), b"3".to_vec()];
-            let Reply::Array(page) = keys.scan(ServerModel::Redis8, &cursor, &options) else {
+            let ServerReply::Array(page) = keys.scan(ServerModel::Redis8, &cursor, &options) else {
                 panic!("no page");
             };
-            let [Reply::Bulk(next), Reply::Array(found)] = &page[..] else {
+            let [ServerReply::Bulk(next), ServerReply::Array(found)] = &page[..] else {
                 panic!("{page:?}");
             };
             seen.extend(found.iter().map(|key| format!("{key:?}")));

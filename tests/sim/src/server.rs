@@ -7,18 +7,18 @@ use redis_protocol::resp2::types::OwnedFrame;
 use tenure_core::commands;
 use tenure_core::time::Tick;
 
-use crate::clock::Clock;
-use crate::info::{self, Settings};
-use crate::keys::{Keys, NOT_A_NUMBER, Reply, SYNTAX, ServerModel, Value, number};
+use crate::clock::MachineClock;
+use crate::info::{self, ServerSettings};
+use crate::keys::{KeyValue, Keys, NOT_A_NUMBER, SYNTAX, ServerModel, ServerReply, number};
 use crate::replicas::Replica;
-use crate::tap::Command;
+use crate::tap::SentCommand;
 use crate::world::{Counts, EventId};
 
 pub(crate) struct Server {
     pub(crate) server_model: ServerModel,
     pub(crate) keys: Keys,
     /// The wall clock, which decides when keys expire.
-    pub(crate) clock: Clock,
+    pub(crate) clock: MachineClock,
     pub(crate) server_mode: ServerMode,
     /// The server accepts bytes, but executes nothing.
     pub(crate) frozen: bool,
@@ -31,8 +31,8 @@ pub(crate) struct Server {
     /// The number of upcoming commands that are executed twice and answered once.
     pub(crate) repeats: u32,
     /// The commands that were executed or refused, with their true times and replies.
-    pub(crate) executed: Vec<(Tick, Arc<Command>, Reply)>,
-    pub(crate) settings: Settings,
+    pub(crate) executed: Vec<(Tick, Arc<SentCommand>, ServerReply)>,
+    pub(crate) settings: ServerSettings,
     /// The expiry time for which a sweep is scheduled, and the event of this sweep. Sweeps are scheduled only for tracked keys.
     pub(crate) next_sweep: Option<(u64, EventId)>,
     /// The index of the server in its world.
@@ -82,7 +82,7 @@ pub struct Executed {
 }
 
 impl Server {
-    pub(crate) fn new(server_model: ServerModel, clock: Clock) -> Server {
+    pub(crate) fn new(server_model: ServerModel, clock: MachineClock) -> Server {
         Server {
             server_model,
             keys: Keys::default(),
@@ -136,11 +136,11 @@ impl Server {
     pub(crate) fn handle_command(
         &mut self,
         now: Tick,
-        command: &Arc<Command>,
+        command: &Arc<SentCommand>,
         resp3: &mut bool,
         counts: &mut Counts,
-        mut on_executed: impl FnMut(&Arc<Command>, &Reply),
-    ) -> Reply {
+        mut on_executed: impl FnMut(&Arc<SentCommand>, &ServerReply),
+    ) -> ServerReply {
         let repeats = self.repeats > 0;
         self.repeats = self.repeats.saturating_sub(1);
         counts.repeated += u64::from(repeats);
@@ -163,7 +163,7 @@ impl Server {
         connection: usize,
         words: &[Vec<u8>],
         resp3: &mut bool,
-    ) -> Reply {
+    ) -> ServerReply {
         let name = words.first().map_or(&[][..], Vec::as_slice);
         self.keys.tracking.begin(connection, name);
         let reply = self.dispatch(now, connection, words, resp3);
@@ -177,7 +177,7 @@ impl Server {
         connection: usize,
         words: &[Vec<u8>],
         resp3: &mut bool,
-    ) -> Reply {
+    ) -> ServerReply {
         let now_ms = self.now_ms(now);
         self.keys.expire(now_ms);
         let name = words
@@ -185,7 +185,7 @@ impl Server {
             .map(|word| word.to_ascii_uppercase())
             .unwrap_or_default();
         if let Some(error) = self.refusal(&name) {
-            return Reply::Error(error.to_owned());
+            return ServerReply::Error(error.to_owned());
         }
         let args = words.get(1..).unwrap_or_default();
         match (name.as_slice(), args) {
@@ -196,9 +196,9 @@ impl Server {
                     .as_deref()
                     .is_none_or(|own| own.as_bytes() == password.as_slice());
                 if right {
-                    Reply::Ok
+                    ServerReply::Ok
                 } else {
-                    Reply::Error("WRONGPASS invalid username-password pair".to_owned())
+                    ServerReply::Error("WRONGPASS invalid username-password pair".to_owned())
                 }
             }
             (b"CLIENT", [what, options @ ..]) if what.eq_ignore_ascii_case(b"TRACKING") => {
@@ -208,17 +208,17 @@ impl Server {
                 if what.eq_ignore_ascii_case(b"CACHING") && yes.eq_ignore_ascii_case(b"YES") =>
             {
                 match self.keys.tracking.opt_in(connection) {
-                    true => Reply::Ok,
-                    false => Reply::Error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled".to_owned()),
+                    true => ServerReply::Ok,
+                    false => ServerReply::Error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled".to_owned()),
                 }
             }
-            (b"SELECT" | b"CLIENT", _) => Reply::Ok,
+            (b"SELECT" | b"CLIENT", _) => ServerReply::Ok,
             (b"RESET", []) => {
                 *resp3 = false;
                 self.keys.tracking.turn_off(connection);
-                Reply::Simple("RESET")
+                ServerReply::Simple("RESET")
             }
-            (b"PING", []) => Reply::Simple("PONG"),
+            (b"PING", []) => ServerReply::Simple("PONG"),
             (b"RPUSH", [key, elements @ ..]) if !elements.is_empty() => {
                 self.keys.push(key, elements.len())
             }
@@ -252,8 +252,8 @@ impl Server {
                 if self.server_model == ServerModel::Redis8 && ifeq.eq_ignore_ascii_case(b"IFEQ") =>
             {
                 match self.keys.delete_if(key, value) {
-                    Ok(deleted) => Reply::Int(i64::from(deleted)),
-                    Err(_) => Reply::Error(
+                    Ok(deleted) => ServerReply::Int(i64::from(deleted)),
+                    Err(_) => ServerReply::Error(
                         "ERR Key should be of string type if conditions are specified".to_owned(),
                     ),
                 }
@@ -261,14 +261,14 @@ impl Server {
             (b"DELIFEQ", [key, value]) if self.server_model == ServerModel::Valkey9 => self
                 .keys
                 .delete_if(key, value)
-                .map_or_else(|error| error, |deleted| Reply::Int(i64::from(deleted))),
+                .map_or_else(|error| error, |deleted| ServerReply::Int(i64::from(deleted))),
             (b"EVALSHA", [sha, count, rest @ ..]) => self.evalsha(sha, count, rest, now),
             (b"EVAL", [text, count, rest @ ..]) => self.eval(text, count, rest, now),
             (b"SCRIPT", [what]) if what.eq_ignore_ascii_case(b"FLUSH") => {
                 self.forget_scripts();
-                Reply::Ok
+                ServerReply::Ok
             }
-            _ => Reply::Error(format!(
+            _ => ServerReply::Error(format!(
                 "ERR unknown command '{}', with args beginning with: ",
                 String::from_utf8_lossy(&name)
             )),
@@ -319,9 +319,9 @@ impl Server {
     }
 
     /// `CLIENT TRACKING ON|OFF [OPTIN] [NOLOOP]`
-    fn tracking(&mut self, connection: usize, options: &[Vec<u8>]) -> Reply {
+    fn tracking(&mut self, connection: usize, options: &[Vec<u8>]) -> ServerReply {
         let tracking = &mut self.keys.tracking;
-        let error = |text: &str| Reply::Error(text.to_owned());
+        let error = |text: &str| ServerReply::Error(text.to_owned());
         let Some((switch, options)) = options.split_first() else {
             return error("ERR wrong number of arguments for 'client|tracking' command");
         };
@@ -346,33 +346,33 @@ impl Server {
             b"OFF" => tracking.turn_off(connection),
             _ => return error(SYNTAX),
         }
-        Reply::Ok
+        ServerReply::Ok
     }
 
     /// `FLUSHALL [ASYNC|SYNC]`. `FLUSHDB` does the same, because there is only one database.
-    fn flush(&mut self, options: &[Vec<u8>]) -> Reply {
+    fn flush(&mut self, options: &[Vec<u8>]) -> ServerReply {
         let in_background = match options {
             [] => false,
             [word] if word.eq_ignore_ascii_case(b"SYNC") => false,
             [word] if word.eq_ignore_ascii_case(b"ASYNC") => true,
-            _ => return Reply::Error(SYNTAX.to_owned()),
+            _ => return ServerReply::Error(SYNTAX.to_owned()),
         };
         // Redis 8 replies after a background thread has finished, so the notifications come first.
         self.keys
             .flush(self.server_model == ServerModel::Redis8 && !in_background);
-        Reply::Ok
+        ServerReply::Ok
     }
 
-    fn hello(&mut self, args: &[Vec<u8>], resp3: &mut bool) -> Reply {
+    fn hello(&mut self, args: &[Vec<u8>], resp3: &mut bool) -> ServerReply {
         let protocol = match args.first().map(|version| number(version)) {
             None if *resp3 => 3,
             None => 2,
             Some(Some(version @ 2..=3)) => version,
             Some(Some(_)) => {
-                return Reply::Error("NOPROTO unsupported protocol version".to_owned());
+                return ServerReply::Error("NOPROTO unsupported protocol version".to_owned());
             }
             Some(None) => {
-                return Reply::Error(
+                return ServerReply::Error(
                     "ERR Protocol version is not an integer or out of range".to_owned(),
                 );
             }
@@ -383,12 +383,12 @@ impl Server {
             .and_then(|at| args.get(at + 2));
         match (&self.password, given) {
             (Some(_), None) => {
-                return Reply::Error(
+                return ServerReply::Error(
                     "NOAUTH HELLO must be called with the client authenticated".to_owned(),
                 );
             }
             (Some(own), Some(given)) if own.as_bytes() != given.as_slice() => {
-                return Reply::Error("WRONGPASS invalid username-password pair".to_owned());
+                return ServerReply::Error("WRONGPASS invalid username-password pair".to_owned());
             }
             _ => {}
         }
@@ -397,7 +397,7 @@ impl Server {
             ServerModel::Redis7 | ServerModel::Redis8 => "redis",
             ServerModel::Valkey8 | ServerModel::Valkey9 => "valkey",
         };
-        Reply::Hello(Box::new([
+        ServerReply::Hello(Box::new([
             ("server", server),
             ("version", self.version()),
             ("proto", if *resp3 { "3" } else { "2" }),
@@ -414,17 +414,17 @@ impl Server {
         }
     }
 
-    fn evalsha(&mut self, sha: &[u8], count: &[u8], rest: &[Vec<u8>], now: Tick) -> Reply {
+    fn evalsha(&mut self, sha: &[u8], count: &[u8], rest: &[Vec<u8>], now: Tick) -> ServerReply {
         let mut known = self.scripts.iter().copied();
         let script = known.find(|script| script.sha.as_bytes().eq_ignore_ascii_case(sha));
         match (keys_and_arguments(count, rest), script) {
             (Err(error), _) if sha.len() == 40 => error,
             (Ok((keys, arguments)), Some(script)) => self.script(script, keys, arguments, now),
-            _ => Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned()),
+            _ => ServerReply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned()),
         }
     }
 
-    fn eval(&mut self, text: &[u8], count: &[u8], rest: &[Vec<u8>], now: Tick) -> Reply {
+    fn eval(&mut self, text: &[u8], count: &[u8], rest: &[Vec<u8>], now: Tick) -> ServerReply {
         let (keys, arguments) = match keys_and_arguments(count, rest) {
             Ok(parts) => parts,
             Err(error) => return error,
@@ -444,7 +444,7 @@ impl Server {
             .into_iter()
             .find(|script| script.text.as_bytes() == text);
         let Some(script) = script else {
-            return Reply::Error(
+            return ServerReply::Error(
                 "ERR the simulated server knows only the scripts of this library".to_owned(),
             );
         };
@@ -461,9 +461,10 @@ impl Server {
         keys: &[Vec<u8>],
         arguments: &[Vec<u8>],
         now: Tick,
-    ) -> Reply {
+    ) -> ServerReply {
         let now_ms = self.now_ms(now);
-        let nil = || Reply::Error("ERR Lua redis lib command arguments must be strings".to_owned());
+        let nil =
+            || ServerReply::Error("ERR Lua redis lib command arguments must be strings".to_owned());
         let Some(key) = keys.first() else {
             return nil();
         };
@@ -490,13 +491,13 @@ impl Server {
         // The remaining scripts begin with a `GET`, which is tracked like any other read.
         self.keys.track_read(key);
         let Ok(present) = self.keys.text(key) else {
-            return Reply::Int(0);
+            return ServerReply::Int(0);
         };
         match (present, arguments.first()) {
             (Some(value), Some(expected)) if value == expected => {}
-            _ if clears => return Reply::Int(0),
-            (None, _) => return Reply::Null,
-            (Some(value), _) => return Reply::Bulk(value.clone()),
+            _ if clears => return ServerReply::Int(0),
+            (None, _) => return ServerReply::Null,
+            (Some(value), _) => return ServerReply::Bulk(value.clone()),
         }
         let reply = if clears {
             self.keys.delete(&keys[..1])
@@ -508,7 +509,7 @@ impl Server {
         } else if let [_, ms, value, ..] = arguments {
             let set = [key.clone(), value.clone(), b"PX".to_vec(), ms.clone()];
             match self.keys.set(self.server_model, &set, now_ms) {
-                Reply::Ok => Reply::Int(1),
+                ServerReply::Ok => ServerReply::Int(1),
                 other => other,
             }
         } else {
@@ -517,10 +518,12 @@ impl Server {
         self.fail_if_injected(reply)
     }
 
-    pub(crate) fn fail_if_injected(&mut self, reply: Reply) -> Reply {
+    pub(crate) fn fail_if_injected(&mut self, reply: ServerReply) -> ServerReply {
         if std::mem::take(&mut self.script_fails) {
             // Scripts do not roll back.
-            return Reply::Error("ERR Error running script: a fault after the write".to_owned());
+            return ServerReply::Error(
+                "ERR Error running script: a fault after the write".to_owned(),
+            );
         }
         reply
     }
@@ -532,51 +535,53 @@ impl Server {
         helper: Option<&Vec<u8>>,
         arguments: &[Vec<u8>],
         now_ms: u64,
-    ) -> Reply {
+    ) -> ServerReply {
         self.keys.track_read(key);
         let only_token = arguments.get(1);
         let mut removes_all_holders = false;
         let value = match self.keys.stored(key) {
-            None => return Reply::Int(0),
-            Some(Value::Text(value)) => Some(value.clone()),
-            Some(Value::List(_)) => None,
-            Some(Value::Sorted(_)) => {
+            None => return ServerReply::Int(0),
+            Some(KeyValue::Text(value)) => Some(value.clone()),
+            Some(KeyValue::List(_)) => None,
+            Some(KeyValue::Sorted(_)) => {
                 removes_all_holders = only_token.is_none();
                 let first = match self.keys.holders(key, b"1") {
-                    Reply::Array(first) => first.into_iter().next(),
+                    ServerReply::Array(first) => first.into_iter().next(),
                     _ => None,
                 };
                 match (only_token, first) {
-                    (Some(only_token), _) if self.keys.rank(key, only_token) == Reply::Null => {
-                        return Reply::Int(0);
+                    (Some(only_token), _)
+                        if self.keys.rank(key, only_token) == ServerReply::Null =>
+                    {
+                        return ServerReply::Int(0);
                     }
                     (Some(only_token), _) => Some(only_token.clone()),
-                    (None, Some(Reply::Bulk(first))) => Some(first),
+                    (None, Some(ServerReply::Bulk(first))) => Some(first),
                     (None, _) => Some(Vec::new()),
                 }
             }
         };
         if only_token.is_some() && only_token != value.as_ref() {
-            return Reply::Int(0);
+            return ServerReply::Int(0);
         }
-        let Reply::Int(ttl) = self.keys.pttl(key, now_ms) else {
-            return Reply::Int(0);
+        let ServerReply::Int(ttl) = self.keys.pttl(key, now_ms) else {
+            return ServerReply::Int(0);
         };
-        if let (Some(only_token), Some(Value::Sorted(_))) = (only_token, self.keys.stored(key)) {
+        if let (Some(only_token), Some(KeyValue::Sorted(_))) = (only_token, self.keys.stored(key)) {
             let _ = self.keys.remove_member(key, only_token);
         }
         match self.keys.holders(key, b"1") {
-            Reply::Array(left) if !removes_all_holders && !left.is_empty() => {}
+            ServerReply::Array(left) if !removes_all_holders && !left.is_empty() => {}
             _ => drop(self.keys.delete(&[key.to_vec()])),
         }
         let Some(value) = value else {
-            return Reply::Int(2);
+            return ServerReply::Int(2);
         };
         if !value.starts_with(b"tn1:") || value.len() > 256 {
-            return Reply::Int(1);
+            return ServerReply::Int(1);
         }
         let Some(by) = arguments.first() else {
-            return Reply::Error("ERR attempt to concatenate a nil value".to_owned());
+            return ServerReply::Error("ERR attempt to concatenate a nil value".to_owned());
         };
         if let Some(helper) = helper {
             let removed = if removes_all_holders {
@@ -589,7 +594,7 @@ impl Server {
             let set = [helper.clone(), note, b"PX".to_vec(), ms];
             self.keys.set(self.server_model, &set, now_ms);
         }
-        Reply::Bulk(value)
+        ServerReply::Bulk(value)
     }
 }
 
@@ -620,14 +625,14 @@ type Words<'a> = &'a [Vec<u8>];
 fn keys_and_arguments<'a>(
     count: &[u8],
     rest: &'a [Vec<u8>],
-) -> Result<(Words<'a>, Words<'a>), Reply> {
+) -> Result<(Words<'a>, Words<'a>), ServerReply> {
     let Some(count) = number(count) else {
-        return Err(Reply::Error(NOT_A_NUMBER.to_owned()));
+        return Err(ServerReply::Error(NOT_A_NUMBER.to_owned()));
     };
     usize::try_from(count)
         .ok()
         .and_then(|count| rest.split_at_checked(count))
-        .ok_or_else(|| Reply::Error("ERR Number of keys is out of range".to_owned()))
+        .ok_or_else(|| ServerReply::Error("ERR Number of keys is out of range".to_owned()))
 }
 
 #[cfg(test)]

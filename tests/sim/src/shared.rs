@@ -3,7 +3,7 @@
 use tenure_core::time::Tick;
 
 use crate::fair::{ScriptResult, ScriptRun};
-use crate::keys::{Keys, Reply, Scores, Value, number};
+use crate::keys::{KeyValue, Keys, Scores, ServerReply, number};
 use crate::server::Server;
 
 /// The score of the fence marker. With this score, the marker stays as long as the lock has holders.
@@ -49,7 +49,7 @@ impl ScriptRun<'_> {
     pub(crate) fn holders(&mut self) -> ScriptResult<Option<Holders>> {
         let key = &self.keys[0];
         match self.server.keys.stored(key) {
-            Some(Value::Sorted(scores)) if is_lock(scores) => {}
+            Some(KeyValue::Sorted(scores)) if is_lock(scores) => {}
             _ => return Ok(None),
         }
         let ms = self.now_ms();
@@ -154,15 +154,15 @@ impl Server {
         self.keys.expire(now_ms);
         let ends = |ms: u64| self.clock.when(now, ms * 1_000);
         match self.keys.stored(key) {
-            Some(Value::Text(token)) => vec![(token.clone(), self.keys.expires(key).map(ends))],
-            Some(Value::Sorted(scores)) => {
+            Some(KeyValue::Text(token)) => vec![(token.clone(), self.keys.expires(key).map(ends))],
+            Some(KeyValue::Sorted(scores)) => {
                 let holders = scores.iter().filter(|(_, score)| **score > 0);
                 let ends = |score: i64| ends(score.unsigned_abs());
                 holders
                     .map(|(token, score)| (token.clone(), Some(ends(*score))))
                     .collect()
             }
-            Some(Value::List(_)) | None => Vec::new(),
+            Some(KeyValue::List(_)) | None => Vec::new(),
         }
     }
 
@@ -172,23 +172,23 @@ impl Server {
         now: Tick,
         keys: &[Vec<u8>],
         arguments: &[Vec<u8>],
-    ) -> Reply {
+    ) -> ServerReply {
         let ([key], [old, ms, new, limit]) = (keys, arguments) else {
-            return Reply::Error(
+            return ServerReply::Error(
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
         self.keys.track_read(key);
         match self.keys.stored(key) {
-            None => return Reply::Null,
-            Some(Value::Text(token)) => return Reply::Bulk(token.clone()),
-            Some(Value::List(_)) => return Reply::Int(0),
-            Some(Value::Sorted(scores))
+            None => return ServerReply::Null,
+            Some(KeyValue::Text(token)) => return ServerReply::Bulk(token.clone()),
+            Some(KeyValue::List(_)) => return ServerReply::Int(0),
+            Some(KeyValue::Sorted(scores))
                 if !scores.contains_key(old) && !scores.contains_key(new) =>
             {
-                return Reply::Null;
+                return ServerReply::Null;
             }
-            Some(Value::Sorted(_)) => {}
+            Some(KeyValue::Sorted(_)) => {}
         }
         let mut run = ScriptRun::begin(self, now, keys);
         // The first write of the script is a removal, so the script also works if the server is out of memory.
@@ -201,26 +201,26 @@ impl Server {
             run.add(new, ms, limit)?;
             run.expire_with_last_holder()
         })();
-        let reply = renewed.map_or_else(|reply| reply, |()| Reply::Int(1));
+        let reply = renewed.map_or_else(|reply| reply, |()| ServerReply::Int(1));
         self.fail_if_injected(reply)
     }
 }
 
 impl Keys {
     /// `ZRANK key member`
-    pub(crate) fn rank(&mut self, key: &[u8], member: &[u8]) -> Reply {
+    pub(crate) fn rank(&mut self, key: &[u8], member: &[u8]) -> ServerReply {
         self.track_read(key);
         match self.in_order(key) {
             Err(error) => error,
             Ok(members) => match members.iter().position(|other| other == member) {
-                Some(at) => Reply::Int(at as i64),
-                None => Reply::Null,
+                Some(at) => ServerReply::Int(at as i64),
+                None => ServerReply::Null,
             },
         }
     }
 
     /// `ZRANGEBYSCORE key (0 +inf LIMIT 0 count`
-    pub(crate) fn holders(&mut self, key: &[u8], count: &[u8]) -> Reply {
+    pub(crate) fn holders(&mut self, key: &[u8], count: &[u8]) -> ServerReply {
         self.track_read(key);
         let count = parse_unsigned(count).and_then(|count| usize::try_from(count).ok());
         let scores = match self.scores(key) {
@@ -229,10 +229,10 @@ impl Keys {
         };
         let members = self.in_order(key).unwrap_or_default().into_iter();
         let holders = members.filter(|member| scores[member] > 0);
-        Reply::Array(
+        ServerReply::Array(
             holders
                 .take(count.unwrap_or(usize::MAX))
-                .map(Reply::Bulk)
+                .map(ServerReply::Bulk)
                 .collect(),
         )
     }

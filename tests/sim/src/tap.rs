@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use tenure_core::time::Tick;
 
-use crate::keys::{Removal, Reply};
+use crate::keys::{Removal, ServerReply};
 use crate::server::Server;
 
 /// A command that a client has sent.
 #[derive(Debug)]
-pub(crate) struct Command {
+pub(crate) struct SentCommand {
     pub(crate) client: usize,
     pub(crate) connection: usize,
     pub(crate) words: Vec<Vec<u8>>,
@@ -22,9 +22,9 @@ pub(crate) struct Command {
     pub(crate) stamp: u64,
 }
 
-impl std::fmt::Display for Command {
+impl std::fmt::Display for SentCommand {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Command {
+        let SentCommand {
             client, connection, ..
         } = self;
         write!(f, "client {client} connection {connection}:")?;
@@ -38,9 +38,9 @@ impl std::fmt::Display for Command {
 #[derive(Clone, Debug)]
 pub(crate) enum TapEvent {
     /// A client has sent a complete command.
-    Sent(Arc<Command>),
+    Sent(Arc<SentCommand>),
     /// A server executed a command, or refused it, at this true time.
-    Executed(Arc<Command>, Reply, Tick),
+    Executed(Arc<SentCommand>, ServerReply, Tick),
     /// A value was removed from its key at this true time. Recorded only after `World::tap_keys`.
     Removal(Removal, Tick),
 }
@@ -55,7 +55,7 @@ pub(crate) struct CommandStream {
     total: u64,
     pub(crate) arrived: u64,
     /// Complete commands that were not executed yet, with their end offsets in the stream.
-    waiting: VecDeque<(u64, Arc<Command>)>,
+    waiting: VecDeque<(u64, Arc<SentCommand>)>,
 }
 
 impl CommandStream {
@@ -65,7 +65,7 @@ impl CommandStream {
         (client, connection): (usize, usize),
         bytes: &[u8],
         (stamp, at, client_time): (u64, Tick, Tick),
-        mut on_command: impl FnMut(&Arc<Command>),
+        mut on_command: impl FnMut(&Arc<SentCommand>),
     ) {
         let mut end = self.total - self.tail.len() as u64;
         self.total += bytes.len() as u64;
@@ -82,7 +82,7 @@ impl CommandStream {
             stamp += 1;
             taken += len;
             end += len as u64;
-            let command = Arc::new(Command {
+            let command = Arc::new(SentCommand {
                 client,
                 connection,
                 words,
@@ -97,7 +97,7 @@ impl CommandStream {
     }
 
     /// Removes and returns the next command, if all its bytes have arrived.
-    pub(crate) fn next(&mut self) -> Option<Arc<Command>> {
+    pub(crate) fn next(&mut self) -> Option<Arc<SentCommand>> {
         let (end, _) = self.waiting.front()?;
         if *end > self.arrived {
             return None;

@@ -41,7 +41,7 @@ impl Threads {
             blocking_reader,
             delay: (100, Duration::from_millis(20)),
         };
-        client.spawn(DriverThread {
+        client.spawn(SimDriverThread {
             driver,
             threads: threads.clone(),
             resume_timer: None,
@@ -147,17 +147,17 @@ impl Drop for CallerReader<'_> {
 }
 
 /// The driver's thread.
-struct DriverThread {
+struct SimDriverThread {
     driver: Driver,
     threads: Threads,
     resume_timer: Option<Sleep>,
 }
 
-impl Future for DriverThread {
+impl Future for SimDriverThread {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let DriverThread {
+        let SimDriverThread {
             driver,
             threads:
                 Threads {

@@ -7,9 +7,9 @@ use std::mem::take;
 
 /// The tracking table and the pending notifications.
 #[derive(Debug, Default)]
-pub(crate) struct Tracking {
+pub(crate) struct TrackingTable {
     /// The connections that have enabled tracking.
-    sessions: BTreeMap<usize, Session>,
+    sessions: BTreeMap<usize, TrackingSession>,
     /// The connections that have read each key since its last change.
     readers: BTreeMap<Vec<u8>, BTreeSet<usize>>,
     /// Expired keys that the server has not found yet, with their expiry times.
@@ -25,7 +25,7 @@ pub(crate) struct Tracking {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Session {
+struct TrackingSession {
     /// The connection is not notified of its own writes.
     no_loop: bool,
     /// Only the command that follows `CLIENT CACHING YES` is tracked.
@@ -53,7 +53,7 @@ pub(crate) struct Push {
     pub(crate) key: Option<Vec<u8>>,
 }
 
-impl Tracking {
+impl TrackingTable {
     /// Returns whether no connection uses tracking and no notification is pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.sessions.is_empty() && self.before_reply.is_empty() && self.after_reply.is_empty()
@@ -62,7 +62,7 @@ impl Tracking {
     /// `CLIENT TRACKING ON`. A second call changes the options. Keys that were read before an `OFF` are tracked again.
     pub(crate) fn turn_on(&mut self, connection: usize, no_loop: bool, opt_in: bool) {
         let before = self.sessions.get(&connection);
-        let session = Session {
+        let session = TrackingSession {
             no_loop,
             opt_in,
             caching: before.map_or(Caching::No, |session| session.caching),
@@ -183,10 +183,10 @@ impl Tracking {
 
     /// Turns off tracking for all connections, without notifying them.
     pub(crate) fn lose(&mut self) {
-        *self = Tracking {
+        *self = TrackingTable {
             refused: self.refused,
             current: self.current,
-            ..Tracking::default()
+            ..TrackingTable::default()
         };
     }
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 use tenure_core::rng::Rng;
 use tenure_core::time::Tick;
 
-use crate::clock::Clock;
-use crate::executor::{Executor, Owner, Task};
+use crate::clock::MachineClock;
+use crate::executor::{Executor, Task, TaskOwner};
 use crate::keys::ServerModel;
 use crate::machine::{Client, ServerHandle};
-use crate::net::{Connection, Link, Pipe};
+use crate::net::{Link, NetworkConnection, Pipe};
 use crate::server::Server;
 use crate::tap::{CommandStream, TapEvent};
 
@@ -50,20 +50,20 @@ pub struct Sim {
 
 /// A handle through which tasks access the simulated world. Cheap to clone.
 #[derive(Clone)]
-pub struct World(Arc<Mutex<Inner>>);
+pub struct World(Arc<Mutex<WorldState>>);
 
-pub(crate) struct Inner {
+pub(crate) struct WorldState {
     pub(crate) now: Tick,
     pub(crate) rng: Rng,
     pub(crate) seed: u64,
-    pub(crate) clients: Vec<Machine>,
+    pub(crate) clients: Vec<ClientMachine>,
     pub(crate) servers: Vec<(String, Server)>,
     pub(crate) links: BTreeMap<(usize, usize), Link>,
-    pub(crate) connections: Vec<Connection>,
+    pub(crate) connections: Vec<NetworkConnection>,
     /// The scheduled events, ordered by time and then by insertion.
-    pub(crate) events: BTreeMap<EventId, Event>,
+    pub(crate) events: BTreeMap<EventId, ScheduledEvent>,
     pub(crate) sequence: u64,
-    pub(crate) spawned: Vec<(Owner, Task)>,
+    pub(crate) spawned: Vec<(TaskOwner, Task)>,
     pub(crate) dead: Vec<usize>,
     pub(crate) event_count: u64,
     pub(crate) trace: Option<String>,
@@ -91,8 +91,8 @@ pub struct Counts {
 /// The time and the sequence number of a scheduled event.
 pub(crate) type EventId = (Tick, u64);
 
-pub(crate) struct Machine {
-    pub(crate) clock: Clock,
+pub(crate) struct ClientMachine {
+    pub(crate) clock: MachineClock,
     pub(crate) drift_ppm: i64,
     pub(crate) paused: bool,
     /// True time at which the last pause ended.
@@ -100,7 +100,7 @@ pub(crate) struct Machine {
     pub(crate) killed: bool,
 }
 
-pub(crate) enum Event {
+pub(crate) enum ScheduledEvent {
     Wake(Waker),
     Arrive {
         connection: usize,
@@ -125,7 +125,7 @@ impl Sim {
     /// Creates a world without clients or servers.
     pub fn new(seed: u64) -> Sim {
         let mut rng = Rng::new(seed);
-        let inner = Inner {
+        let inner = WorldState {
             now: Tick::ZERO,
             rng: Rng::new(rng.next_u64()),
             seed,
@@ -216,7 +216,7 @@ impl Sim {
             self.executor.kill(client);
             return true;
         }
-        let runs = |owner: Owner| owner.is_none_or(|client| !inner.clients[client].paused);
+        let runs = |owner: TaskOwner| owner.is_none_or(|client| !inner.clients[client].paused);
         if let Some(task) = self.executor.pick(&mut self.rng, runs) {
             inner.event_count += 1;
             // The task needs to lock the world.
@@ -250,7 +250,7 @@ impl World {
         ppm: i64,
     ) -> ServerHandle {
         let mut inner = self.lock();
-        let clock = Clock::new(inner.now, SERVER_EPOCH, ppm);
+        let clock = MachineClock::new(inner.now, SERVER_EPOCH, ppm);
         let mut server = Server::new(server_model, clock);
         server.number = inner.servers.len() as u64;
         server.started = inner.now;
@@ -269,8 +269,8 @@ impl World {
     /// Adds a client whose clock runs `ppm` parts per million fast, or slow if `ppm` is negative.
     pub fn client_with_drift(&self, ppm: i64) -> Client {
         let mut inner = self.lock();
-        let clock = Clock::new(inner.now, Duration::ZERO, ppm);
-        inner.clients.push(Machine {
+        let clock = MachineClock::new(inner.now, Duration::ZERO, ppm);
+        inner.clients.push(ClientMachine {
             clock,
             drift_ppm: ppm,
             paused: false,
@@ -330,7 +330,7 @@ impl World {
         }
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, WorldState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -401,7 +401,7 @@ impl World {
         let at = clock
             .when(now, deadline.as_micros())
             .max(now + Duration::from_micros(1));
-        *event_id = Some(inner.schedule(at, Event::Wake(cx.waker().clone())));
+        *event_id = Some(inner.schedule(at, ScheduledEvent::Wake(cx.waker().clone())));
         Poll::Pending
     }
 
@@ -427,7 +427,7 @@ impl World {
                 // Try again later, like a retransmitted SYN.
                 inner.schedule(
                     now + Duration::from_millis(100),
-                    Event::Wake(cx.waker().clone()),
+                    ScheduledEvent::Wake(cx.waker().clone()),
                 );
                 Poll::Pending
             } else {
@@ -437,7 +437,7 @@ impl World {
         let Some(server) = inner.servers.iter().position(|(name, _)| name == host) else {
             return Poll::Ready(Err(io::ErrorKind::NotFound.into()));
         };
-        inner.connections.push(Connection {
+        inner.connections.push(NetworkConnection {
             client,
             server,
             up: Pipe::default(),
@@ -451,7 +451,7 @@ impl World {
         });
         *connection = Some(inner.connections.len() - 1);
         let latency = inner.latency(client, server) + inner.latency(client, server);
-        inner.schedule(now + latency, Event::Wake(cx.waker().clone()));
+        inner.schedule(now + latency, ScheduledEvent::Wake(cx.waker().clone()));
         Poll::Pending
     }
 
@@ -564,7 +564,7 @@ impl Future for Sleep {
         if inner.now >= *until {
             return Poll::Ready(());
         }
-        *event_id = Some(inner.schedule(*until, Event::Wake(cx.waker().clone())));
+        *event_id = Some(inner.schedule(*until, ScheduledEvent::Wake(cx.waker().clone())));
         Poll::Pending
     }
 }

@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::Test;
 use crate::tenure::{CommandLog, LONG, Observed, TestClient, key_of};
-use crate::{Client, Failure, Proxy, Server, ServerKind, Side, eventually};
+use crate::{Client, Failure, Proxy, Server, ServerVersion, Side, eventually};
 
 pub(super) const ALL: &[(&str, Test)] = &[
     ("guard-dropped-at-the-end-of-main", at_the_end_of_main),
@@ -53,7 +53,7 @@ fn wait_until_deleted(client: &mut Client, key: &str) -> Result<(), Failure> {
 }
 
 /// A program may also end by a panic, which drops the guard.
-fn at_the_end_of_main(kind: ServerKind) -> Result<(), Failure> {
+fn at_the_end_of_main(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
     let key = key_of(NAME);
@@ -100,7 +100,7 @@ fn acquire_on_new_runtime(round: usize, url: &str) -> Result<(Runtime, Locks, Lo
     Ok((runtime, locks, lock))
 }
 
-fn after_the_runtime_ended(kind: ServerKind) -> Result<(), Failure> {
+fn after_the_runtime_ended(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
     let key = key_of(NAME);
@@ -142,7 +142,7 @@ fn after_the_runtime_ended(kind: ServerKind) -> Result<(), Failure> {
     Ok(())
 }
 
-fn runtime_ended_with_locks_in_use(kind: ServerKind) -> Result<(), Failure> {
+fn runtime_ended_with_locks_in_use(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut command_log = CommandLog::start(server)?;
     let mut client = server.client()?;
@@ -181,13 +181,13 @@ fn runtime_ended_with_locks_in_use(kind: ServerKind) -> Result<(), Failure> {
     Ok(())
 }
 
-fn slept_past_the_lease(kind: ServerKind) -> Result<(), Failure> {
+fn slept_past_the_lease(kind: ServerVersion) -> Result<(), Failure> {
     process_is_stopped(kind)?;
     runtime_is_blocked(kind)
 }
 
 /// The process is stopped until its key has expired. In the second round, another client then takes the lock.
-fn process_is_stopped(kind: ServerKind) -> Result<(), Failure> {
+fn process_is_stopped(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
     let key = key_of(NAME);
@@ -233,7 +233,7 @@ fn process_is_stopped(kind: ServerKind) -> Result<(), Failure> {
 }
 
 /// The only thread of the runtime is blocked. Other threads still see when the validity ends.
-fn runtime_is_blocked(kind: ServerKind) -> Result<(), Failure> {
+fn runtime_is_blocked(kind: ServerVersion) -> Result<(), Failure> {
     let lease = Duration::from_secs(2);
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;

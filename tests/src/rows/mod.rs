@@ -6,10 +6,10 @@ mod caller;
 mod permissions;
 mod refusals;
 
-use crate::{Failure, ServerKind};
+use crate::{Failure, ServerVersion};
 
 /// Shows one row on a server of this kind.
-pub type Test = fn(ServerKind) -> Result<(), Failure>;
+pub type Test = fn(ServerVersion) -> Result<(), Failure>;
 
 /// Returns all tests and their names.
 #[must_use]

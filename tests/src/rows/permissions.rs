@@ -8,7 +8,7 @@ use tenure_client::{
 
 use super::Test;
 use crate::tenure::{LONG, Observed, TestClient, key_of};
-use crate::{Failure, Proxy, Server, ServerKind, Side, eventually};
+use crate::{Failure, Proxy, Server, ServerVersion, Side, eventually};
 
 pub(super) const ALL: &[(&str, Test)] = &[
     ("wrong-password", wrong_password),
@@ -102,7 +102,7 @@ fn assert_recovers(tenure: &TestClient) -> Result<(), Failure> {
     tenure.release(lock)
 }
 
-fn wrong_password(kind: ServerKind) -> Result<(), Failure> {
+fn wrong_password(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let url = create_user(server, &["~*", "+@all"])?;
     server
@@ -113,7 +113,7 @@ fn wrong_password(kind: ServerKind) -> Result<(), Failure> {
     assert_recovers(&tenure)
 }
 
-fn no_password(kind: ServerKind) -> Result<(), Failure> {
+fn no_password(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut admin = server.client()?;
     admin.config_set("requirepass", PASSWORD)?;
@@ -122,7 +122,7 @@ fn no_password(kind: ServerKind) -> Result<(), Failure> {
     assert_recovers(&tenure)
 }
 
-fn on_the_key(kind: ServerKind) -> Result<(), Failure> {
+fn on_the_key(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let url = create_user(server, &["~other:*", "+@all"])?;
     let tenure = TestClient::connect(&url, "me")?;
@@ -135,7 +135,7 @@ fn on_the_key(kind: ServerKind) -> Result<(), Failure> {
     Ok(())
 }
 
-fn on_a_command(kind: ServerKind) -> Result<(), Failure> {
+fn on_a_command(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let url = create_user(server, &["~lock:*", "+@all", "-set"])?;
     let tenure = TestClient::connect(&url, "me")?;
@@ -149,7 +149,7 @@ fn on_a_command(kind: ServerKind) -> Result<(), Failure> {
     Ok(())
 }
 
-fn to_read(kind: ServerKind) -> Result<(), Failure> {
+fn to_read(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let key = key_of(NAME);
     let url = create_user(server, &["%W~lock:*", "+@all"])?;
@@ -169,8 +169,8 @@ fn to_read(kind: ServerKind) -> Result<(), Failure> {
     assert_eq!(client.get(&key)?, token);
 
     // Scripts need read permission. Without it, renewal and release work only where the server has a native command for them.
-    let may_renew = matches!(kind, ServerKind::Valkey81 | ServerKind::Valkey91);
-    let may_release = matches!(kind, ServerKind::Redis86 | ServerKind::Valkey91);
+    let may_renew = matches!(kind, ServerVersion::Valkey81 | ServerVersion::Valkey91);
+    let may_release = matches!(kind, ServerVersion::Redis86 | ServerVersion::Valkey91);
     client.ok(&["PEXPIRE", &key, "30000"])?;
     let renewed = tenure.wait(lock.renew_now())?;
     if may_renew {
@@ -206,7 +206,7 @@ fn to_read(kind: ServerKind) -> Result<(), Failure> {
 }
 
 /// The command is renamed away, because an ACL rule cannot forbid `HELLO`.
-fn hello_not_known(kind: ServerKind) -> Result<(), Failure> {
+fn hello_not_known(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &["--rename-command", "HELLO", ""])?;
     let url = create_user(server, &["~lock:*", "+@all"])?;
     let mut client = server.client()?;

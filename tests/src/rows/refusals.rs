@@ -10,7 +10,7 @@ use tenure_client::{
 use super::Test;
 use crate::faults::{load_slowly, moved_away};
 use crate::tenure::{LONG, TestClient, key_of};
-use crate::{Failure, Server, ServerKind};
+use crate::{Failure, Server, ServerVersion};
 
 pub(super) const ALL: &[(&str, Test)] = &[
     ("loading-at-acquire", loading_at_acquire),
@@ -51,7 +51,7 @@ fn assert_fails_until_recovery(
     tenure.release(lock)
 }
 
-fn loading_at_acquire(kind: ServerKind) -> Result<(), Failure> {
+fn loading_at_acquire(kind: ServerVersion) -> Result<(), Failure> {
     let mut server = Server::start(kind, &[])?;
     let tenure = TestClient::connect(&server.url(), "me")?;
     load_slowly(&mut server, Duration::from_secs(4))?;
@@ -60,7 +60,7 @@ fn loading_at_acquire(kind: ServerKind) -> Result<(), Failure> {
 }
 
 /// Without `HELLO`, the client does not see that the server belongs to a cluster.
-fn cluster_down_at_acquire(kind: ServerKind) -> Result<(), Failure> {
+fn cluster_down_at_acquire(kind: ServerVersion) -> Result<(), Failure> {
     let without_hello = ["--cluster-enabled", "yes", "--rename-command", "HELLO", ""];
     let server = Server::start(kind, &without_hello)?;
     let tenure = TestClient::connect(&server.url(), "me")?;
@@ -73,7 +73,7 @@ fn add_slots(server: &Server) -> Result<(), Failure> {
     server.client()?.ok(&all).map(drop)
 }
 
-fn cluster_node(kind: ServerKind) -> Result<(), Failure> {
+fn cluster_node(kind: ServerVersion) -> Result<(), Failure> {
     let server = Server::start(kind, &["--cluster-enabled", "yes"])?;
     let cluster = ConnectionFault::UnsuitableServer(UnsuitableServer::Cluster);
     for has_slots in [false, true] {
@@ -99,7 +99,7 @@ fn cluster_node(kind: ServerKind) -> Result<(), Failure> {
     Ok(())
 }
 
-fn slot_moved_away(kind: ServerKind) -> Result<(), Failure> {
+fn slot_moved_away(kind: ServerVersion) -> Result<(), Failure> {
     let server = moved_away(kind)?;
     let tenure = TestClient::connect(&server.url(), "me")?;
     // The request fails at once, even if it may wait.

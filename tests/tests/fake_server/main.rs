@@ -20,17 +20,17 @@ use tenure_core::commands::{
 };
 use tenure_core::rng::Rng;
 use tenure_sim::{FakeServer, ServerModel};
-use tenure_tests::{Failure, Server, ServerKind};
+use tenure_tests::{Failure, Server, ServerVersion};
 
 const SEQUENCES: u64 = 250;
 const COMMANDS: usize = 60;
 
 /// Returns the model that simulates this kind of server.
-fn model_of(kind: ServerKind) -> ServerModel {
+fn model_of(kind: ServerVersion) -> ServerModel {
     match kind {
-        ServerKind::Redis70 => ServerModel::Redis7,
-        ServerKind::Redis86 => ServerModel::Redis8,
-        ServerKind::Valkey81 => ServerModel::Valkey8,
+        ServerVersion::Redis70 => ServerModel::Redis7,
+        ServerVersion::Redis86 => ServerModel::Redis8,
+        ServerVersion::Valkey81 => ServerModel::Valkey8,
         _ => ServerModel::Valkey9,
     }
 }
@@ -601,7 +601,7 @@ impl Generator {
 fn on_each_server(
     test: impl Fn(&Server, ServerModel) -> Result<usize, Failure>,
 ) -> Result<(), Failure> {
-    for kind in ServerKind::selected() {
+    for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let commands = test(&server, model_of(kind)).map_err(|error| format!("{kind}: {error}"))?;
         println!("{kind}: {commands} commands had the same replies");
@@ -702,9 +702,9 @@ fn simulated_keys_expire_like_real_ones() -> Result<(), Failure> {
 /// Checks that the comparison can fail.
 #[test]
 fn comparison_detects_the_wrong_server_model() -> Result<(), Failure> {
-    let Some(kind) = ServerKind::selected()
+    let Some(kind) = ServerVersion::selected()
         .into_iter()
-        .find(|kind| *kind == ServerKind::Valkey91)
+        .find(|kind| *kind == ServerVersion::Valkey91)
     else {
         return Ok(());
     };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tenure_core::rng::Rng;
 use tenure_sim::{FakeServer, ServerModel};
-use tenure_tests::{Failure, Server, ServerKind};
+use tenure_tests::{Failure, Server, ServerVersion};
 
 use crate::{Generator, RealConnection, Reply, command_text, on_each_server, words};
 
@@ -416,9 +416,9 @@ fn simulated_server_pushes_expired_keys_like_a_real_one() -> Result<(), Failure>
 /// Checks that the comparison can fail.
 #[test]
 fn comparison_detects_missing_and_misplaced_pushes() -> Result<(), Failure> {
-    let Some(kind) = ServerKind::selected()
+    let Some(kind) = ServerVersion::selected()
         .into_iter()
-        .find(|kind| *kind == ServerKind::Valkey91)
+        .find(|kind| *kind == ServerVersion::Valkey91)
     else {
         return Ok(());
     };

@@ -226,7 +226,7 @@ impl TestedLease {
             self.cancelled_ops.push(op);
         }
         while let Some(event) = self.lease.poll_event() {
-            assert!(!self.guard_dropped, "told after the drop: {event:?}");
+            assert!(!self.guard_dropped, "event after the drop: {event:?}");
             match event {
                 LeaseEvent::Acquired { .. } => self.grants += 1,
                 LeaseEvent::HeldByOther { .. } | LeaseEvent::TimedOut | LeaseEvent::Failed(_) => {

@@ -11,7 +11,7 @@ use crate::config::Wait;
 use crate::connection::{ServerInfo, ServerKind};
 use crate::error::{Failure, ServerError};
 use crate::lease::{Cause, OpKind};
-use crate::leases::{EventKind, Holder, LeaseTable, Op, Options, Request};
+use crate::leases::{EventKind, Holder, LeaseRequest, LeaseTable, Op, Options};
 use crate::names::Names;
 use crate::store::Reply;
 use crate::time::Tick;
@@ -24,7 +24,7 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
             _ if text == crate::commands::RENEW.sha => "renew",
             _ if text == crate::commands::ADOPT.sha => "adopt",
             _ if text == crate::commands::CLEAR.sha => "clear",
-            _ if text == crate::commands::ACQUIRE_FENCED.sha => "mint",
+            _ if text == crate::commands::ACQUIRE_FENCED.sha => "acquire_fenced",
             _ => "text",
         };
         match words[0] {
@@ -411,7 +411,7 @@ fn first_release_by_script_sends_the_full_script() {
 /// Returns an operation of this kind. Its other fields come from a real operation of a lease table.
 fn op(kind: OpKind) -> Op {
     let mut leases = LeaseTable::new(Names::new("lock:", "me").unwrap(), 1);
-    let request = Request {
+    let request = LeaseRequest {
         name: b"a",
         timing: timing(ms(30_000)),
         wait: Wait::Now,

@@ -190,7 +190,7 @@ fn s14_unusable_fence_counter_or_minimum_is_refused_without_a_write() {
 #[test]
 fn s14_fence_above_the_maximum_is_refused_before_any_command() {
     let mut world = World::new(Server::redis());
-    let request = crate::leases::Request {
+    let request = crate::leases::LeaseRequest {
         name: b"a",
         timing: timing(ms(3_000)),
         wait: Wait::Now,

@@ -35,7 +35,12 @@ fn has_placeholder(world: &mut World) -> bool {
 }
 
 fn last_event_kind(world: &World, id: LeaseId) -> EventKind {
-    world.events_of(id).last().copied().expect("told").clone()
+    world
+        .events_of(id)
+        .last()
+        .copied()
+        .expect("an event")
+        .clone()
 }
 
 #[test]

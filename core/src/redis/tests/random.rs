@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::server::Server;
 use super::world::{ConnectResult, DriverMode, World, ms, timing};
 use crate::config::{LeaseConfig, Wait};
-use crate::leases::{EventKind, LeaseId, Options, Request};
+use crate::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use crate::names::Names;
 use crate::queries::{Query, QueryId};
 use crate::redis::{Output, RedisClient, RedisConfig};
@@ -83,7 +83,7 @@ proptest! {
                     let timing = if arg % 5 == 0 { config.no_renew() } else { config }.build().unwrap();
                     let wait = [Wait::Now, Wait::Forever, Wait::For(ms(u64::from(arg % 300)))][(arg % 3) as usize];
                     let name = [b'a' + (arg % 4) as u8];
-                    let request = Request { name: &name, timing, wait, options: Options::default(), secret: [1; 16], requested_at_ms: 0 };
+                    let request = LeaseRequest { name: &name, timing, wait, options: Options::default(), secret: [1; 16], requested_at_ms: 0 };
                     ids.push(client.acquire(now, &request).unwrap());
                 }
                 2 => if let Some(id) = id { client.release(now, id) },

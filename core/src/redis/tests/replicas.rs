@@ -7,7 +7,7 @@ use super::server::Server;
 use super::world::{World, ms, timing};
 use crate::config::Wait;
 use crate::error::{ConfigError, Failure};
-use crate::leases::{EventKind, LeaseId, Options, Request};
+use crate::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use crate::names::Names;
 use crate::redis::{Output, RedisConfig};
 use crate::replicas::{Confirmed, Replicas, ReplicasFault};
@@ -373,7 +373,7 @@ fn s16_replica_timeout_too_long_for_the_lease_is_refused_before_any_command() {
         within_ms: 7_500,
         ..ONE_REPLICA
     };
-    let request = Request {
+    let request = LeaseRequest {
         name: b"a",
         timing: timing(ms(30_000)),
         wait: Wait::Now,

@@ -546,7 +546,7 @@ fn dropped_request_receives_no_events() {
     let held_lock = world.acquire_and_wait("a", timing(ms(3_000)));
     let dropped_request = world.client.acquire(
         world.now,
-        &crate::leases::Request {
+        &crate::leases::LeaseRequest {
             name: b"a",
             timing: timing(ms(3_000)),
             wait: Wait::Now,

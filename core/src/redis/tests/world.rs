@@ -7,7 +7,7 @@ use std::vec::Vec;
 
 use super::server::{Server, take_command};
 use crate::config::{LeaseConfig, Timing, Wait};
-use crate::leases::{ErrorReport, EventKind, LeaseId, Options, Request};
+use crate::leases::{ErrorReport, EventKind, LeaseId, LeaseRequest, Options};
 use crate::names::Names;
 use crate::queries::{Answer, Query, QueryId, QueryResult};
 use crate::redis::{ConnectionEvent, Output, RedisClient, RedisConfig};
@@ -207,7 +207,7 @@ impl World {
         wait: Wait,
     ) -> LeaseId {
         self.last_secret += 1;
-        let request = Request {
+        let request = LeaseRequest {
             name: name.as_bytes(),
             timing,
             wait,
@@ -306,7 +306,7 @@ impl World {
                         | EventKind::NoLongerHeld
                 )
         });
-        let (tick, _, kind) = events.next_back().expect("something was told");
+        let (tick, _, kind) = events.next_back().expect("an event");
         (*tick, kind)
     }
 

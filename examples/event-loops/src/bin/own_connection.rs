@@ -1,6 +1,6 @@
 //! Leases over a connection that the application owns already, through the `redis` crate, beside its own commands.
 //!
-//! Teaches the core without its own connection: `LeaseTable` say what is to be done, a `Call` gives the command and judges the
+//! Teaches the core without its own connection: `LeaseTable` say what is to be done, an `Exchange` gives the command and judges the
 //! reply, and the frames are somebody else's. Any client will do that can send a command of any words.
 //!
 //! `cargo run -p tenure-event-loops --bin own_connection -- redis://127.0.0.1:6379/ NAME` appends the lines of its input
@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use redis::{Connection, RedisResult};
 use tenure_client::system::Clock;
-use tenure_core::commands::{Call, Capabilities, PartialReply};
+use tenure_core::commands::{Capabilities, Exchange, PartialReply};
 use tenure_core::config::{LeaseConfig, Timing, Wait};
 use tenure_core::connection::{Response, ServerInfo};
 use tenure_core::error::{ConnectionFault, Failure};
-use tenure_core::leases::{EventKind, LeaseId, LeaseTable, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
 use tenure_core::resp::{Arg, Value};
 use tenure_core::time::Tick;
@@ -37,7 +37,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     let clock = Clock::new();
     let mut leases = LeaseTable::new(Names::new("lock:", "the journal example")?, unix_ms());
     let timing = LeaseConfig::new(LEASE).build()?;
-    let request = Request {
+    let request = LeaseRequest {
         name: name.as_bytes(),
         timing,
         wait: Wait::Forever,
@@ -120,16 +120,16 @@ impl App {
     fn drive(&mut self) {
         self.leases.handle_timeout(self.clock.now());
         self.connect();
-        let mut calls = Vec::new();
+        let mut exchanges = Vec::new();
         // An operation is taken only when it can be sent: until then it can be withdrawn.
         while self.connection.is_some() {
             while let Some(op) = self.leases.poll_op(self.clock.now()) {
-                calls.push(Call::new(&self.capabilities, op));
+                exchanges.push(Exchange::new(&self.capabilities, op));
             }
-            if calls.is_empty() {
+            if exchanges.is_empty() {
                 break;
             }
-            calls = self.send(calls);
+            exchanges = self.send(exchanges);
         }
         // Nothing that is no longer wanted can be withdrawn: it has been executed.
         while self.leases.poll_cancelled().is_some() {}
@@ -151,17 +151,17 @@ impl App {
     }
 
     /// Sends all calls at once and judges their replies; what is to be sent next comes back.
-    fn send(&mut self, calls: Vec<Call>) -> Vec<Call> {
+    fn send(&mut self, exchanges: Vec<Exchange>) -> Vec<Exchange> {
         let mut pipeline = redis::pipe();
         let mut sent = Vec::new();
-        for call in calls {
-            let Some(wanted) = self.leases.command(&call.op) else {
+        for exchange in exchanges {
+            let Some(wanted) = self.leases.command(&exchange.op) else {
                 continue;
             };
-            let replies = call.commands(&wanted, |words| {
+            let replies = exchange.commands(&wanted, |words| {
                 pipeline.add_command(command(words));
             });
-            sent.push((call, replies));
+            sent.push((exchange, replies));
         }
         let limit = Some(self.limit());
         // Before the first byte leaves: validity counts from here.
@@ -175,8 +175,8 @@ impl App {
             // Nobody knows what was executed. The client may not say so, and may get the late replies mixed up: away with it.
             let now = self.clock.now();
             let failure = Failure::Connection(ConnectionFault::Closed);
-            for (call, _) in sent {
-                call.handle_no_reply(
+            for (exchange, _) in sent {
+                exchange.handle_no_reply(
                     now,
                     &mut self.leases,
                     &mut PartialReply::default(),
@@ -189,7 +189,7 @@ impl App {
         };
         let mut values = values.into_iter();
         let (mut partial, mut again) = (PartialReply::default(), Vec::new());
-        for (call, replies) in sent {
+        for (exchange, replies) in sent {
             for remaining_replies in (0..replies).rev() {
                 let (now, theirs) = (self.clock.now(), values.next().unwrap_or_default());
                 let error = match &theirs {
@@ -199,13 +199,13 @@ impl App {
                     _ => String::new(),
                 };
                 let reply = Response {
-                    tag: call,
+                    tag: exchange,
                     value: value(&theirs, &error),
                     sent_at,
                     remaining_replies,
                 };
                 let (leases, capabilities) = (&mut self.leases, &mut self.capabilities);
-                again.extend(Call::handle_reply(
+                again.extend(Exchange::handle_reply(
                     &reply,
                     now,
                     leases,

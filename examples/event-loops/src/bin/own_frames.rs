@@ -1,6 +1,6 @@
 //! Leases over a client of the application's that is built on the crate `redis-protocol`, as `fred` is.
 //!
-//! The commands leave as frames of that crate, and `read_frame` turns its replies into those that a `Call` takes.
+//! The commands leave as frames of that crate, and `read_frame` turns its replies into those that an `Exchange` takes.
 //!
 //! `cargo run -p tenure-event-loops --bin own_frames -- 127.0.0.1:6379 NAME` holds the lock until its input ends.
 
@@ -16,11 +16,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use redis_protocol::resp2::{decode::decode_bytes_mut, encode::extend_encode, types::BytesFrame};
 use tenure_client::system::Clock;
-use tenure_core::commands::{Call, Capabilities, PartialReply};
+use tenure_core::commands::{Capabilities, Exchange, PartialReply};
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::connection::{Response, ServerInfo};
 use tenure_core::error::{ConnectionFault, Failure};
-use tenure_core::leases::{EventKind, LeaseTable, Options, Request};
+use tenure_core::leases::{EventKind, LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
 use tenure_core::resp::read_frame;
 use tenure_event_loops::{abort, arguments, secret, unix_ms};
@@ -35,7 +35,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     let clock = Clock::new();
     let mut leases = LeaseTable::new(Names::new("lock:", "the frames example")?, unix_ms());
     let timing = LeaseConfig::new(LEASE).build()?;
-    let request = Request {
+    let request = LeaseRequest {
         name: name.as_bytes(),
         timing,
         wait: Wait::Forever,
@@ -104,15 +104,15 @@ fn drive(
         }
     };
     while let Some(op) = leases.poll_op(clock.now()) {
-        let mut next = Some(Call::new(&connected.capabilities, op));
-        while let Some(call) = next.take() {
-            match connected.exchange(call, leases, clock) {
+        let mut next = Some(Exchange::new(&connected.capabilities, op));
+        while let Some(exchange) = next.take() {
+            match connected.execute(exchange, leases, clock) {
                 Ok(again) => next = again,
                 Err(error) => {
                     // Nobody knows whether the server has executed it.
                     let (now, failure) =
                         (clock.now(), Failure::Connection(ConnectionFault::Closed));
-                    call.handle_no_reply(now, leases, &mut connected.partial, true, failure);
+                    exchange.handle_no_reply(now, leases, &mut connected.partial, true, failure);
                     leases.handle_connection_down(now);
                     abort(&connected.socket);
                     *client = None;
@@ -147,17 +147,17 @@ impl Client {
     }
 
     /// Sends the commands of a call and hands over the replies. Returns the call that is to be sent next.
-    fn exchange(
+    fn execute(
         &mut self,
-        call: Call,
+        exchange: Exchange,
         leases: &mut LeaseTable,
         clock: &Clock,
-    ) -> io::Result<Option<Call>> {
-        let Some(command) = leases.command(&call.op) else {
+    ) -> io::Result<Option<Exchange>> {
+        let Some(command) = leases.command(&exchange.op) else {
             return Ok(None);
         };
         let (mut commands, mut encoded) = (BytesMut::new(), Ok(0));
-        let replies = call.commands(&command, |words| {
+        let replies = exchange.commands(&command, |words| {
             let words = words.iter().map(|word| word.to_vec().into());
             let frame = BytesFrame::Array(words.map(BytesFrame::BulkString).collect());
             encoded = extend_encode(&mut commands, &frame, false);
@@ -170,13 +170,13 @@ impl Client {
         for remaining_replies in (0..replies).rev() {
             let frame = self.receive(leases, clock)?;
             let reply = Response {
-                tag: call,
+                tag: exchange,
                 value: read_frame(&frame, &mut scratch),
                 sent_at,
                 remaining_replies,
             };
             let now = clock.now();
-            again = Call::handle_reply(
+            again = Exchange::handle_reply(
                 &reply,
                 now,
                 leases,

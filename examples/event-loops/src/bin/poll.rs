@@ -16,7 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use tenure_client::system::Clock;
 use tenure_core::config::{LeaseConfig, Wait};
-use tenure_core::leases::{EventKind, LeaseId, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_event_loops::{abort, arguments, secret, unix_ms};
@@ -33,7 +33,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     let config = RedisConfig::new(Names::new("lock:", "the poll example")?);
     // The seed only spreads retries.
     let mut redis = RedisClient::new(config, unix_ms());
-    let request = Request {
+    let request = LeaseRequest {
         name: name.as_bytes(),
         timing: LeaseConfig::new(LEASE).build()?,
         wait: Wait::Forever,

@@ -16,7 +16,7 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use tenure_client::system::Clock;
 use tenure_core::config::{LeaseConfig, Wait};
-use tenure_core::leases::{EventKind, LeaseId, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
@@ -49,7 +49,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     for number in 0..LEASES {
         let name = format!("thousand:{number}");
-        let request = Request {
+        let request = LeaseRequest {
             name: name.as_bytes(),
             timing: LeaseConfig::new(LEASE).build()?,
             wait: Wait::Now,

@@ -17,10 +17,10 @@ use mysql_async::{Conn, Opts, Row};
 use tempfile::TempDir;
 use tenure_blocking::{Config, Locks, open_with};
 use tokio::runtime::{Builder, Runtime};
-use xtask::servers::{Entry, Manifest, ServerKind};
+use xtask::servers::{InstalledServer, Manifest, ServerVersion};
 
 pub struct Server {
-    pub kind: ServerKind,
+    pub kind: ServerVersion,
     folder: TempDir,
     process: Mutex<Child>,
     options: Vec<String>,
@@ -34,18 +34,18 @@ pub struct Session {
 
 /// Runs a test on MariaDB and on MySQL.
 pub fn on_both(test: impl Fn(&Server)) {
-    for kind in ServerKind::SQL {
+    for kind in ServerVersion::SQL {
         println!("on {kind}");
         test(&Server::start(kind));
     }
 }
 
 impl Server {
-    pub fn start(kind: ServerKind) -> Server {
+    pub fn start(kind: ServerVersion) -> Server {
         Server::start_with(kind, vec!["--skip-networking".to_owned()])
     }
 
-    pub fn start_with(kind: ServerKind, options: Vec<String>) -> Server {
+    pub fn start_with(kind: ServerVersion, options: Vec<String>) -> Server {
         let template = template(kind);
         let folder = tempfile::Builder::new()
             .prefix("tenure-sql")
@@ -179,7 +179,7 @@ fn socket(folder: &Path) -> PathBuf {
     folder.join("socket")
 }
 
-fn launch(kind: ServerKind, folder: &Path, options: &[String]) -> Child {
+fn launch(kind: ServerVersion, folder: &Path, options: &[String]) -> Child {
     let log = File::create(folder.join("log")).unwrap();
     let mut command = program(kind, &folder.join("data"));
     command
@@ -192,7 +192,7 @@ fn launch(kind: ServerKind, folder: &Path, options: &[String]) -> Child {
 }
 
 /// Returns the server command with the options that are always needed.
-fn program(kind: ServerKind, data: &Path) -> Command {
+fn program(kind: ServerVersion, data: &Path) -> Command {
     let entry = entry(kind);
     let (program, arguments) = entry.argv.split_first().unwrap();
     let mut command = Command::new(program);
@@ -206,7 +206,7 @@ fn program(kind: ServerKind, data: &Path) -> Command {
         // Commits survive a killed server, but not a crash of the machine.
         .arg("--innodb-flush-log-at-trx-commit=2");
     match kind {
-        ServerKind::MariaDb => command.args(["--innodb-log-file-size=16M"]),
+        ServerVersion::MariaDb => command.args(["--innodb-log-file-size=16M"]),
         // The binary log is disabled, because it causes additional flushes.
         _ => command.args([
             "--secure-file-priv=NULL",
@@ -220,7 +220,7 @@ fn program(kind: ServerKind, data: &Path) -> Command {
 }
 
 /// Returns a data folder with the system tables. It is created only once.
-fn template(kind: ServerKind) -> PathBuf {
+fn template(kind: ServerVersion) -> PathBuf {
     let entry = entry(kind);
     let parent = xtask::servers::folder().unwrap().join("data");
     fs::create_dir_all(&parent).unwrap();
@@ -236,7 +236,7 @@ fn template(kind: ServerKind) -> PathBuf {
     let mut command = program(kind, &new);
     command.stdout(Stdio::null()).stderr(Stdio::inherit());
     let mut statements = "create database tenure;\n".to_owned();
-    if kind == ServerKind::MariaDb {
+    if kind == ServerVersion::MariaDb {
         let scripts = ["system_tables", "performance_tables", "system_tables_data"];
         let scripts = scripts.map(|name| {
             fs::read_to_string(share(&entry).join(format!("mysql_{name}.sql"))).unwrap()
@@ -263,19 +263,19 @@ fn template(kind: ServerKind) -> PathBuf {
     done
 }
 
-fn entry(kind: ServerKind) -> Entry {
+fn entry(kind: ServerVersion) -> InstalledServer {
     let manifest = Manifest::load_default().unwrap_or_default();
     let entry = manifest.find(kind).cloned();
     entry.unwrap_or_else(|| panic!("no {kind} is known: run `cargo xtask servers sql`"))
 }
 
 /// The folder `usr` of the server.
-fn base(entry: &Entry) -> PathBuf {
+fn base(entry: &InstalledServer) -> PathBuf {
     let program = Path::new(entry.argv.last().unwrap());
     program.ancestors().nth(2).unwrap().to_owned()
 }
 
-fn share(entry: &Entry) -> PathBuf {
+fn share(entry: &InstalledServer) -> PathBuf {
     base(entry).join("share/mysql")
 }
 

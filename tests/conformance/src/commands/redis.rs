@@ -1,6 +1,6 @@
 //! Wraps Redis and Valkey in an [`Engine`], to compare their scripts and commands with the reference.
 //!
-//! A [`Call`] builds the commands, as in the real client. They are executed one at a time, without a lease table.
+//! An [`Exchange`] builds the commands, as in the real client. They are executed one at a time, without a lease table.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{
     Action, AfterRelease, Bytes, Command, Engine, KeyHolder, KeyInfo, KeyState, Reply, StoreError,
 };
-use tenure_core::commands::{Call, Capabilities, CommandForm, REMOVE};
+use tenure_core::commands::{Capabilities, CommandForm, Exchange, REMOVE};
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::connection::ServerInfo;
 use tenure_core::fence::FenceFault;
 use tenure_core::lease::OpKind;
-use tenure_core::leases::{LeaseTable, Op, Options, Request};
+use tenure_core::leases::{LeaseRequest, LeaseTable, Op, Options};
 use tenure_core::names::{FENCE_SUFFIX, FORCED_RELEASE_SUFFIX, Names};
 use tenure_core::time::Tick;
 use tenure_tests::{Client, Failure, Reply as RedisReply, Server};
@@ -55,7 +55,7 @@ struct Redis {
 pub fn tested_store(server: &Server, info: &ServerInfo) -> Result<TestedStore, Failure> {
     let names = names();
     let mut leases = LeaseTable::new(names.clone(), 1);
-    let request = Request {
+    let request = LeaseRequest {
         name: b"a",
         timing: LeaseConfig::new(Duration::from_secs(1)).build()?,
         wait: Wait::Now,
@@ -129,9 +129,9 @@ impl Redis {
     }
 
     fn execute_one(&mut self, command: &Command<'_>) -> Result<Reply<'static>, StoreError> {
-        let call = Call::new(&self.capabilities, self.op(command));
+        let exchange = Exchange::new(&self.capabilities, self.op(command));
         let mut commands: Vec<Vec<Vec<u8>>> = Vec::new();
-        call.commands(command, |arguments| {
+        exchange.commands(command, |arguments| {
             commands.push(arguments.iter().map(|argument| argument.to_vec()).collect());
         });
         let answers = commands.iter().map(|command| self.send(command));
@@ -141,8 +141,9 @@ impl Redis {
             let at = released.position(|released| released);
             return Ok(Reply::Released {
                 // A script that gets all tokens reports directly whether one of them held the lock.
-                was_held: at
-                    .is_some_and(|at| call.op.fair || call.op.keep_taken || at < holding_count),
+                was_held: at.is_some_and(|at| {
+                    exchange.op.fair || exchange.op.keep_taken || at < holding_count
+                }),
                 force_release_note: self.force_release_note(command.key)?,
             });
         }
@@ -161,7 +162,7 @@ impl Redis {
             RedisReply::Int(-2) => FenceFault::CounterTooHigh.into(),
             RedisReply::Nil => self.refused(command, KeyHolder::Nobody)?,
             // The command looked for the token in a sorted set, but the lock is not shared.
-            RedisReply::Error(_) if call.op.shared => {
+            RedisReply::Error(_) if exchange.op.shared => {
                 match self.send(&[&b"GET"[..], command.key])? {
                     RedisReply::Bulk(token) => self.refused(command, holder(&token))?,
                     _ => self.refused(command, KeyHolder::Nobody)?,
@@ -175,7 +176,7 @@ impl Redis {
                 if let Action::Swap {
                     old_attempt: old, ..
                 } = command.action
-                    && call.form == CommandForm::SetGet
+                    && exchange.form == CommandForm::SetGet
                     && command.tokens.token(old).as_bytes() == token =>
             {
                 Reply::Granted { fence: None }

@@ -21,7 +21,7 @@ use tenure_sim::{Counts, core_level};
 const TRACE_LINES: usize = 120;
 
 fn main() -> ExitCode {
-    match Options::parse() {
+    match TortureOptions::parse() {
         Ok(options) => torture(&options),
         Err(text) => {
             eprintln!(
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     }
 }
 
-struct Options {
+struct TortureOptions {
     seeds: std::ops::Range<u64>,
     /// Run one seed and print its trace.
     replay: bool,
@@ -46,9 +46,9 @@ struct Options {
     limit: Option<Duration>,
 }
 
-impl Options {
-    fn parse() -> Result<Options, String> {
-        let mut options = Options {
+impl TortureOptions {
+    fn parse() -> Result<TortureOptions, String> {
+        let mut options = TortureOptions {
             seeds: 0..1_000,
             replay: false,
             all: false,
@@ -113,7 +113,7 @@ struct Totals {
 /// A run stops when this many seeds have failed.
 const MAX_FAILED_SEEDS: usize = 20;
 
-fn torture(options: &Options) -> ExitCode {
+fn torture(options: &TortureOptions) -> ExitCode {
     // A panic is reported as a violation, so the hook does not have to print it.
     std::panic::set_hook(Box::new(|_| {}));
     let started_at = Instant::now();

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tenure_core::time::Tick;
 
 use super::wire::{LockCommand, number};
-use crate::keys::Reply;
-use crate::tap::Command;
+use crate::keys::ServerReply;
+use crate::tap::SentCommand;
 
 /// Clocks that drift within the margin differ by less than a duration divided by this number.
 const DRIFT_DIVISOR: u32 = 20;
@@ -21,7 +21,7 @@ const TOLERANCE: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     /// The waiters, by request ID.
-    waiting: BTreeMap<u64, Waiter>,
+    waiting: BTreeMap<u64, QueuedWaiter>,
     /// The request ID of each queue entry.
     entries: BTreeMap<Vec<u8>, u64>,
     /// The earliest time at which the request of each queue entry can have started.
@@ -33,7 +33,7 @@ pub(super) struct Queues {
 }
 
 #[derive(Debug)]
-struct Waiter {
+struct QueuedWaiter {
     key: Vec<u8>,
     /// The waiter has been in the queue without interruption since this time.
     since: Tick,
@@ -50,8 +50,8 @@ impl Queues {
     /// Checks a command that the server has executed or refused.
     pub(super) fn executed(
         &mut self,
-        command: &Command,
-        reply: &Reply,
+        command: &SentCommand,
+        reply: &ServerReply,
         at: Tick,
     ) -> Result<(), String> {
         let parsed = LockCommand::parse(&command.words);
@@ -81,7 +81,7 @@ impl Queues {
                 limit,
                 ..
             } => match reply {
-                Reply::Int(1..) => {
+                ServerReply::Int(1..) => {
                     self.fair_grants += 1;
                     self.waiting.remove(&ms);
                     let requested_at = match entry {
@@ -92,14 +92,14 @@ impl Queues {
                     self.check_order((key, !limit.is_empty()), ms, requested_at, at)
                 }
                 // The queue is full.
-                Reply::Array(items) if items.len() > 2 => Ok(()),
-                Reply::Array(_) if !entry.is_empty() => {
+                ServerReply::Array(items) if items.len() > 2 => Ok(()),
+                ServerReply::Array(_) if !entry.is_empty() => {
                     self.entries.insert(entry.to_vec(), ms);
                     let lease = entry.split(|byte| *byte == b' ').next().unwrap_or_default();
                     let lease = Duration::from_millis(number(lease));
                     // If the server's clock runs fast, the waiter lease ends a little earlier.
                     let until = at + lease - lease / DRIFT_DIVISOR;
-                    let waiting = self.waiting.entry(ms).or_insert_with(|| Waiter {
+                    let waiting = self.waiting.entry(ms).or_insert_with(|| QueuedWaiter {
                         key: key.to_vec(),
                         since: at,
                         until,
@@ -163,7 +163,7 @@ impl Queues {
         Ok(())
     }
 
-    fn waiters(&self, key: &[u8], at: Tick) -> impl Iterator<Item = (&u64, &Waiter)> {
+    fn waiters(&self, key: &[u8], at: Tick) -> impl Iterator<Item = (&u64, &QueuedWaiter)> {
         let waiting = self.waiting.iter();
         waiting.filter(move |(_, waiter)| waiter.key == key && at < waiter.until)
     }

@@ -9,19 +9,19 @@ use std::task::{Context, Poll, Wake, Waker};
 use tenure_client::{Cause, Error, Held, Lost, WaitLost};
 use tenure_core::time::Tick;
 
-use super::{IMMEDIATE, State, outages};
+use super::{CheckerState, IMMEDIATE, outages};
 use crate::machine::{Client, ServerHandle};
 use crate::world::World;
 
 /// A lock that was granted to a caller.
-pub(super) struct Hold {
+pub(super) struct GrantedLock {
     pub(super) request: u64,
     /// True time at which the caller got the lock.
     pub(super) granted_at: Tick,
     /// `None` when nothing is left to check.
     held: Option<Held>,
     lost: Option<WaitLost>,
-    wake_flag: Arc<WakeFlag>,
+    wake_flag: Arc<RecordingWaker>,
     loss_reported: bool,
     pub(super) guard_ended: bool,
     /// `is_held` has returned `false`.
@@ -33,22 +33,22 @@ pub(super) struct Hold {
 }
 
 /// A waker that sets a flag.
-struct WakeFlag(AtomicBool);
+struct RecordingWaker(AtomicBool);
 
-impl Wake for WakeFlag {
+impl Wake for RecordingWaker {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-impl Hold {
-    pub(super) fn new(request: u64, granted_at: Tick, held: &Held) -> Hold {
-        Hold {
+impl GrantedLock {
+    pub(super) fn new(request: u64, granted_at: Tick, held: &Held) -> GrantedLock {
+        GrantedLock {
             request,
             granted_at,
             lost: Some(held.lost()),
             held: Some(held.clone()),
-            wake_flag: Arc::new(WakeFlag(AtomicBool::new(true))),
+            wake_flag: Arc::new(RecordingWaker(AtomicBool::new(true))),
             loss_reported: false,
             guard_ended: false,
             seen_not_held: false,
@@ -58,7 +58,7 @@ impl Hold {
     }
 }
 
-impl Hold {
+impl GrantedLock {
     /// Returns whether the holder still relies on the lock.
     pub(super) fn is_relied_on(&self) -> bool {
         !self.loss_reported && !self.guard_ended && !self.seen_not_held
@@ -71,7 +71,7 @@ impl Hold {
 }
 
 /// Checks every lock. Returns the handles of the locks that have ended. The caller must unlock the state before it drops them.
-pub(super) fn probe(state: &mut State, world: &World, server: &ServerHandle) -> Vec<Held> {
+pub(super) fn probe(state: &mut CheckerState, world: &World, server: &ServerHandle) -> Vec<Held> {
     let mut holds = std::mem::take(&mut state.holds);
     let now = world.true_time();
     let mut violations = Vec::new();
@@ -170,7 +170,7 @@ pub(super) fn probe(state: &mut State, world: &World, server: &ServerHandle) -> 
 }
 
 /// Polls for the loss of the lock, and checks that a waiting task would have been woken.
-fn poll_lost(hold: &mut Hold, report_violation: &mut impl FnMut(String)) -> Option<Lost> {
+fn poll_lost(hold: &mut GrantedLock, report_violation: &mut impl FnMut(String)) -> Option<Lost> {
     let waiting = hold.lost.as_mut()?;
     let was_woken = hold.wake_flag.0.swap(false, Ordering::Relaxed);
     let waker = Waker::from(Arc::clone(&hold.wake_flag));
@@ -199,9 +199,9 @@ fn poll_lost(hold: &mut Hold, report_violation: &mut impl FnMut(String)) -> Opti
 /// S1: the client reports a loss when the stop window begins, unless its process is paused. If the key is gone, the client reports the loss
 /// as soon as it knows the cause, or fails to find the cause.
 fn check_reported_in_time(
-    state: &State,
+    state: &CheckerState,
     now: Tick,
-    hold: &mut Hold,
+    hold: &mut GrantedLock,
     view: &Held,
     client: &Client,
     is_held: bool,

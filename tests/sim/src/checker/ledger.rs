@@ -13,9 +13,9 @@ use super::min_hold::KeptTaken;
 use super::traffic::{self, Traffic};
 use super::wire::{LockCommand, secret};
 use super::{Assumption, Assumptions, RequestSpec};
-use crate::keys::Reply;
+use crate::keys::ServerReply;
 use crate::shared::StoredToken;
-use crate::tap::Command;
+use crate::tap::SentCommand;
 
 /// The resolution of the server's TTLs. The server rounds its time down to this unit.
 const SERVER_TICK: Duration = Duration::from_millis(1);
@@ -28,7 +28,7 @@ pub(crate) struct Ledger {
     /// How many parts per million the server's clock runs fast.
     server_ppm: i64,
     /// The requests, by ID. The ID is the lease length in milliseconds.
-    pub(super) requests: BTreeMap<u64, Request>,
+    pub(super) requests: BTreeMap<u64, LedgerRequest>,
     pub(super) traffic: Traffic,
     pub(super) fences: Fences,
     pub(super) fair: Queues,
@@ -41,7 +41,7 @@ pub(crate) struct Ledger {
 }
 
 /// A request, from its start until its clean-up.
-pub(super) struct Request {
+pub(super) struct LedgerRequest {
     pub(super) client: usize,
     pub(super) name: String,
     pub(super) key: String,
@@ -63,7 +63,7 @@ pub(super) struct Request {
     pub(super) cloned: bool,
 }
 
-impl Request {
+impl LedgerRequest {
     pub(super) fn is_shared(&self) -> bool {
         self.spec.sharing.is_shared()
     }
@@ -120,7 +120,7 @@ impl Ledger {
         let timing = lease
             .build()
             .expect("the options of a checked request must be valid");
-        let request = Request {
+        let request = LedgerRequest {
             client,
             name: name.to_owned(),
             key: format!("lock:{name}"),
@@ -216,12 +216,18 @@ impl Ledger {
     }
 
     /// Checks a command that a client has sent.
-    pub(crate) fn sent(&mut self, command: &Command) {
+    pub(crate) fn sent(&mut self, command: &SentCommand) {
         traffic::sent(self, command);
     }
 
     /// Checks a command that the server executed or refused at the true time `at`.
-    pub(crate) fn executed(&mut self, command: &Command, reply: &Reply, now: Tick, at: Tick) {
+    pub(crate) fn executed(
+        &mut self,
+        command: &SentCommand,
+        reply: &ServerReply,
+        now: Tick,
+        at: Tick,
+    ) {
         let result = self.fair.executed(command, reply, at);
         if let (Err(violation), true) = (result, self.assumed.has(Assumption::A2)) {
             self.violations

@@ -8,8 +8,8 @@ use tenure_core::time::Tick;
 use super::Assumption;
 use super::ledger::Ledger;
 use super::wire::LockCommand;
-use crate::keys::Reply;
-use crate::tap::Command;
+use crate::keys::ServerReply;
+use crate::tap::SentCommand;
 
 /// Clocks differ by less than this fraction of a duration.
 const DRIFT: f64 = 0.1;
@@ -37,16 +37,16 @@ impl Ledger {
 }
 
 /// Checks a command that the server has executed or refused.
-pub(super) fn executed(ledger: &mut Ledger, command: &Command, reply: &Reply, now: Tick) {
+pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &ServerReply, now: Tick) {
     if !ledger.assumed.has(Assumption::A2) {
         return;
     }
     let parsed = LockCommand::parse(&command.words);
     let violation = match (parsed, reply) {
-        (LockCommand::Clear { key, token }, Reply::Int(1)) => {
+        (LockCommand::Clear { key, token }, ServerReply::Int(1)) => {
             check_release(ledger, key, token, now, 0)
         }
-        (LockCommand::KeepTaken { key, ms, tokens }, Reply::Int(1)) => tokens
+        (LockCommand::KeepTaken { key, ms, tokens }, ServerReply::Int(1)) => tokens
             .first()
             .and_then(|token| check_release(ledger, key, token, now, ms)),
         (LockCommand::Acquire { key, .. } | LockCommand::AcquireFair { key, .. }, _)
@@ -107,7 +107,7 @@ fn check_release(
     })
 }
 
-fn check_grant(ledger: &Ledger, key: &[u8], command: &Command, now: Tick) -> Option<String> {
+fn check_grant(ledger: &Ledger, key: &[u8], command: &SentCommand, now: Tick) -> Option<String> {
     let (_, since, until) = *ledger.min_hold.0.get(key)?;
     let name = String::from_utf8_lossy(key);
     let excused = ledger.broken_since(&name, command.client, since);

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use tenure_core::time::Tick;
 
-use super::ledger::Request;
+use super::ledger::LedgerRequest;
 use super::wire::LockCommand;
-use super::{Checker, NoNotifications, State, Wait};
-use crate::keys::{Removal, RemovalCause, Reply};
+use super::{Checker, CheckerState, NoNotifications, Wait};
+use crate::keys::{Removal, RemovalCause, ServerReply};
 use crate::machine::Client;
-use crate::tap::Command;
+use crate::tap::SentCommand;
 
 /// Eight round trips on a healthy link. They cover the notification, the check of the key, the read of the force-release note, and the
 /// attempt of the next waiter. They also allow for a reply that is already in flight.
@@ -34,7 +34,7 @@ const MAX_RECONNECT_TIME: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Notifications {
     /// Requests that are waiting or have ended recently.
-    waiting: BTreeMap<u64, Waiter>,
+    waiting: BTreeMap<u64, NotifiedWaiter>,
     /// When each token was deleted or replaced.
     removed_at: BTreeMap<Vec<u8>, Tick>,
     expected_attempts: Vec<ExpectedAttempt>,
@@ -46,7 +46,7 @@ pub(super) struct Notifications {
     threads: BTreeSet<usize>,
 }
 
-struct Waiter {
+struct NotifiedWaiter {
     client: usize,
     key: Vec<u8>,
     started_at: Tick,
@@ -103,12 +103,12 @@ impl Checker {
 
 impl Notifications {
     /// Records the first poll of a request.
-    pub(super) fn started(&mut self, id: u64, request: &Request, now: Tick) {
+    pub(super) fn started(&mut self, id: u64, request: &LedgerRequest, now: Tick) {
         // A request that polls late or does not wait cannot be expected to react.
         if request.polls_late || request.spec.wait == Wait::Now {
             return;
         }
-        let waiting = Waiter {
+        let waiting = NotifiedWaiter {
             client: request.client,
             key: request.key.clone().into_bytes(),
             started_at: now,
@@ -151,7 +151,7 @@ impl Notifications {
     }
 
     /// Records a command that the server has executed or refused.
-    pub(super) fn executed(&mut self, command: &Command, reply: &Reply, at: Tick) {
+    pub(super) fn executed(&mut self, command: &SentCommand, reply: &ServerReply, at: Tick) {
         if let LockCommand::Swap { key, old, .. } = LockCommand::parse(&command.words)
             && !self.removed_at.contains_key(old)
         {
@@ -162,7 +162,7 @@ impl Notifications {
             | LockCommand::AcquireFair { key, .. }
             | LockCommand::Swap { key, .. } => key,
             // A read that finds the name taken again counts as an attempt. The client then waits for the new holder.
-            LockCommand::Harmless if !matches!(reply, Reply::Null | Reply::Int(-2)) => {
+            LockCommand::Harmless if !matches!(reply, ServerReply::Null | ServerReply::Int(-2)) => {
                 match command.words.as_slice() {
                     [verb, key] if verb == b"GET" || verb == b"PTTL" => key,
                     _ => return,
@@ -202,7 +202,7 @@ impl Notifications {
             }));
     }
 
-    fn waiting_at(&self, then: Tick) -> impl Iterator<Item = &Waiter> {
+    fn waiting_at(&self, then: Tick) -> impl Iterator<Item = &NotifiedWaiter> {
         let all = self.waiting.values();
         all.filter(move |waiter| {
             waiter.started_at < then && waiter.ended_at.is_none_or(|ended_at| ended_at > then)
@@ -229,7 +229,7 @@ impl Notifications {
 }
 
 /// Checks that waiters and holders have reacted in time.
-pub(super) fn check(state: &mut State, now: Tick) {
+pub(super) fn check(state: &mut CheckerState, now: Tick) {
     let Some(mut notifications) = state.notifications.take() else {
         return;
     };

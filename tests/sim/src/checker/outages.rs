@@ -5,8 +5,8 @@ use std::time::Duration;
 use tenure_client::Cause;
 use tenure_core::time::Tick;
 
-use super::holds::Hold;
-use super::{Checker, State};
+use super::holds::GrantedLock;
+use super::{Checker, CheckerState};
 use crate::machine::Client;
 
 /// Shorter leases are not checked. They leave too little time to reconnect, even with normal latency.
@@ -82,7 +82,12 @@ impl Checker {
 }
 
 /// Returns a violation if the lock was lost although it should have survived the outages.
-pub(super) fn check_loss(state: &State, hold: &Hold, cause: &Cause, now: Tick) -> Option<String> {
+pub(super) fn check_loss(
+    state: &CheckerState,
+    hold: &GrantedLock,
+    cause: &Cause,
+    now: Tick,
+) -> Option<String> {
     let Outages(outages) = state.outages.as_ref()?;
     let (client, lease) = client_and_lease(state, hold)?;
     let confirmed = hold.confirmed()?;
@@ -104,7 +109,7 @@ pub(super) fn check_loss(state: &State, hold: &Hold, cause: &Cause, now: Tick) -
 }
 
 /// Returns the client and the lease of a lock, if the rule applies to this lock.
-fn client_and_lease(state: &State, hold: &Hold) -> Option<(usize, Duration)> {
+fn client_and_lease(state: &CheckerState, hold: &GrantedLock) -> Option<(usize, Duration)> {
     let request = state.ledger.requests.get(&hold.request)?;
     let spec = &request.spec;
     let rule_applies = spec.renew && spec.max_hold.is_none() && spec.lease >= MIN_LEASE;
@@ -112,7 +117,7 @@ fn client_and_lease(state: &State, hold: &Hold) -> Option<(usize, Duration)> {
 }
 
 /// Converts a duration from true time to the clock of a client.
-fn on_client_clock(state: &State, client: usize, duration: Duration) -> Duration {
+fn on_client_clock(state: &CheckerState, client: usize, duration: Duration) -> Duration {
     let ppm = state.clients.get(&client).map_or(0, Client::drift_ppm);
     duration.mul_f64(1.0 + ppm as f64 / 1e6)
 }

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use tenure_client::{Error, Held, Lock, LockOptions, Released, Wait};
 use tenure_core::config::Sharing;
 
-use super::holds::Hold;
+use super::holds::GrantedLock;
 use super::{Assumption, Checker, IMMEDIATE, MAX_TRY_TIME};
 
 /// A request without an outcome yet. If this value is dropped, the request counts as cancelled.
@@ -114,7 +114,7 @@ impl CheckedRequest {
             if let Some(notifications) = &mut state.notifications {
                 notifications.ended(id, now);
             }
-            state.holds.push(Hold::new(id, now, held));
+            state.holds.push(GrantedLock::new(id, now, held));
             state.holds.len() - 1
         };
         checker.probe();

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use tenure_core::config::Sharing;
 use tenure_core::time::Tick;
 
-use super::ledger::{Ledger, Request};
+use super::ledger::{Ledger, LedgerRequest};
 use super::wire::{LockCommand, attempt, label, random, secret};
 use super::{Assumption, Wait};
-use crate::keys::Reply;
-use crate::tap::Command;
+use crate::keys::ServerReply;
+use crate::tap::SentCommand;
 
 /// The record of the commands that clients have sent.
 #[derive(Default)]
@@ -85,7 +85,7 @@ impl Traffic {
 }
 
 /// Checks a command that a client has sent completely.
-pub(super) fn sent(ledger: &mut Ledger, command: &Command) {
+pub(super) fn sent(ledger: &mut Ledger, command: &SentCommand) {
     let violation = check_sent(ledger, command).and_then(|()| check_clean_ups(ledger, command));
     if let Err(violation) = violation {
         let at = command.at;
@@ -96,7 +96,7 @@ pub(super) fn sent(ledger: &mut Ledger, command: &Command) {
 }
 
 /// Checks a command that the server has executed or refused.
-pub(super) fn executed(ledger: &mut Ledger, command: &Command, reply: &Reply) {
+pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &ServerReply) {
     let parsed = LockCommand::parse(&command.words);
     if let LockCommand::Wait { count } = parsed {
         return handle_wait(ledger, command, reply, count);
@@ -114,7 +114,10 @@ pub(super) fn executed(ledger: &mut Ledger, command: &Command, reply: &Reply) {
     {
         ledger.traffic.forget_attempt(ms, command.stamp, token);
     }
-    let is_shared = ledger.requests.get(&ms).is_some_and(Request::is_shared);
+    let is_shared = ledger
+        .requests
+        .get(&ms)
+        .is_some_and(LedgerRequest::is_shared);
     if parsed.wrote(reply) {
         ledger.fences.granted(key, is_shared);
     }
@@ -150,14 +153,14 @@ pub(super) fn executed(ledger: &mut Ledger, command: &Command, reply: &Reply) {
 }
 
 /// S16: only the `WAIT` that follows a write on the same connection can confirm this write.
-fn handle_wait(ledger: &mut Ledger, command: &Command, reply: &Reply, count: u64) {
+fn handle_wait(ledger: &mut Ledger, command: &SentCommand, reply: &ServerReply, count: u64) {
     let traffic = &mut ledger.traffic;
     let Some((ms, stamp)) = traffic.last_write.remove(&command.connection) else {
         return;
     };
     let wanted = ledger.requests[&ms].spec.replicas;
     let enough = wanted.is_some_and(|(n, _)| count == u64::from(n))
-        && matches!(reply, Reply::Int(n) if n.unsigned_abs() >= count);
+        && matches!(reply, ServerReply::Int(n) if n.unsigned_abs() >= count);
     match enough {
         true => traffic.confirmed_and_unconfirmed.0 += 1,
         false => traffic.confirmed_and_unconfirmed.1 += 1,
@@ -170,14 +173,16 @@ fn handle_wait(ledger: &mut Ledger, command: &Command, reply: &Reply, count: u64
 
 /// Returns whether the client has to send the same attempt again with another command. This happens if the server does not know the script,
 /// or if the key is the sorted set of a shared lock.
-fn needs_resend(parsed: &LockCommand<'_>, reply: &Reply) -> bool {
+fn needs_resend(parsed: &LockCommand<'_>, reply: &ServerReply) -> bool {
     match (parsed, reply) {
-        (_, Reply::Error(text)) => text.starts_with("NOSCRIPT") || text.starts_with("WRONGTYPE"),
+        (_, ServerReply::Error(text)) => {
+            text.starts_with("NOSCRIPT") || text.starts_with("WRONGTYPE")
+        }
         (
             LockCommand::Acquire {
                 is_fenced: true, ..
             },
-            Reply::Int(0),
+            ServerReply::Int(0),
         ) => true,
         _ => false,
     }
@@ -213,7 +218,7 @@ fn check_sharing(ledger: &Ledger, parsed: LockCommand<'_>) -> Result<(), String>
     }
 }
 
-fn check_sent(ledger: &mut Ledger, command: &Command) -> Result<(), String> {
+fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> {
     let parsed = LockCommand::parse(&command.words);
     check_sharing(ledger, parsed)?;
     match parsed {
@@ -254,7 +259,7 @@ fn check_sent(ledger: &mut Ledger, command: &Command) -> Result<(), String> {
 /// Checks a command that writes `token` to a free key, or in place of another token of the client.
 fn check_write(
     ledger: &mut Ledger,
-    command: &Command,
+    command: &SentCommand,
     key: &[u8],
     token: &[u8],
     ms: u64,
@@ -341,7 +346,7 @@ fn check_write(
 
 fn check_clear(
     ledger: &mut Ledger,
-    command: &Command,
+    command: &SentCommand,
     key: &[u8],
     token: &[u8],
 ) -> Result<(), String> {
@@ -381,7 +386,7 @@ fn check_clear(
 /// S6: if a client sends any command after a request has ended, it must send the clean-up of this request in the same batch or earlier.
 ///
 /// One simulated machine can run several clients. Their labels distinguish them.
-fn check_clean_ups(ledger: &mut Ledger, command: &Command) -> Result<(), String> {
+fn check_clean_ups(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> {
     let token = match LockCommand::parse(&command.words) {
         LockCommand::Acquire { token, .. } | LockCommand::AcquireFair { token, .. } => token,
         LockCommand::Swap { new: token, .. } => token,

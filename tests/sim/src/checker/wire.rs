@@ -2,7 +2,7 @@
 
 use tenure_core::commands;
 
-use crate::keys::Reply;
+use crate::keys::ServerReply;
 
 /// A command of the library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -221,7 +221,7 @@ impl<'a> LockCommand<'a> {
     }
 
     /// Returns the fence in `reply`, if there is one.
-    pub(super) fn fence(&self, reply: &Reply) -> Option<u64> {
+    pub(super) fn fence(&self, reply: &ServerReply) -> Option<u64> {
         match (self, reply) {
             (
                 LockCommand::Acquire {
@@ -233,16 +233,16 @@ impl<'a> LockCommand<'a> {
                 | LockCommand::Swap {
                     is_fenced: true, ..
                 },
-                Reply::Int(fence @ 1..),
+                ServerReply::Int(fence @ 1..),
             ) => Some(fence.unsigned_abs()),
             _ => None,
         }
     }
 
     /// Returns whether `reply` shows that the server has written the token.
-    pub(super) fn wrote(&self, reply: &Reply) -> bool {
+    pub(super) fn wrote(&self, reply: &ServerReply) -> bool {
         match (self, reply) {
-            (_, Reply::Ok | Reply::Int(1)) => true,
+            (_, ServerReply::Ok | ServerReply::Int(1)) => true,
             _ if self.fence(reply).is_some() => true,
             (LockCommand::AcquireFair { .. }, _) => false,
             (
@@ -254,10 +254,10 @@ impl<'a> LockCommand<'a> {
                 },
                 _,
             ) => false,
-            (LockCommand::Acquire { .. }, Reply::Null) => true,
-            (LockCommand::Swap { old, .. }, Reply::Bulk(shown)) => shown == old,
+            (LockCommand::Acquire { .. }, ServerReply::Null) => true,
+            (LockCommand::Swap { old, .. }, ServerReply::Bulk(shown)) => shown == old,
             // The script failed after its write.
-            (LockCommand::Swap { old, new, .. }, Reply::Error(text)) if old != new => {
+            (LockCommand::Swap { old, new, .. }, ServerReply::Error(text)) if old != new => {
                 text.starts_with("ERR Error running script")
             }
             _ => false,

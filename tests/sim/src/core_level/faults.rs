@@ -7,7 +7,7 @@ use tenure_core::rng::Rng;
 use super::{History, NAMES, Node};
 use crate::checker::{Assumption, Assumptions};
 use crate::history::Fault;
-use crate::keys::{Entries, Value};
+use crate::keys::{Entries, KeyValue};
 use crate::server::ServerMode;
 
 /// The faults that this level injects. Split and delayed bytes occur all the time, and are not counted as faults.
@@ -124,13 +124,13 @@ impl History {
         while !self.late_commands.is_empty() {
             self.deliver_late_commands();
         }
-        let foreign = |key: &[u8], stored: &Value| match stored {
+        let foreign = |key: &[u8], stored: &KeyValue| match stored {
             // Fence counters stay.
             _ if key.ends_with(b"}:fence") => false,
-            Value::Text(token) => !token.starts_with(b"tn1:"),
+            KeyValue::Text(token) => !token.starts_with(b"tn1:"),
             // Queues and shared locks expire.
-            Value::Sorted(_) => false,
-            Value::List(_) => true,
+            KeyValue::Sorted(_) => false,
+            KeyValue::List(_) => true,
         };
         let keys = self.server.keys.iter();
         let keys = keys.filter(|(key, entry)| foreign(key, &entry.stored));
@@ -294,13 +294,13 @@ impl History {
             }
             1 => {
                 let ends = now_ms + Duration::from_millis(1 + self.below(500)).as_millis() as u64;
-                let value = Value::Text(b"somebody".to_vec());
+                let value = KeyValue::Text(b"somebody".to_vec());
                 self.server.keys.put(&key, value, Some(ends));
                 self.record_fault(Fault::Replace);
             }
             _ => {
                 let ends = now_ms + 1 + self.below(300);
-                self.server.keys.put(&key, Value::List(1), Some(ends));
+                self.server.keys.put(&key, KeyValue::List(1), Some(ends));
                 self.record_fault(Fault::MakeList);
             }
         }

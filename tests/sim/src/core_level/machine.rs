@@ -3,22 +3,22 @@
 use std::collections::VecDeque;
 
 use tenure_core::config::{Timing, Wait};
-use tenure_core::leases::{LeaseId, Options, Request};
+use tenure_core::leases::{LeaseId, LeaseRequest, Options};
 use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
 /// Wraps a `RedisClient`. The client is deterministic, so replaying its calls creates a clone.
-pub(super) struct Machine {
+pub(super) struct ReplayableClient {
     redis: RedisClient,
     config: RedisConfig,
     seed: u64,
     /// All calls so far. `None` if this machine is never cloned.
-    calls: Option<Vec<Call>>,
+    calls: Option<Vec<RecordedCall>>,
 }
 
 #[derive(Clone)]
-enum Call {
+enum RecordedCall {
     Acquire(Tick, OwnedRequest),
     RenewNow(Tick, LeaseId),
     Release(Tick, LeaseId),
@@ -45,10 +45,10 @@ struct OwnedRequest {
     secret: [u8; 16],
 }
 
-impl Machine {
-    pub(super) fn new(names: Names, seed: u64, is_clonable: bool) -> Machine {
+impl ReplayableClient {
+    pub(super) fn new(names: Names, seed: u64, is_clonable: bool) -> ReplayableClient {
         let config = RedisConfig::new(names);
-        Machine {
+        ReplayableClient {
             redis: RedisClient::new(config.clone(), seed),
             config,
             seed,
@@ -57,13 +57,13 @@ impl Machine {
     }
 
     /// Returns a clone, or `None` if the calls were not recorded.
-    pub(super) fn try_clone(&self) -> Option<Machine> {
+    pub(super) fn try_clone(&self) -> Option<ReplayableClient> {
         let calls = self.calls.as_ref()?;
         let mut redis = RedisClient::new(self.config.clone(), self.seed);
         for call in calls {
             call.apply(&mut redis);
         }
-        Some(Machine {
+        Some(ReplayableClient {
             redis,
             config: self.config.clone(),
             seed: self.seed,
@@ -75,7 +75,7 @@ impl Machine {
         &self.redis
     }
 
-    pub(super) fn acquire(&mut self, now: Tick, request: &Request<'_>) -> Option<LeaseId> {
+    pub(super) fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Option<LeaseId> {
         self.record(|| {
             let owned = OwnedRequest {
                 name: request.name.to_vec(),
@@ -84,41 +84,41 @@ impl Machine {
                 options: request.options,
                 secret: request.secret,
             };
-            Call::Acquire(now, owned)
+            RecordedCall::Acquire(now, owned)
         });
         self.redis.acquire(now, request).ok()
     }
 
     pub(super) fn renew_now(&mut self, now: Tick, id: LeaseId) {
-        self.call(Call::RenewNow(now, id));
+        self.call(RecordedCall::RenewNow(now, id));
     }
 
     pub(super) fn release(&mut self, now: Tick, id: LeaseId) {
-        self.call(Call::Release(now, id));
+        self.call(RecordedCall::Release(now, id));
     }
 
     pub(super) fn abandon(&mut self, now: Tick, id: LeaseId) {
-        self.call(Call::Abandon(now, id));
+        self.call(RecordedCall::Abandon(now, id));
     }
 
     pub(super) fn drop_guard(&mut self, now: Tick, id: LeaseId) {
-        self.call(Call::DropGuard(now, id));
+        self.call(RecordedCall::DropGuard(now, id));
     }
 
     pub(super) fn close(&mut self, now: Tick) {
-        self.call(Call::Close(now));
+        self.call(RecordedCall::Close(now));
     }
 
     pub(super) fn connected(&mut self, now: Tick) {
-        self.call(Call::Connected(now));
+        self.call(RecordedCall::Connected(now));
     }
 
     pub(super) fn connect_failed(&mut self, now: Tick) {
-        self.call(Call::ConnectFailed(now));
+        self.call(RecordedCall::ConnectFailed(now));
     }
 
     pub(super) fn disconnected(&mut self, now: Tick) {
-        self.call(Call::Disconnected(now));
+        self.call(RecordedCall::Disconnected(now));
     }
 
     /// Passes up to `max` received bytes to the client, and returns their number.
@@ -129,46 +129,46 @@ impl Machine {
             *to = from;
         }
         if let Some(calls) = &mut self.calls {
-            calls.push(Call::Received(now, space[..n].to_vec()));
+            calls.push(RecordedCall::Received(now, space[..n].to_vec()));
         }
         self.redis.received(now, n);
         n
     }
 
     pub(super) fn transmitted(&mut self, now: Tick, n: usize) {
-        self.call(Call::Transmitted(now, n));
+        self.call(RecordedCall::Transmitted(now, n));
     }
 
     pub(super) fn timeout(&mut self, now: Tick) {
-        self.call(Call::Timeout(now));
+        self.call(RecordedCall::Timeout(now));
     }
 
     pub(super) fn provide_random(&mut self, fresh: Option<[u8; 16]>) {
-        self.call(Call::ProvideRandom(fresh));
+        self.call(RecordedCall::ProvideRandom(fresh));
     }
 
     pub(super) fn poll(&mut self, now: Tick) -> Output<'_> {
-        self.record(|| Call::Poll(now));
+        self.record(|| RecordedCall::Poll(now));
         self.redis.poll_output(now)
     }
 
-    fn call(&mut self, call: Call) {
+    fn call(&mut self, call: RecordedCall) {
         call.apply(&mut self.redis);
         self.record(|| call);
     }
 
-    fn record(&mut self, call: impl FnOnce() -> Call) {
+    fn record(&mut self, call: impl FnOnce() -> RecordedCall) {
         if let Some(calls) = &mut self.calls {
             calls.push(call());
         }
     }
 }
 
-impl Call {
+impl RecordedCall {
     fn apply(&self, redis: &mut RedisClient) {
         match self {
-            Call::Acquire(now, owned) => {
-                let request = Request {
+            RecordedCall::Acquire(now, owned) => {
+                let request = LeaseRequest {
                     name: &owned.name,
                     timing: owned.timing,
                     wait: owned.wait,
@@ -178,22 +178,22 @@ impl Call {
                 };
                 let _ = redis.acquire(*now, &request);
             }
-            Call::RenewNow(now, id) => redis.renew_now(*now, *id),
-            Call::Release(now, id) => redis.release(*now, *id),
-            Call::Abandon(now, id) => redis.abandon(*now, *id),
-            Call::DropGuard(now, id) => redis.drop_guard(*now, *id),
-            Call::Close(now) => redis.close(*now),
-            Call::Connected(now) => redis.handle_connected(*now),
-            Call::ConnectFailed(now) => redis.handle_connect_failed(*now, "refused"),
-            Call::Disconnected(now) => redis.handle_disconnected(*now),
-            Call::Received(now, bytes) => {
+            RecordedCall::RenewNow(now, id) => redis.renew_now(*now, *id),
+            RecordedCall::Release(now, id) => redis.release(*now, *id),
+            RecordedCall::Abandon(now, id) => redis.abandon(*now, *id),
+            RecordedCall::DropGuard(now, id) => redis.drop_guard(*now, *id),
+            RecordedCall::Close(now) => redis.close(*now),
+            RecordedCall::Connected(now) => redis.handle_connected(*now),
+            RecordedCall::ConnectFailed(now) => redis.handle_connect_failed(*now, "refused"),
+            RecordedCall::Disconnected(now) => redis.handle_disconnected(*now),
+            RecordedCall::Received(now, bytes) => {
                 redis.recv_space()[..bytes.len()].copy_from_slice(bytes);
                 redis.received(*now, bytes.len());
             }
-            Call::Transmitted(now, n) => redis.transmitted(*now, *n),
-            Call::Timeout(now) => redis.handle_timeout(*now),
-            Call::ProvideRandom(fresh) => redis.provide_random(*fresh),
-            Call::Poll(now) => _ = redis.poll_output(*now),
+            RecordedCall::Transmitted(now, n) => redis.transmitted(*now, *n),
+            RecordedCall::Timeout(now) => redis.handle_timeout(*now),
+            RecordedCall::ProvideRandom(fresh) => redis.provide_random(*fresh),
+            RecordedCall::Poll(now) => _ = redis.poll_output(*now),
         }
     }
 }

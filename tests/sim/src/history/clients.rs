@@ -10,7 +10,7 @@ use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error, Locks, RunError, Wait};
 use tenure_core::config::{MIN_WAITER_LEASE, Sharing};
 
-use super::{Kind, SharedHistory, lock};
+use super::{HistoryKind, SharedHistory, lock};
 use crate::checker::{Assumption, CheckedRequest, Guard, RequestSpec};
 use crate::machine::Client;
 use crate::thread::Threads;
@@ -49,7 +49,7 @@ pub(super) async fn connect(
         .label(format!("c{}-{}", client.id(), history.next_id()))
         .observe(history.checker.observer(client));
     config = match history.world.below(10) {
-        0 if history.kind != Kind::Notifications => config.polling_only(),
+        0 if history.kind != HistoryKind::Notifications => config.polling_only(),
         1..=4 if history.notifications_are_reliable => config.max_poll_interval(Duration::MAX),
         _ => config,
     };

@@ -18,7 +18,7 @@ use core::time::Duration;
 use embedded_io::{ErrorType, Read, ReadReady, Write, WriteReady};
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::error::ConfigError;
-use tenure_core::leases::{EventKind, LeaseId, Options, Request};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
@@ -84,7 +84,7 @@ impl<B: Board> Device<B> {
         board.entropy(&mut seed);
         let names = Names::new("lock:", "the board example")?;
         let mut redis = RedisClient::new(RedisConfig::new(names), u64::from_le_bytes(seed));
-        let request = Request {
+        let request = LeaseRequest {
             name,
             timing: LeaseConfig::new(lease).build()?,
             wait: Wait::Forever,

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
-use tenure_tests::{Failure, ServerKind};
+use tenure_tests::{Failure, ServerVersion};
 
 use super::Database;
 use crate::backends::locked;
@@ -52,8 +52,8 @@ impl Server {
                     Mutex::new(postgres::Server::start(&settings)),
                 )
             }
-            Database::MariaDb => on_mysql(ServerKind::MariaDb),
-            Database::MySql => on_mysql(ServerKind::MySql),
+            Database::MariaDb => on_mysql(ServerVersion::MariaDb),
+            Database::MySql => on_mysql(ServerVersion::MySql),
         };
         Ok(Server {
             program,

@@ -22,15 +22,15 @@ const MAX_LISTED_HOLDERS: u64 = 100;
 /// The client reads the fence counter up to the digit with this index.
 const LAST_COUNTER_DIGIT: u64 = 19;
 
-/// One step of a query. Send its [commands](QueryCall::commands), and pass each reply to [`QueryCall::handle_reply`]. If the connection
-/// ends before the last reply, call [`Queries::handle_no_reply`].
+/// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
+/// connection ends before the last reply, call [`Queries::handle_no_reply`].
 ///
 /// ```
 /// use core::time::Duration;
 /// use tenure_core::queries::{Queries, Answer, Query};
 /// use tenure_core::connection::{Response, ServerInfo};
 /// use tenure_core::names::Names;
-/// use tenure_core::commands::{Capabilities, QueryCall};
+/// use tenure_core::commands::{Capabilities, QueryExchange};
 /// use tenure_core::resp::Value;
 /// use tenure_core::time::Tick;
 ///
@@ -40,29 +40,29 @@ const LAST_COUNTER_DIGIT: u64 = 19;
 /// queries.start_query(now, &Query::Remove { name: b"a" })?;
 ///
 /// while let Some(id) = queries.poll_step() {
-///     let query_call = QueryCall::new(&capabilities, id);
-///     let replies = query_call.commands(&queries, |args| assert_eq!(args[0].to_vec(), b"EVAL"));
+///     let query_exchange = QueryExchange::new(&capabilities, id);
+///     let replies = query_exchange.commands(&queries, |args| assert_eq!(args[0].to_vec(), b"EVAL"));
 ///     assert_eq!(replies, 1);
 ///     // The server replies that there was nothing to remove.
-///     let reply = Response { tag: query_call, value: Value::Int(0), sent_at: now, remaining_replies: 0 };
-///     QueryCall::handle_reply(&reply, now, &mut queries, &mut capabilities);
+///     let reply = Response { tag: query_exchange, value: Value::Int(0), sent_at: now, remaining_replies: 0 };
+///     QueryExchange::handle_reply(&reply, now, &mut queries, &mut capabilities);
 /// }
 /// assert_eq!(queries.poll_result().unwrap().result, Ok(Answer::Removed(None)));
 /// # Ok::<(), tenure_core::error::ConfigError>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QueryCall {
+pub struct QueryExchange {
     /// The query.
     pub id: QueryId,
     /// How to send the script, if the step needs one.
     script_form: ScriptForm,
 }
 
-impl QueryCall {
+impl QueryExchange {
     /// Returns the next step of a query, in a form that this server supports.
-    pub fn new(capabilities: &Capabilities, id: QueryId) -> QueryCall {
+    pub fn new(capabilities: &Capabilities, id: QueryId) -> QueryExchange {
         let script_form = capabilities.scripts.how_to_send(&REMOVE);
-        QueryCall { id, script_form }
+        QueryExchange { id, script_form }
     }
 
     /// Calls `on_command` for each command, with the arguments of the command. Send the commands in the order in which `on_command`
@@ -152,7 +152,7 @@ impl QueryCall {
     ///
     /// A forced release deletes a key. But any read does so too, if the key has expired: also that of a forced release that finds no holder.
     pub fn deleted_key<'a>(
-        reply: &Response<'_, QueryCall>,
+        reply: &Response<'_, QueryExchange>,
         queries: &'a Queries,
     ) -> Option<&'a [u8]> {
         let remaining_replies = usize::from(reply.remaining_replies);
@@ -168,12 +168,12 @@ impl QueryCall {
 
     /// Handles a reply. `reply.tag` is the step to which the reply belongs.
     pub fn handle_reply(
-        reply: &Response<'_, QueryCall>,
+        reply: &Response<'_, QueryExchange>,
         now: Tick,
         queries: &mut Queries,
         capabilities: &mut Capabilities,
     ) {
-        let (QueryCall { id, script_form }, value) = (reply.tag, &reply.value);
+        let (QueryExchange { id, script_form }, value) = (reply.tag, &reply.value);
         let error = value.error().map(ServerError::of);
         // If the reply is an error or has an unexpected type, the query fails with this failure.
         let failure = Failure::Server(error.unwrap_or(ServerError::Other));

@@ -22,43 +22,43 @@ use crate::time::Tick;
 /// An operation, and the form in which it is sent to the server.
 ///
 /// Use this type if your program has its own connection, for example through a client library. Take each operation from the [`LeaseTable`],
-/// send its commands, and pass the replies to [`handle_reply`](Call::handle_reply) in the order of the commands:
+/// send its commands, and pass the replies to [`handle_reply`](Exchange::handle_reply) in the order of the commands:
 ///
 /// ```
 /// use core::time::Duration;
 /// use tenure_core::config::{LeaseConfig, Wait};
 /// use tenure_core::connection::{Response, ServerInfo};
-/// use tenure_core::leases::{LeaseTable, EventKind, Options, Request};
+/// use tenure_core::leases::{LeaseTable, EventKind, Options, LeaseRequest};
 /// use tenure_core::names::Names;
-/// use tenure_core::commands::{Call, Capabilities, PartialReply};
+/// use tenure_core::commands::{Exchange, Capabilities, PartialReply};
 /// use tenure_core::resp::Value;
 /// use tenure_core::time::Tick;
 ///
 /// let now = Tick::from_micros(0);
 /// let mut leases = LeaseTable::new(Names::new("lock:", "doc")?, 1);
 /// let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-/// leases.acquire(now, &Request { name: b"a", timing, wait: Wait::Now, options: Options::default(), secret: [7; 16], requested_at_ms: 0 })?;
+/// leases.acquire(now, &LeaseRequest { name: b"a", timing, wait: Wait::Now, options: Options::default(), secret: [7; 16], requested_at_ms: 0 })?;
 /// // Both values are valid for one connection.
 /// let (mut capabilities, mut partial) = (Capabilities::of(&ServerInfo::default()), PartialReply::default());
 ///
 /// let op = leases.poll_op(now).expect("the first attempt");
-/// let mut next = Some(Call::new(&capabilities, op));
+/// let mut next = Some(Exchange::new(&capabilities, op));
 /// // The server does not support the first form of the command, but the second one succeeds.
 /// let mut values = [Value::Error(b"ERR syntax error"), Value::Simple(b"OK")].into_iter();
-/// while let Some(call) = next.take() {
-///     let Some(command) = leases.command(&call.op) else { break };
-///     let replies = call.commands(&command, |args| assert_eq!(args[0].to_vec(), b"SET"));
+/// while let Some(exchange) = next.take() {
+///     let Some(command) = leases.command(&exchange.op) else { break };
+///     let replies = exchange.commands(&command, |args| assert_eq!(args[0].to_vec(), b"SET"));
 ///     for remaining_replies in (0..replies).rev() {
 ///         let value = values.next().unwrap();
-///         let reply = Response { tag: call, value, sent_at: now, remaining_replies };
-///         next = Call::handle_reply(&reply, now, &mut leases, &mut capabilities, &mut partial);
+///         let reply = Response { tag: exchange, value, sent_at: now, remaining_replies };
+///         next = Exchange::handle_reply(&reply, now, &mut leases, &mut capabilities, &mut partial);
 ///     }
 /// }
 /// assert!(matches!(leases.poll_event().unwrap().kind, EventKind::Acquired { .. }));
 /// # Ok::<(), tenure_core::error::ConfigError>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Call {
+pub struct Exchange {
     /// The operation.
     pub op: Op,
     /// The form in which the operation is sent.
@@ -71,7 +71,7 @@ pub struct Call {
     pub replicas: Option<Replicas>,
 }
 
-/// The earlier replies to a call that consists of several commands.
+/// The earlier replies to an exchange that consists of several commands.
 #[derive(Clone, Debug, Default)]
 pub struct PartialReply {
     /// The result of the operation, and the time at which the operation was sent. `None` if the result is not known yet. Replies to
@@ -80,7 +80,7 @@ pub struct PartialReply {
     details: ReplyDetails,
 }
 
-/// Additional facts from the earlier replies to a call.
+/// Additional facts from the earlier replies to an exchange.
 #[derive(Clone, Copy, Debug, Default)]
 struct ReplyDetails {
     /// The number of tokens that the server has tried to release.
@@ -96,14 +96,14 @@ struct ReplyDetails {
     has_changed: bool,
 }
 
-impl Call {
+impl Exchange {
     /// Returns the operation in a form that this server supports.
-    pub fn new(capabilities: &Capabilities, op: Op) -> Call {
-        Call::with_form(capabilities, op, capabilities.form(&op))
+    pub fn new(capabilities: &Capabilities, op: Op) -> Exchange {
+        Exchange::with_form(capabilities, op, capabilities.form(&op))
     }
 
-    fn with_form(capabilities: &Capabilities, op: Op, form: CommandForm) -> Call {
-        let mut call = Call {
+    fn with_form(capabilities: &Capabilities, op: Op, form: CommandForm) -> Exchange {
+        let mut exchange = Exchange {
             op,
             form,
             subscribes: false,
@@ -111,11 +111,11 @@ impl Call {
         };
         // Only waiting requests subscribe together with their operation. A holder subscribes later with a separate read, because each of
         // its writes ends the subscription.
-        let is_waiting_request = op.waits && (call.joins_queue() || form.reads_ttl());
-        call.subscribes = capabilities.is_tracking()
+        let is_waiting_request = op.waits && (exchange.joins_queue() || form.reads_ttl());
+        exchange.subscribes = capabilities.is_tracking()
             && (is_waiting_request || form == CommandForm::ReadAndSubscribe);
-        call.replicas = op.replicas.filter(|_| call.writes());
-        call
+        exchange.replicas = op.replicas.filter(|_| exchange.writes());
+        exchange
     }
 
     /// Returns the number of replies to additional commands. These are `CLIENT CACHING YES`, the `GET` after a write, and `WAIT`.
@@ -124,42 +124,49 @@ impl Call {
             + u8::from(self.replicas.is_some())
     }
 
-    /// Handles a reply. `reply.tag` is the call to which the reply belongs. If this returns another call, send that call next: the
+    /// Handles a reply. `reply.tag` is the exchange to which the reply belongs. If this returns another exchange, send it next: the
     /// operation is not complete yet.
     ///
-    /// `partial` stores the earlier replies to the same call. Use one [`PartialReply`] for each connection.
-    #[must_use = "the operation is not complete before the returned call was sent"]
+    /// `partial` stores the earlier replies to the same exchange. Use one [`PartialReply`] for each connection.
+    #[must_use = "the operation is not complete before the returned exchange was sent"]
     #[inline(always)]
     pub fn handle_reply(
-        reply: &Response<'_, Call>,
+        reply: &Response<'_, Exchange>,
         now: Tick,
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
         partial: &mut PartialReply,
-    ) -> Option<Call> {
-        let call = &reply.tag;
-        // Most calls consist of one command, which succeeds. Their reply need not be combined with other replies.
-        if call.extra_replies() == 0 {
-            if let Some(grant) = call.parse_grant(&reply.value, leases, capabilities) {
-                call.subscribe_later(leases, capabilities);
-                leases.handle_reply(now, &call.op, reply.sent_at, grant);
+    ) -> Option<Exchange> {
+        let exchange = &reply.tag;
+        // Most exchanges consist of one command, which succeeds. Their reply need not be combined with other replies.
+        if exchange.extra_replies() == 0 {
+            if let Some(grant) = exchange.parse_grant(&reply.value, leases, capabilities) {
+                exchange.subscribe_later(leases, capabilities);
+                leases.handle_reply(now, &exchange.op, reply.sent_at, grant);
                 return None;
             }
         }
-        let next_form = call.next_form(reply, now, leases, capabilities, partial);
+        let next_form = exchange.next_form(reply, now, leases, capabilities, partial);
         if reply.remaining_replies == 0 {
             partial.details = ReplyDetails::default();
         }
         // If the lease no longer needs the operation, the client sends nothing more for it.
-        let form = next_form.filter(|_| leases.awaits(&call.op))?;
-        let fair = leases.lease(call.op.id).is_some_and(Lease::is_fair);
-        Some(Call::with_form(capabilities, Op { fair, ..call.op }, form))
+        let form = next_form.filter(|_| leases.awaits(&exchange.op))?;
+        let fair = leases.lease(exchange.op.id).is_some_and(Lease::is_fair);
+        Some(Exchange::with_form(
+            capabilities,
+            Op {
+                fair,
+                ..exchange.op
+            },
+            form,
+        ))
     }
 
-    /// Ends a call that will get no further reply, because the connection has ended. `maybe_executed` is `false` only if no byte of the
-    /// call was sent.
+    /// Ends an exchange that will get no further reply, because the connection has ended. `maybe_executed` is `false` only if no byte of
+    /// the exchange was sent.
     ///
-    /// Call this once for each unanswered call, in the order in which the calls were sent. Only the first of these calls can have earlier
+    /// Call this once for each unanswered exchange, in the order in which the exchanges were sent. Only the first of them can have earlier
     /// replies in `partial`. Afterwards, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
@@ -169,7 +176,7 @@ impl Call {
         maybe_executed: bool,
         failure: Failure,
     ) {
-        let Call { op, form, .. } = *self;
+        let Exchange { op, form, .. } = *self;
         let earlier_reply = core::mem::take(partial).meaning.filter(|(meaning, _)| {
             // The server has written the token, but the replicas have not confirmed the write. So the lock does not count as granted.
             let is_granted = matches!(meaning, ReplyMeaning::Reply(store::Reply::Granted { .. }));
@@ -227,7 +234,7 @@ impl Call {
     #[inline(never)] // Inlining would slow down the handling of grants.
     fn next_form(
         &self,
-        reply: &Response<'_, Call>,
+        reply: &Response<'_, Exchange>,
         now: Tick,
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
@@ -314,12 +321,12 @@ impl Call {
     /// Returns what the reply says about the operation, or `None` if a later reply decides.
     fn parse_reply(
         &self,
-        reply: &Response<'_, Call>,
+        reply: &Response<'_, Exchange>,
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
         details: &mut ReplyDetails,
     ) -> Option<ReplyMeaning> {
-        let Call { op, form, .. } = *self;
+        let Exchange { op, form, .. } = *self;
         if let Some(grant) = self.parse_grant(&reply.value, leases, capabilities) {
             return Some(ReplyMeaning::Reply(grant));
         }
@@ -440,12 +447,12 @@ impl Call {
     /// The first commands contain the tokens that possibly hold the lock.
     fn parse_release(
         &self,
-        reply: &Response<'_, Call>,
+        reply: &Response<'_, Exchange>,
         leases: &LeaseTable,
         capabilities: &mut Capabilities,
         details: &mut ReplyDetails,
     ) -> Option<ReplyMeaning> {
-        let Call { op, form, .. } = *self;
+        let Exchange { op, form, .. } = *self;
         match (reply.value.error(), reply.value.as_int()) {
             (None, Some(count)) => {
                 let may_have_held = || {
@@ -633,7 +640,7 @@ impl Call {
         meaning: ReplyMeaning,
         details: ReplyDetails,
     ) -> Option<CommandForm> {
-        let Call { op, form, .. } = *self;
+        let Exchange { op, form, .. } = *self;
         let mut reply = match meaning {
             ReplyMeaning::Reply(reply) => reply,
             ReplyMeaning::Resend(form) => return Some(form),

@@ -1,4 +1,4 @@
-//! Tests of [`Call`]. Each test supplies the replies of the server.
+//! Tests of [`Exchange`]. Each test supplies the replies of the server.
 
 use core::time::Duration;
 use std::vec::Vec;
@@ -7,7 +7,7 @@ use super::*;
 use crate::config::{LeaseConfig, Wait};
 use crate::connection::ServerInfo;
 use crate::error::ConnectionFault;
-use crate::leases::{EventKind, Holder, LeaseId, Options, Request};
+use crate::leases::{EventKind, Holder, LeaseId, LeaseRequest, Options};
 use crate::names::Names;
 use crate::resp::Value;
 
@@ -16,8 +16,8 @@ struct TestDriver {
     leases: LeaseTable,
     capabilities: Capabilities,
     partial_reply: PartialReply,
-    /// The calls that have no reply yet.
-    unanswered_calls: Vec<Call>,
+    /// The exchanges that have no reply yet.
+    unanswered_exchanges: Vec<Exchange>,
 }
 
 const NOW: Tick = Tick::ZERO;
@@ -27,7 +27,7 @@ impl TestDriver {
     fn with_request(wait: Wait) -> (TestDriver, LeaseId) {
         let mut leases = LeaseTable::new(Names::new("lock:", "me").unwrap(), 1);
         let timing = LeaseConfig::new(Duration::from_secs(30)).build().unwrap();
-        let request = Request {
+        let request = LeaseRequest {
             name: b"a",
             timing,
             wait,
@@ -40,7 +40,7 @@ impl TestDriver {
             leases,
             capabilities: Capabilities::of(&ServerInfo::default()),
             partial_reply: PartialReply::default(),
-            unanswered_calls: Vec::new(),
+            unanswered_exchanges: Vec::new(),
         };
         driver.send_all();
         (driver, id)
@@ -49,27 +49,27 @@ impl TestDriver {
     /// Sends all pending operations of the table.
     fn send_all(&mut self) {
         while let Some(op) = self.leases.poll_op(NOW) {
-            self.unanswered_calls
-                .push(Call::new(&self.capabilities, op));
+            self.unanswered_exchanges
+                .push(Exchange::new(&self.capabilities, op));
         }
     }
 
-    /// Sends these values as the replies to the only unanswered call. Returns the names of the commands of this call.
+    /// Sends these values as the replies to the only unanswered exchange. Returns the names of the commands of this exchange.
     fn reply_with(&mut self, values: &[Value<'_>]) -> Vec<Vec<u8>> {
-        let call = self.unanswered_calls.pop().expect("a call");
-        assert!(self.unanswered_calls.is_empty());
-        let command = self.leases.command(&call.op).expect("it is wanted");
+        let exchange = self.unanswered_exchanges.pop().expect("an exchange");
+        assert!(self.unanswered_exchanges.is_empty());
+        let command = self.leases.command(&exchange.op).expect("it is wanted");
         let mut commands = Vec::new();
-        let reply_count = call.commands(&command, |args| commands.push(args[0].to_vec()));
+        let reply_count = exchange.commands(&command, |args| commands.push(args[0].to_vec()));
         assert_eq!(usize::from(reply_count), values.len());
         for (index, value) in values.iter().enumerate() {
             let reply = Response {
-                tag: call,
+                tag: exchange,
                 value: *value,
                 sent_at: NOW,
                 remaining_replies: (values.len() - 1 - index) as u8,
             };
-            self.unanswered_calls.extend(Call::handle_reply(
+            self.unanswered_exchanges.extend(Exchange::handle_reply(
                 &reply,
                 NOW,
                 &mut self.leases,
@@ -106,13 +106,13 @@ fn cancelled_attempt_is_not_resent_in_another_form() {
     driver.leases.drop_guard(NOW, id);
     driver.reply_with(&[Value::Error(b"ERR syntax error")]);
     let kinds: Vec<_> = driver
-        .unanswered_calls
+        .unanswered_exchanges
         .iter()
-        .map(|call| call.op.kind)
+        .map(|exchange| exchange.op.kind)
         .collect();
     assert_eq!(kinds, [OpKind::Clear]);
     driver.reply_with(&[Value::Int(0)]);
-    assert!(driver.leases.is_empty() && driver.unanswered_calls.is_empty());
+    assert!(driver.leases.is_empty() && driver.unanswered_exchanges.is_empty());
 }
 
 #[test]
@@ -120,9 +120,9 @@ fn unanswered_attempt_is_cleaned_up_if_it_may_have_been_executed() {
     let failure = Failure::Connection(ConnectionFault::Closed);
     for maybe_executed in [false, true] {
         let (mut driver, id) = TestDriver::with_request(Wait::Now);
-        let call = driver.unanswered_calls.pop().unwrap();
+        let exchange = driver.unanswered_exchanges.pop().unwrap();
         let (leases, partial_reply) = (&mut driver.leases, &mut driver.partial_reply);
-        call.handle_no_reply(NOW, leases, partial_reply, maybe_executed, failure);
+        exchange.handle_no_reply(NOW, leases, partial_reply, maybe_executed, failure);
         driver.leases.handle_connection_down(NOW);
         driver.leases.drop_guard(NOW, id);
         let clean_up = driver.leases.poll_op(NOW).map(|op| op.kind);
@@ -135,7 +135,7 @@ fn s5_grant_counts_even_if_the_read_after_it_gets_no_reply() {
     let (mut driver, _) = TestDriver::with_request(Wait::Now);
     driver.reply_with(&[Value::Null]);
     driver.capabilities.start_tracking();
-    let request = Request {
+    let request = LeaseRequest {
         name: b"b",
         timing: LeaseConfig::new(Duration::from_secs(30)).build().unwrap(),
         wait: Wait::Forever,
@@ -148,28 +148,28 @@ fn s5_grant_counts_even_if_the_read_after_it_gets_no_reply() {
     };
     driver.leases.acquire(NOW, &request).unwrap();
     driver.send_all();
-    let call = driver.unanswered_calls.pop().unwrap();
-    let command = driver.leases.command(&call.op).unwrap();
-    assert_eq!(call.commands(&command, |_| ()), 3);
+    let exchange = driver.unanswered_exchanges.pop().unwrap();
+    let command = driver.leases.command(&exchange.op).unwrap();
+    assert_eq!(exchange.commands(&command, |_| ()), 3);
     let (leases, partial_reply) = (&mut driver.leases, &mut driver.partial_reply);
     while leases.poll_event().is_some() {}
     let grant_reply = Response {
-        tag: call,
+        tag: exchange,
         value: Value::Int(1),
         sent_at: NOW,
         remaining_replies: 2,
     };
-    let next_call = Call::handle_reply(
+    let next_exchange = Exchange::handle_reply(
         &grant_reply,
         NOW,
         leases,
         &mut driver.capabilities,
         partial_reply,
     );
-    assert_eq!(next_call, None);
+    assert_eq!(next_exchange, None);
     assert!(leases.poll_event().is_none());
     let failure = Failure::Connection(ConnectionFault::Closed);
-    call.handle_no_reply(NOW, leases, partial_reply, true, failure);
+    exchange.handle_no_reply(NOW, leases, partial_reply, true, failure);
     let event = leases.poll_event().expect("the answer");
     assert!(
         matches!(event.kind, EventKind::Acquired { .. }),
