@@ -8,12 +8,12 @@ use tenure::{Attempt, Config, Error};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
-    // Others see the label of whoever holds a lock. Default: the host name and the process id.
+    // The label shows other clients who holds a lock. Default: the host name and the process id.
     let locks = tenure::memory_config(&Config::in_memory().label("server-1"))?;
     let lock = locks.acquire("report").await?;
     println!("First report: started");
 
-    // `try_acquire` makes one attempt. That the lock is taken is a normal result, not an error.
+    // `try_acquire` makes one attempt. A taken lock is a normal result, not an error.
     match locks.try_acquire("report").await? {
         Attempt::Acquired(_lock) => println!("Second report: started"),
         Attempt::Held(holder) => println!("Second report: skipped, the lock is held by {holder}"),

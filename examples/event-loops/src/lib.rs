@@ -1,6 +1,6 @@
-//! Five event loops that drive the core without a runtime: see `docs/architecture.md` of the repository.
+//! Five event loops that drive the core without a runtime. See `docs/architecture.md` in the repository.
 //!
-//! Each is one program, `src/bin/poll.rs` the simplest of them. Here is only what all of them need beside their loop.
+//! Each loop is one program, and `src/bin/poll.rs` is the simplest. This library contains the functions that they share.
 //!
 //! ```
 //! use tenure_event_loops::secret;
@@ -17,28 +17,26 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_client::system::entropy;
 
-/// The arguments of the program, if they are as many as asked for.
+/// Returns the `N` arguments of the program.
 ///
 /// # Errors
-/// The usage.
+/// Returns the usage if the number of arguments is not `N`.
 pub fn arguments<const N: usize>(usage: &str) -> Result<[String; N], String> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    arguments
-        .try_into()
-        .map_err(|_| format!("what is asked for: {usage}"))
+    arguments.try_into().map_err(|_| format!("usage: {usage}"))
 }
 
-/// What makes the value of a request one's own: drawn anew for every request, from what nobody can guess.
+/// Returns random bytes that make the tokens of a request unique. Use a new secret for every request.
 ///
 /// # Errors
-/// The system has no entropy: then no lock may be asked for.
+/// Fails if the system provides no random bytes. In that case, do not request a lock.
 pub fn secret() -> io::Result<[u8; 16]> {
     let mut secret = [0; 16];
     entropy(&mut secret)?;
     Ok(secret)
 }
 
-/// Unix time in milliseconds, for people who look at a key.
+/// Returns the Unix time in milliseconds. Tokens contain it as information for operators.
 #[must_use]
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -47,9 +45,9 @@ pub fn unix_ms() -> u64 {
     })
 }
 
-/// Closes a socket by a reset: the kernel forgets what it has not delivered, so that no command of a connection that was
-/// declared dead arrives after one of its successor.
+/// Closes a socket with a reset, so that the kernel discards unsent bytes. Otherwise, a command of the old connection could arrive after a
+/// command of the new one.
 pub fn abort(socket: impl AsFd) {
-    // If it cannot be set, the connection ends in order, and only a key may live on for one TTL.
+    // If this fails, the connection is closed normally. At worst, a key then remains for one TTL.
     let _ = rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO));
 }

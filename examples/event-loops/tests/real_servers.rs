@@ -1,4 +1,4 @@
-//! The programs as a reader runs them, each against real servers: what they say, and what is on the server meanwhile.
+//! Runs the example programs against real servers, and checks their output and the keys on the server.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -10,10 +10,10 @@ use tenure_tests::{Cut, Failure, Proxy, Server, ServerVersion, Side, eventually,
 
 type Outcome = Result<(), Failure>;
 
-/// Longer than anything here takes, on a busy machine.
-const LONG: Duration = Duration::from_secs(20);
+/// Long enough for every step of these tests, even on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A program that runs. It is killed on drop.
+/// A running program. It is killed on drop.
 struct Program {
     child: Child,
     input: Option<ChildStdin>,
@@ -42,14 +42,14 @@ impl Program {
         })
     }
 
-    /// Waits for a line that begins so; gives it.
-    fn says(&self, words: &str) -> Result<String, Failure> {
-        let mut said = Vec::new();
+    /// Waits for a line that starts with `prefix`, and returns it.
+    fn wait_for_line(&self, prefix: &str) -> Result<String, Failure> {
+        let mut other_lines = Vec::new();
         loop {
-            match self.lines.recv_timeout(LONG) {
-                Ok(line) if line.starts_with(words) => return Ok(line),
-                Ok(line) => said.push(line),
-                Err(_) => return Err(format!("it does not say {words:?}, but {said:?}").into()),
+            match self.lines.recv_timeout(TIMEOUT) {
+                Ok(line) if line.starts_with(prefix) => return Ok(line),
+                Ok(line) => other_lines.push(line),
+                Err(_) => return Err(format!("expected {prefix:?}, got {other_lines:?}").into()),
             }
         }
     }
@@ -59,17 +59,17 @@ impl Program {
         Ok(writeln!(input, "{line}")?)
     }
 
-    /// Ends its input, and waits for its end; the exit status.
+    /// Closes the input of the program, waits until it exits, and returns its exit status.
     fn end(mut self) -> Result<i32, Failure> {
         drop(self.input.take());
         let mut status = None;
-        eventually(LONG, || {
+        eventually(TIMEOUT, || {
             status = self.child.try_wait().ok().flatten();
             status.is_some()
         });
         Ok(status
             .and_then(|status| status.code())
-            .ok_or("it does not end")?)
+            .ok_or("the program did not exit")?)
     }
 }
 
@@ -80,34 +80,34 @@ impl Drop for Program {
     }
 }
 
-/// A program that says `held`, `renewed`, and `lost` on a line of its own, with a key of the same name as its lock.
-fn lives_through_trouble(path: &str, address: impl Fn(&Proxy) -> String) -> Outcome {
+/// Tests a program that prints `held`, `renewed` and `lost` on separate lines.
+fn check_renewal_and_loss(path: &str, address: impl Fn(&Proxy) -> String) -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let proxy = Proxy::start(server.addr())?;
-        // One byte at a time: no reply comes in one piece.
+        // Replies arrive one byte at a time.
         proxy.trickle(Side::ToClient, true);
         let key = key_of("a");
 
-        // Held, renewed, and renewed again after its connection was cut.
+        // The program acquires and renews the lock, and renews it again after a reconnect.
         let program = Program::start(path, &[&address(&proxy), "a"])?;
-        program.says("held")?;
-        program.says("renewed")?;
+        program.wait_for_line("held")?;
+        program.wait_for_line("renewed")?;
         assert!(client.exists(&key)?);
         let connections = proxy.counts().connections;
         proxy.cut(Cut::Reset);
-        program.says("renewed")?;
-        // On a busy machine the first try to connect may have taken too long.
+        program.wait_for_line("renewed")?;
+        // On a busy machine, a connection attempt can time out, so there may be several new connections.
         assert!(proxy.counts().connections > connections);
         assert_eq!(program.end()?, 0);
         assert!(!client.exists(&key)?);
 
-        // Told of the loss when the key is deleted, and it is not made again.
+        // If the key is deleted, the program reports the loss and does not create the key again.
         let program = Program::start(path, &[&address(&proxy), "a"])?;
-        program.says("held")?;
+        program.wait_for_line("held")?;
         assert!(client.del(&key)?);
-        let lost = program.says("lost")?;
+        let lost = program.wait_for_line("lost")?;
         assert_eq!(
             lost,
             "lost: its key was deleted, evicted or flushed on the server"
@@ -115,11 +115,11 @@ fn lives_through_trouble(path: &str, address: impl Fn(&Proxy) -> String) -> Outc
         assert_eq!(program.end()?, 1);
         assert!(!client.exists(&key)?);
 
-        // Told of the loss when nothing is answered any more, which is when the key has not yet expired.
+        // If the server stops replying, the program reports the loss before the key expires.
         let program = Program::start(path, &[&address(&proxy), "a"])?;
-        program.says("held")?;
+        program.wait_for_line("held")?;
         proxy.black_hole(true);
-        let lost = program.says("lost")?;
+        let lost = program.wait_for_line("lost")?;
         assert!(
             lost.starts_with("lost: no renewal was confirmed in time"),
             "{lost}"
@@ -134,25 +134,25 @@ fn lives_through_trouble(path: &str, address: impl Fn(&Proxy) -> String) -> Outc
 
 #[test]
 fn poll_keeps_one_lease() -> Outcome {
-    lives_through_trouble(env!("CARGO_BIN_EXE_poll"), |proxy| proxy.addr().to_string())
+    check_renewal_and_loss(env!("CARGO_BIN_EXE_poll"), |proxy| proxy.addr().to_string())
 }
 
 #[test]
 fn own_connection_keeps_a_lease_between_other_commands() -> Outcome {
     let path = env!("CARGO_BIN_EXE_own_connection");
-    lives_through_trouble(path, Proxy::url)?;
+    check_renewal_and_loss(path, Proxy::url)?;
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         let mut first = Program::start(path, &[&server.url(), "journal"])?;
-        first.says("held")?;
+        first.wait_for_line("held")?;
         let mut second = Program::start(path, &[&server.url(), "journal"])?;
         second.type_line("of the second")?;
         first.type_line("of the first")?;
         first.type_line("of the first, too")?;
-        first.says("renewed")?;
+        first.wait_for_line("renewed")?;
         assert_eq!(first.end()?, 0);
-        second.says("held")?;
+        second.wait_for_line("held")?;
         assert_eq!(second.end()?, 0);
         let journal = client.ok(&["LRANGE", "journal", "0", "-1"])?.text();
         assert_eq!(journal, "of the first of the first, too of the second");
@@ -162,7 +162,7 @@ fn own_connection_keeps_a_lease_between_other_commands() -> Outcome {
 
 #[test]
 fn own_frames_keeps_one_lease() -> Outcome {
-    lives_through_trouble(env!("CARGO_BIN_EXE_own_frames"), |proxy| {
+    check_renewal_and_loss(env!("CARGO_BIN_EXE_own_frames"), |proxy| {
         proxy.addr().to_string()
     })
 }
@@ -175,11 +175,11 @@ fn thousand_renews_many_in_few_writes() -> Outcome {
         let proxy = Proxy::start(server.addr())?;
         let address = proxy.addr().to_string();
         let program = Program::start(env!("CARGO_BIN_EXE_thousand"), &[&address])?;
-        program.says("1000 held")?;
-        // All of them live on over the next connection.
+        program.wait_for_line("1000 held")?;
+        // All locks are still held after a reconnect.
         proxy.cut(Cut::Reset);
         assert_eq!(client.keys()?.len(), 1000);
-        let line = program.says("5")?;
+        let line = program.wait_for_line("5")?;
         let numbers: Vec<u32> = line
             .split(' ')
             .filter_map(|word| word.parse().ok())
@@ -188,7 +188,10 @@ fn thousand_renews_many_in_few_writes() -> Outcome {
             return Err(line.into());
         };
         assert!(renewals >= 5000 && writes * 10 < renewals, "{line}");
-        assert_eq!(program.says("1000 released")?, "1000 released, 0 lost");
+        assert_eq!(
+            program.wait_for_line("1000 released")?,
+            "1000 released, 0 lost"
+        );
         assert_eq!(program.end()?, 0);
         assert!(client.keys()?.is_empty());
     }
@@ -207,14 +210,14 @@ fn embedded_opens_the_valve_while_it_holds() -> Outcome {
         let key = key_of("valve");
 
         let first = Program::start(path, &[&address, "valve"])?;
-        first.says("open")?;
+        first.wait_for_line("open")?;
         let second = Program::start(path, &[&address, "valve"])?;
         proxy.cut(Cut::Fin);
         assert_eq!(first.end()?, 0);
-        second.says("open")?;
-        // Closed before the key can expire.
+        second.wait_for_line("open")?;
+        // The valve closes before the key can expire.
         proxy.black_hole(true);
-        second.says("closed")?;
+        second.wait_for_line("closed")?;
         assert!(client.exists(&key)?);
         proxy.black_hole(false);
         assert_eq!(second.end()?, 0);

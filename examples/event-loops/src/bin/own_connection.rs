@@ -1,10 +1,10 @@
-//! Leases over a connection that the application owns already, through the `redis` crate, beside its own commands.
+//! Holds a lease over a connection of the `redis` crate, which the application also uses for its own commands.
 //!
-//! Teaches the core without its own connection: `LeaseTable` say what is to be done, an `Exchange` gives the command and judges the
-//! reply, and the frames are somebody else's. Any client will do that can send a command of any words.
+//! This example uses the core without its `Connection`. The `LeaseTable` returns the operations that are due. An `Exchange` builds their
+//! commands and interprets the replies. This works with any client that can send arbitrary commands.
 //!
-//! `cargo run -p tenure-event-loops --bin own_connection -- redis://127.0.0.1:6379/ NAME` appends the lines of its input
-//! to the list `journal`, while it holds, and ends with them.
+//! `cargo run -p tenure-event-loops --bin own_connection -- redis://127.0.0.1:6379/ NAME` appends the lines of its input to the list
+//! `journal` while it holds the lock. It exits when its input ends.
 
 #![forbid(unsafe_code)]
 
@@ -27,10 +27,11 @@ use tenure_core::time::Tick;
 use tenure_event_loops::{arguments, secret, unix_ms};
 
 const LEASE: Duration = Duration::from_secs(3);
-/// While anything is held the clock is read at least this often: a timeout does not count a suspension.
+/// The maximum time between two readings of the clock while a lock is held. Timeouts do not count the time for which the machine is
+/// suspended.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
-/// The time between two tries to connect.
-const RECONNECT: Duration = Duration::from_millis(50);
+/// The time between two connection attempts.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
     let [url, name] = arguments("URL NAME")?;
@@ -57,7 +58,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         timing,
         is_lost: false,
     };
-    // The application's own events: here, lines.
+    // The application's own events. In this example, they are the lines of the input.
     let (send, inbox) = channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -81,47 +82,47 @@ struct App {
 
 impl App {
     fn run(mut self, inbox: &Receiver<String>) -> u8 {
-        // Lines that came before the lease, or while there was no connection.
-        let mut waiting = Vec::new();
+        // Lines that arrived before the lock was granted, or while there was no connection.
+        let mut pending_lines = Vec::new();
         let mut open = true;
         loop {
             self.drive();
-            // Freshly read, before each thing that must not overlap with another holder.
-            while !waiting.is_empty() && self.leases.holds_at(self.lease, self.clock.now()) {
+            // Read the clock again before each action that the lock protects.
+            while !pending_lines.is_empty() && self.leases.holds_at(self.lease, self.clock.now()) {
                 let Some(connection) = &mut self.connection else {
                     break;
                 };
                 let pushed: RedisResult<()> = redis::cmd("RPUSH")
                     .arg("journal")
-                    .arg(&waiting[0])
+                    .arg(&pending_lines[0])
                     .query(connection);
                 match pushed {
-                    Ok(()) => drop(waiting.remove(0)),
+                    Ok(()) => drop(pending_lines.remove(0)),
                     Err(_) => self.disconnected(),
                 }
             }
-            if self.is_lost || (!open && waiting.is_empty() && !self.leases.is_empty()) {
+            if self.is_lost || (!open && pending_lines.is_empty() && !self.leases.is_empty()) {
                 self.finish();
                 self.drive();
             }
             if self.leases.is_finished() {
                 return u8::from(self.is_lost);
             }
-            match inbox.recv_timeout(self.patience()) {
-                Ok(line) => waiting.push(line),
+            match inbox.recv_timeout(self.sleep_time()) {
+                Ok(line) => pending_lines.push(line),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) if open => open = false,
-                Err(RecvTimeoutError::Disconnected) => std::thread::sleep(self.patience()),
+                Err(RecvTimeoutError::Disconnected) => std::thread::sleep(self.sleep_time()),
             }
         }
     }
 
-    /// Does what is due: all operations in one pipeline, then what their replies lead to.
+    /// Sends all due operations in one pipeline, and then handles the resulting events.
     fn drive(&mut self) {
         self.leases.handle_timeout(self.clock.now());
         self.connect();
         let mut exchanges = Vec::new();
-        // An operation is taken only when it can be sent: until then it can be withdrawn.
+        // Take an operation only when it can be sent. Until then, the table can still withdraw it.
         while self.connection.is_some() {
             while let Some(op) = self.leases.poll_op(self.clock.now()) {
                 exchanges.push(Exchange::new(&self.capabilities, op));
@@ -131,7 +132,7 @@ impl App {
             }
             exchanges = self.send(exchanges);
         }
-        // Nothing that is no longer wanted can be withdrawn: it has been executed.
+        // Cancelled operations have already been sent, so there is nothing to withdraw.
         while self.leases.poll_cancelled().is_some() {}
         while let Some(event) = self.leases.poll_event() {
             match event.kind {
@@ -141,8 +142,8 @@ impl App {
                     println!("lost: {}", lost.cause);
                     self.is_lost = true;
                 }
-                EventKind::Failed(fault) => {
-                    println!("failed: {:?}", fault.failure);
+                EventKind::Failed(report) => {
+                    println!("failed: {:?}", report.failure);
                     self.is_lost = true;
                 }
                 kind => println!("{kind:?}"),
@@ -150,29 +151,29 @@ impl App {
         }
     }
 
-    /// Sends all calls at once and judges their replies; what is to be sent next comes back.
+    /// Sends all exchanges in one pipeline and handles their replies. Returns the exchanges to send next.
     fn send(&mut self, exchanges: Vec<Exchange>) -> Vec<Exchange> {
         let mut pipeline = redis::pipe();
         let mut sent = Vec::new();
         for exchange in exchanges {
-            let Some(wanted) = self.leases.command(&exchange.op) else {
+            let Some(lock_command) = self.leases.command(&exchange.op) else {
                 continue;
             };
-            let replies = exchange.commands(&wanted, |words| {
-                pipeline.add_command(command(words));
+            let replies = exchange.commands(&lock_command, |args| {
+                pipeline.add_command(command(args));
             });
             sent.push((exchange, replies));
         }
-        let limit = Some(self.limit());
-        // Before the first byte leaves: validity counts from here.
+        let io_timeout = Some(self.io_timeout());
+        // Read the clock before sending, because the validity counts from this time.
         let sent_at = self.clock.now();
-        let answer = self.connection.as_mut().map(|connection| {
-            connection.set_read_timeout(limit)?;
-            connection.set_write_timeout(limit)?;
+        let result = self.connection.as_mut().map(|connection| {
+            connection.set_read_timeout(io_timeout)?;
+            connection.set_write_timeout(io_timeout)?;
             pipeline.ignore_errors().query(connection)
         });
-        let Some(Ok(redis::Value::Array(values))) = answer else {
-            // Nobody knows what was executed. The client may not say so, and may get the late replies mixed up: away with it.
+        let Some(Ok(redis::Value::Array(values))) = result else {
+            // It is unknown which commands were executed. Drop the connection, because late replies could be matched to the wrong commands.
             let now = self.clock.now();
             let failure = Failure::Connection(ConnectionFault::Closed);
             for (exchange, _) in sent {
@@ -188,11 +189,11 @@ impl App {
             return Vec::new();
         };
         let mut values = values.into_iter();
-        let (mut partial, mut again) = (PartialReply::default(), Vec::new());
+        let (mut partial, mut next_exchanges) = (PartialReply::default(), Vec::new());
         for (exchange, replies) in sent {
             for remaining_replies in (0..replies).rev() {
-                let (now, theirs) = (self.clock.now(), values.next().unwrap_or_default());
-                let error = match &theirs {
+                let (now, redis_value) = (self.clock.now(), values.next().unwrap_or_default());
+                let error = match &redis_value {
                     redis::Value::ServerError(error) => {
                         format!("{} {}", error.code(), error.details().unwrap_or_default())
                     }
@@ -200,12 +201,12 @@ impl App {
                 };
                 let reply = Response {
                     tag: exchange,
-                    value: value(&theirs, &error),
+                    value: value(&redis_value, &error),
                     sent_at,
                     remaining_replies,
                 };
                 let (leases, capabilities) = (&mut self.leases, &mut self.capabilities);
-                again.extend(Exchange::handle_reply(
+                next_exchanges.extend(Exchange::handle_reply(
                     &reply,
                     now,
                     leases,
@@ -214,7 +215,7 @@ impl App {
                 ));
             }
         }
-        again
+        next_exchanges
     }
 
     fn connect(&mut self) {
@@ -222,23 +223,23 @@ impl App {
         if self.connection.is_some() || now < self.connect_at || self.leases.is_empty() {
             return;
         }
-        self.connect_at = now + RECONNECT;
-        // To connect takes a few questions and answers.
-        let limit = self.limit() / 4;
-        let connected = self.client.get_connection_with_timeout(limit);
+        self.connect_at = now + RECONNECT_DELAY;
+        // Connecting takes several round trips.
+        let io_timeout = self.io_timeout() / 4;
+        let connected = self.client.get_connection_with_timeout(io_timeout);
         let now = self.clock.now();
         match connected {
             Ok(connection) => {
                 self.connection = Some(connection);
-                // It may be another server.
+                // The new connection may lead to a different server.
                 self.capabilities = Capabilities::of(&ServerInfo::default());
                 self.leases.handle_connection_up(now);
             }
             Err(error) => {
                 let failure = Failure::Connection(ConnectionFault::ConnectFailed);
-                let why = error.to_string();
+                let message = error.to_string();
                 self.leases
-                    .handle_connection_failed(now, failure, why.as_bytes());
+                    .handle_connection_failed(now, failure, message.as_bytes());
             }
         }
     }
@@ -248,26 +249,26 @@ impl App {
         self.leases.handle_connection_down(self.clock.now());
     }
 
-    /// Releases what is held, or gives up asking.
+    /// Releases the lock or cancels the request.
     fn finish(&mut self) {
         let now = self.clock.now();
         self.leases.drop_guard(now, self.lease);
         self.leases.close(now);
     }
 
-    /// How long a call may block: for a reply timeout, and not past what is due next, which may be to give up a hold.
-    fn limit(&self) -> Duration {
+    /// Returns how long I/O may block: at most the reply timeout, and not past the next deadline. A lock may have to be given up then.
+    fn io_timeout(&self) -> Duration {
         let now = self.clock.now();
-        let most = self.timing.reply_timeout();
-        let due = self.leases.timer().at(now).unwrap_or(now + most);
-        // A timeout of zero means for ever to the system.
+        let reply_timeout = self.timing.reply_timeout();
+        let due = self.leases.timer().at(now).unwrap_or(now + reply_timeout);
+        // The operating system treats a timeout of zero as no timeout.
         due.saturating_since(now)
-            .clamp(Duration::from_millis(4), most)
+            .clamp(Duration::from_millis(4), reply_timeout)
     }
 
-    fn patience(&self) -> Duration {
+    fn sleep_time(&self) -> Duration {
         let now = self.clock.now();
-        // Without a connection operations are waiting, which makes `deadline` say `Now`: the timer is what to sleep for.
+        // Without a connection, operations stay pending and `deadline` returns `Now`. So use `timer` instead.
         let due = self.leases.timer().at(now).unwrap_or(now + CLOCK_CHECK);
         let due = due.min(now + CLOCK_CHECK);
         let due = match self.connection {
@@ -278,24 +279,24 @@ impl App {
     }
 }
 
-fn command(words: &[Arg<'_>]) -> redis::Cmd {
+fn command(args: &[Arg<'_>]) -> redis::Cmd {
     let mut command = redis::Cmd::new();
-    for word in words {
-        command.arg(word.to_vec());
+    for arg in args {
+        command.arg(arg.to_vec());
     }
     command
 }
 
-/// Their value as ours; `error` are the words of an error.
-fn value<'a>(theirs: &'a redis::Value, error: &'a str) -> Value<'a> {
-    match theirs {
+/// Converts a value of the `redis` crate to a value of the core. If the value is an error, `error` is its text.
+fn value<'a>(redis_value: &'a redis::Value, error: &'a str) -> Value<'a> {
+    match redis_value {
         redis::Value::Nil => Value::Null,
         redis::Value::Okay => Value::Simple(b"OK"),
         redis::Value::Int(number) => Value::Int(*number),
         redis::Value::Boolean(boolean) => Value::Bool(*boolean),
         redis::Value::BulkString(bytes) => Value::Bulk(bytes),
         redis::Value::ServerError(_) => Value::Error(error.as_bytes()),
-        // None of our commands is answered so: it counts as "nobody knows what was executed".
+        // Other replies are unexpected. The core treats this value as an unknown outcome.
         _ => Value::Simple(b"?"),
     }
 }

@@ -1,6 +1,6 @@
-//! Leases over a client of the application's that is built on the crate `redis-protocol`, as `fred` is.
+//! Holds a lease over the application's own client. Like `fred`, this client is built on the crate `redis-protocol`.
 //!
-//! The commands leave as frames of that crate, and `read_frame` turns its replies into those that an `Exchange` takes.
+//! Commands are sent as frames of that crate. `read_frame` converts the replies to the values that an `Exchange` accepts.
 //!
 //! `cargo run -p tenure-event-loops --bin own_frames -- 127.0.0.1:6379 NAME` holds the lock until its input ends.
 
@@ -26,7 +26,7 @@ use tenure_core::resp::read_frame;
 use tenure_event_loops::{abort, arguments, secret, unix_ms};
 
 const LEASE: Duration = Duration::from_secs(3);
-/// The longest sleep: a timeout does not count the time that the machine was suspended.
+/// The longest sleep. Timeouts do not count the time for which the machine is suspended.
 const CLOCK_CHECK: Duration = Duration::from_millis(50);
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
@@ -84,9 +84,9 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     }
 }
 
-/// Carries out every operation that is due, on a new connection if there is none.
+/// Executes every operation that is due. Connects first if there is no connection.
 fn drive(
-    client: &mut Option<Client>,
+    client: &mut Option<FrameClient>,
     address: SocketAddr,
     leases: &mut LeaseTable,
     clock: &Clock,
@@ -94,10 +94,10 @@ fn drive(
     let connected = match client {
         Some(client) => client,
         None => {
-            let connected = Client::connect(address).inspect_err(|error| {
-                let why = error.to_string();
+            let connected = FrameClient::connect(address).inspect_err(|error| {
+                let message = error.to_string();
                 let failure = Failure::Connection(ConnectionFault::ConnectFailed);
-                leases.handle_connection_failed(clock.now(), failure, why.as_bytes());
+                leases.handle_connection_failed(clock.now(), failure, message.as_bytes());
             })?;
             leases.handle_connection_up(clock.now());
             client.insert(connected)
@@ -107,9 +107,9 @@ fn drive(
         let mut next = Some(Exchange::new(&connected.capabilities, op));
         while let Some(exchange) = next.take() {
             match connected.execute(exchange, leases, clock) {
-                Ok(again) => next = again,
+                Ok(next_exchange) => next = next_exchange,
                 Err(error) => {
-                    // Nobody knows whether the server has executed it.
+                    // It is unknown whether the server has executed the operation.
                     let (now, failure) =
                         (clock.now(), Failure::Connection(ConnectionFault::Closed));
                     exchange.handle_no_reply(now, leases, &mut connected.partial, true, failure);
@@ -121,24 +121,24 @@ fn drive(
             }
         }
     }
-    // Nothing that is no longer wanted can be withdrawn: it has been executed.
+    // Cancelled operations have already been sent, so there is nothing to withdraw.
     while leases.poll_cancelled().is_some() {}
     Ok(())
 }
 
-/// What an application has already: a socket, and the frames of `redis-protocol`.
-struct Client {
+/// The application's existing client, which sends frames of `redis-protocol` over a socket.
+struct FrameClient {
     socket: TcpStream,
     received: BytesMut,
     capabilities: Capabilities,
     partial: PartialReply,
 }
 
-impl Client {
-    fn connect(address: SocketAddr) -> io::Result<Client> {
+impl FrameClient {
+    fn connect(address: SocketAddr) -> io::Result<FrameClient> {
         let socket = TcpStream::connect_timeout(&address, LEASE / 12)?;
         socket.set_nodelay(true)?;
-        Ok(Client {
+        Ok(FrameClient {
             socket,
             received: BytesMut::new(),
             capabilities: Capabilities::of(&ServerInfo::default()),
@@ -146,7 +146,7 @@ impl Client {
         })
     }
 
-    /// Sends the commands of a call and hands over the replies. Returns the call that is to be sent next.
+    /// Sends the commands of an exchange and handles the replies. Returns the exchange to send next.
     fn execute(
         &mut self,
         exchange: Exchange,
@@ -157,16 +157,16 @@ impl Client {
             return Ok(None);
         };
         let (mut commands, mut encoded) = (BytesMut::new(), Ok(0));
-        let replies = exchange.commands(&command, |words| {
-            let words = words.iter().map(|word| word.to_vec().into());
-            let frame = BytesFrame::Array(words.map(BytesFrame::BulkString).collect());
+        let replies = exchange.commands(&command, |args| {
+            let args = args.iter().map(|arg| arg.to_vec().into());
+            let frame = BytesFrame::Array(args.map(BytesFrame::BulkString).collect());
             encoded = extend_encode(&mut commands, &frame, false);
         });
         encoded.map_err(io::Error::other)?;
-        // Before the first byte leaves: validity counts from here.
+        // Read the clock before sending, because the validity counts from this time.
         let sent_at = clock.now();
         self.socket.write_all(&commands)?;
-        let (mut scratch, mut again) = (Vec::new(), None);
+        let (mut scratch, mut next_exchange) = (Vec::new(), None);
         for remaining_replies in (0..replies).rev() {
             let frame = self.receive(leases, clock)?;
             let reply = Response {
@@ -176,7 +176,7 @@ impl Client {
                 remaining_replies,
             };
             let now = clock.now();
-            again = Exchange::handle_reply(
+            next_exchange = Exchange::handle_reply(
                 &reply,
                 now,
                 leases,
@@ -184,7 +184,7 @@ impl Client {
                 &mut self.partial,
             );
         }
-        Ok(again)
+        Ok(next_exchange)
     }
 
     fn receive(&mut self, leases: &LeaseTable, clock: &Clock) -> io::Result<BytesFrame> {
@@ -193,16 +193,16 @@ impl Client {
             if let Some((frame, ..)) = decoded {
                 return Ok(frame);
             }
-            // No longer than until the lease has something else to do, which may be to give up.
+            // Do not block past the next deadline, because the lock may have to be given up then.
             let now = clock.now();
             let due = leases.timer().at(now).unwrap_or(now + LEASE / 6);
-            let limit = due.saturating_since(now).min(LEASE / 6);
+            let timeout = due.saturating_since(now).min(LEASE / 6);
             self.socket
-                .set_read_timeout(Some(limit.max(Duration::from_millis(4))))?;
-            let mut room = [0; 1024];
-            match self.socket.read(&mut room)? {
+                .set_read_timeout(Some(timeout.max(Duration::from_millis(4))))?;
+            let mut buffer = [0; 1024];
+            match self.socket.read(&mut buffer)? {
                 0 => return Err(ErrorKind::UnexpectedEof.into()),
-                count => self.received.extend_from_slice(&room[..count]),
+                count => self.received.extend_from_slice(&buffer[..count]),
             }
         }
     }

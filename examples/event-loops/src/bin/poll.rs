@@ -1,8 +1,8 @@
-//! One lease over plain `poll(2)`: a socket of the standard library, two descriptors to wait for, nothing else.
+//! Holds one lease with `poll(2)` and a socket of the standard library.
 //!
-//! Teaches the four steps of the run loop, a function each: read, time out, write, sleep. Begin here.
+//! Read this example first. It shows the four steps of the loop: read, handle timeouts, write and sleep.
 //!
-//! `cargo run -p tenure-event-loops --bin poll -- 127.0.0.1:6379 NAME` holds until a line, or the end, of its input.
+//! `cargo run -p tenure-event-loops --bin poll -- 127.0.0.1:6379 NAME` holds the lock until you enter a line or its input ends.
 
 #![forbid(unsafe_code)]
 
@@ -22,16 +22,17 @@ use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_event_loops::{abort, arguments, secret, unix_ms};
 
 const LEASE: Duration = Duration::from_secs(3);
-/// While anything is held the clock is read at least this often: the timeout of `poll` does not count a suspension.
+/// The maximum time between two readings of the clock while a lock is held. Timeouts do not count the time for which the machine is
+/// suspended.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
-/// Reads of one round, so that a peer that never stops sending does not keep the deadlines waiting.
-const READS: usize = 16;
+/// The maximum number of reads per iteration. Without a limit, a peer that never stops sending would delay the timeouts.
+const MAX_READS: usize = 16;
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
     let [address, name] = arguments("ADDRESS NAME")?;
     let clock = Clock::new();
     let config = RedisConfig::new(Names::new("lock:", "the poll example")?);
-    // The seed only spreads retries.
+    // The seed is only used for jitter.
     let mut redis = RedisClient::new(config, unix_ms());
     let request = LeaseRequest {
         name: name.as_bytes(),
@@ -42,27 +43,27 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         requested_at_ms: unix_ms(),
     };
     let lease = redis.acquire(clock.now(), &request)?;
-    let mut one = OneLease {
+    let mut app = OneLease {
         address: address.parse()?,
         clock,
         redis,
         lease,
         socket: None,
-        blocked: false,
-        ended: None,
+        is_write_blocked: false,
+        exit_status: None,
     };
-    let mut listening = true;
+    let mut watches_stdin = true;
     loop {
-        one.read();
-        // After the reading: an answer that has arrived counts before anything is given up.
-        one.redis.handle_timeout(one.clock.now());
-        one.write();
-        if let Some(status) = one.ended.filter(|_| one.redis.is_finished()) {
+        app.read();
+        // Read first, so that the client does not give up a lock whose renewal was already confirmed.
+        app.redis.handle_timeout(app.clock.now());
+        app.write();
+        if let Some(status) = app.exit_status.filter(|_| app.redis.is_finished()) {
             return Ok(ExitCode::from(status));
         }
-        if one.sleep(listening)? {
-            listening = false;
-            one.finish();
+        if app.sleep(watches_stdin)? {
+            watches_stdin = false;
+            app.finish();
         }
     }
 }
@@ -73,37 +74,37 @@ struct OneLease {
     redis: RedisClient,
     lease: LeaseId,
     socket: Option<TcpStream>,
-    /// The socket took less than it was offered.
-    blocked: bool,
-    /// The exit status, once the hold has ended.
-    ended: Option<u8>,
+    /// Whether the socket accepts no more bytes for now.
+    is_write_blocked: bool,
+    /// The exit status. It is set when the request or the lock has ended.
+    exit_status: Option<u8>,
 }
 
 impl OneLease {
-    /// Takes in what has arrived.
+    /// Reads the bytes that have arrived.
     fn read(&mut self) {
         let Some(socket) = &mut self.socket else {
             return;
         };
-        for _ in 0..READS {
+        for _ in 0..MAX_READS {
             let read = socket.read(self.redis.recv_space());
-            // Freshly, after the bytes: what has expired by now, no OK among them revives.
+            // Read the clock after the socket, so that a late reply cannot extend a lock that has expired.
             let now = self.clock.now();
             match read {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // The end of the stream is an input as well.
+                // The client also has to know when the stream has ended.
                 Ok(0) | Err(_) => return self.redis.handle_disconnected(now),
                 Ok(n) => self.redis.received(now, n),
             }
         }
     }
 
-    /// Does what the machine says, until it says that there is nothing to do or the socket takes no more.
+    /// Handles the outputs of the client, until it is idle or the socket accepts no more bytes.
     fn write(&mut self) {
-        self.blocked = false;
+        self.is_write_blocked = false;
         loop {
-            // Before the bytes are looked at, never after they were written: from here on validity counts.
+            // Read the clock before sending, because the validity counts from this time.
             let now = self.clock.now();
             match self.redis.poll_output(now) {
                 Output::Idle => return,
@@ -113,40 +114,40 @@ impl OneLease {
                     };
                     match socket.write(bytes) {
                         Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                            self.blocked = true;
+                            self.is_write_blocked = true;
                             return;
                         }
                         Err(error) if error.kind() == ErrorKind::Interrupted => {}
                         Ok(0) | Err(_) => self.redis.handle_disconnected(now),
-                        // It may be a part of them: the rest is offered again.
+                        // After a partial write, the client offers the remaining bytes again.
                         Ok(n) => self.redis.transmitted(now, n),
                     }
                 }
-                Output::Connect => self.dial(),
+                Output::Connect => self.connect(),
                 Output::Disconnect => {
                     if let Some(socket) = self.socket.take() {
                         abort(socket);
                     }
                 }
-                Output::Lease(event) => self.tell(&event.kind),
-                Output::Query(answer) => eprintln!("{answer:?}"),
+                Output::Lease(event) => self.handle_event(&event.kind),
+                Output::Query(result) => eprintln!("{result:?}"),
                 Output::Connection(event) => eprintln!("{event:?}"),
             }
         }
     }
 
-    /// Dials, for no longer than the machine can wait: there may be a hold to give up.
-    fn dial(&mut self) {
+    /// Connects to the server. Blocks at most until the next deadline, because the lock may have to be given up then.
+    fn connect(&mut self) {
         let now = self.clock.now();
         let until = self.redis.deadline().at(now).unwrap_or(now + LEASE);
-        let limit = until.saturating_since(now).max(Duration::from_millis(1));
-        let dialled = TcpStream::connect_timeout(&self.address, limit).and_then(|socket| {
+        let timeout = until.saturating_since(now).max(Duration::from_millis(1));
+        let connected = TcpStream::connect_timeout(&self.address, timeout).and_then(|socket| {
             socket.set_nonblocking(true)?;
             socket.set_nodelay(true)?;
             Ok(socket)
         });
         let now = self.clock.now();
-        match dialled {
+        match connected {
             Ok(socket) => {
                 self.socket = Some(socket);
                 self.redis.handle_connected(now);
@@ -155,7 +156,7 @@ impl OneLease {
         }
     }
 
-    fn tell(&mut self, kind: &EventKind) {
+    fn handle_event(&mut self, kind: &EventKind) {
         let now = self.clock.now();
         let status = match kind {
             EventKind::Acquired { .. } => return println!("held"),
@@ -164,37 +165,37 @@ impl OneLease {
                 println!("released, confirmed: {confirmed}");
                 0
             }
-            // The work would end here, by `lost.stop_by` at the latest: until then the key still excludes others.
+            // A real program stops its work here, by `lost.stop_by` at the latest. Until then, the key still excludes other clients.
             EventKind::Lost { lost, .. } => {
                 println!("lost: {}", lost.cause);
                 1
             }
-            EventKind::Failed(fault) => {
-                println!("failed: {:?}", fault.failure);
+            EventKind::Failed(report) => {
+                println!("failed: {:?}", report.failure);
                 1
             }
             _ => return,
         };
-        self.ended = Some(status);
-        // No work is left that the key must protect, and nothing else is wanted.
+        self.exit_status = Some(status);
+        // The work has ended, so the lock and the client are no longer needed.
         self.redis.drop_guard(now, self.lease);
         self.redis.close(now);
     }
 
-    /// Releases, or gives up asking.
+    /// Releases the lock or cancels the request.
     fn finish(&mut self) {
         let now = self.clock.now();
         if self.redis.leases().holds_at(self.lease, now) {
             self.redis.release(now, self.lease);
         } else {
-            self.ended.get_or_insert(1);
+            self.exit_status.get_or_insert(1);
             self.redis.drop_guard(now, self.lease);
             self.redis.close(now);
         }
     }
 
-    /// Sleeps until something is due, arrives, or can be written; whether there is input.
-    fn sleep(&self, listening: bool) -> io::Result<bool> {
+    /// Sleeps until the next deadline, or until a descriptor is ready. Returns whether standard input is ready.
+    fn sleep(&self, watches_stdin: bool) -> io::Result<bool> {
         let now = self.clock.now();
         let mut until = self.redis.deadline().at(now);
         if self.redis.leases().holds_any() {
@@ -204,16 +205,16 @@ impl OneLease {
         let stdin = io::stdin();
         let mut sources = Vec::new();
         if let Some(socket) = &self.socket {
-            let mut wanted = PollFlags::IN;
-            wanted.set(PollFlags::OUT, self.blocked);
-            sources.push(PollFd::new(socket, wanted));
+            let mut interest = PollFlags::IN;
+            interest.set(PollFlags::OUT, self.is_write_blocked);
+            sources.push(PollFd::new(socket, interest));
         }
-        // Not even with nothing wanted of it: that the other end has gone is always told, and the loop would never sleep.
-        if listening {
+        // Leave out standard input once it is not needed. `poll` always reports a closed pipe, so the loop would never sleep.
+        if watches_stdin {
             sources.push(PollFd::new(&stdin, PollFlags::IN));
         }
         match poll(&mut sources, timeout.as_ref()) {
-            Ok(_) => Ok(listening
+            Ok(_) => Ok(watches_stdin
                 && sources
                     .last()
                     .is_some_and(|last| !last.revents().is_empty())),

@@ -1,7 +1,7 @@
-//! A thousand leases on one connection, kept by one thread over `mio`.
+//! Holds a thousand leases on one connection, with one thread and `mio`.
 //!
-//! Teaches that what is due in one turn leaves in one write, so that a loop may act a little late to act less often; that a
-//! dial need not block; and what edge-triggered readiness asks for: read and write until the socket says no.
+//! Commands that are due together are sent in one write, so a loop can save writes by handling timeouts slightly late. This example also
+//! shows how to connect without blocking. Readiness is edge-triggered, so the loop reads and writes until the socket would block.
 //!
 //! `cargo run -p tenure-event-loops --bin thousand -- 127.0.0.1:6379` ends when each lease was renewed five times.
 
@@ -25,23 +25,24 @@ use tenure_event_loops::{abort, arguments, secret, unix_ms};
 const LEASES: usize = 1000;
 const RENEWALS: usize = 5 * LEASES;
 const LEASE: Duration = Duration::from_secs(3);
-/// Renewals are spread a little by jitter: so many of them are put together by acting on time only so often. It is short
-/// beside the margin, a tenth of the lease: acting late delays, it never corrupts.
-const TURN: Duration = Duration::from_millis(10);
-/// While anything is held the clock is read at least this often: a timeout does not count a suspension.
+/// The minimum time between two calls of `handle_timeout`. Jitter spreads the renewals, and this interval groups them into batches. It is
+/// much shorter than the margin, which is a tenth of the lease. A late call delays renewals, but is safe.
+const TIMER_INTERVAL: Duration = Duration::from_millis(10);
+/// The maximum time between two readings of the clock while a lock is held. Timeouts do not count the time for which the machine is
+/// suspended.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let [address] = arguments("ADDRESS")?;
     let config = RedisConfig::new(Names::new("lock:", "the mio example")?);
-    let mut many = Many {
+    let mut app = ManyLeases {
         address: address.parse()?,
         clock: Clock::new(),
         redis: RedisClient::new(config, unix_ms()),
         poll: Poll::new()?,
         transport: Transport::Closed,
-        next_turn: Tick::ZERO,
-        ids: Vec::new(),
+        next_timeout_at: Tick::ZERO,
+        held: Vec::new(),
         writes: 0,
         renewed: 0,
         released: 0,
@@ -58,47 +59,45 @@ fn main() -> Result<(), Box<dyn Error>> {
             requested_at_ms: unix_ms(),
         };
         // Nothing is sent before the loop runs.
-        many.redis.acquire(many.clock.now(), &request)?;
+        app.redis.acquire(app.clock.now(), &request)?;
     }
     let mut events = Events::with_capacity(8);
     let mut writes_when_held = None;
     loop {
-        many.open();
-        many.read();
-        many.turn();
-        many.write()?;
-        if writes_when_held.is_none() && many.ids.len() == LEASES {
-            writes_when_held = Some(many.writes);
-            println!("{LEASES} held after {} writes", many.writes);
+        app.finish_connect();
+        app.read();
+        app.handle_timeout();
+        app.write()?;
+        if writes_when_held.is_none() && app.held.len() == LEASES {
+            writes_when_held = Some(app.writes);
+            println!("{LEASES} held after {} writes", app.writes);
         }
-        if let Some(before) = writes_when_held.take_if(|_| many.renewed >= RENEWALS) {
-            let writes = many.writes - before;
-            println!("{} renewals in {writes} writes", many.renewed);
-            let now = many.clock.now();
-            many.ids
-                .drain(..)
-                .for_each(|id| many.redis.release(now, id));
-            many.redis.close(now);
-            // What that leads to goes out now: sleep only when the machine has nothing to say.
+        if let Some(before) = writes_when_held.take_if(|_| app.renewed >= RENEWALS) {
+            let writes = app.writes - before;
+            println!("{} renewals in {writes} writes", app.renewed);
+            let now = app.clock.now();
+            app.held.drain(..).for_each(|id| app.redis.release(now, id));
+            app.redis.close(now);
+            // Send the releases now. The loop may sleep only when the client has no more output.
             continue;
         }
-        if many.redis.is_finished() {
-            println!("{} released, {} lost", many.released, many.lost);
+        if app.redis.is_finished() {
+            println!("{} released, {} lost", app.released, app.lost);
             return Ok(());
         }
-        many.sleep(&mut events)?;
+        app.sleep(&mut events)?;
     }
 }
 
-struct Many {
+struct ManyLeases {
     address: SocketAddr,
     clock: Clock,
     redis: RedisClient,
     poll: Poll,
     transport: Transport,
-    next_turn: Tick,
-    /// Those that are held.
-    ids: Vec<LeaseId>,
+    next_timeout_at: Tick,
+    /// The leases that are held.
+    held: Vec<LeaseId>,
     writes: usize,
     renewed: usize,
     released: usize,
@@ -107,15 +106,15 @@ struct Many {
 
 enum Transport {
     Closed,
-    /// Ready, or failed, when the socket becomes writable.
-    Dialling(TcpStream),
+    /// The socket becomes writable when the attempt has succeeded or failed.
+    Connecting(TcpStream),
     Open(TcpStream),
 }
 
-impl Many {
-    /// Looks whether a dial has come to its end. If the machine gives it up before that, it says `Disconnect`.
-    fn open(&mut self) {
-        let Transport::Dialling(socket) = &self.transport else {
+impl ManyLeases {
+    /// Checks whether the connection attempt has ended. If it times out first, the client returns `Output::Disconnect`.
+    fn finish_connect(&mut self) {
+        let Transport::Connecting(socket) = &self.transport else {
             return;
         };
         let failed = match (socket.take_error(), socket.peer_addr()) {
@@ -128,7 +127,7 @@ impl Many {
             failed,
             std::mem::replace(&mut self.transport, Transport::Closed),
         ) {
-            (None, Transport::Dialling(socket)) => {
+            (None, Transport::Connecting(socket)) => {
                 self.transport = Transport::Open(socket);
                 self.redis.handle_connected(now);
             }
@@ -137,7 +136,7 @@ impl Many {
         }
     }
 
-    /// Until the socket has no more: only then will it report again.
+    /// Reads until the socket would block. Only then does `mio` report new bytes again.
     fn read(&mut self) {
         while let Transport::Open(socket) = &mut self.transport {
             let read = socket.read(self.redis.recv_space());
@@ -151,11 +150,11 @@ impl Many {
         }
     }
 
-    fn turn(&mut self) {
+    fn handle_timeout(&mut self) {
         let now = self.clock.now();
-        if now >= self.next_turn {
+        if now >= self.next_timeout_at {
             self.redis.handle_timeout(now);
-            self.next_turn = now + TURN;
+            self.next_timeout_at = now + TIMER_INTERVAL;
         }
     }
 
@@ -170,7 +169,7 @@ impl Many {
                         continue;
                     };
                     match socket.write(bytes) {
-                        // It reports when it takes more.
+                        // `mio` reports when the socket is writable again.
                         Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                         Err(error) if error.kind() == ErrorKind::Interrupted => {}
                         Ok(0) | Err(_) => self.redis.handle_disconnected(now),
@@ -180,30 +179,30 @@ impl Many {
                         }
                     }
                 }
-                Output::Connect => match self.dial() {
-                    Ok(socket) => self.transport = Transport::Dialling(socket),
+                Output::Connect => match self.start_connect() {
+                    Ok(socket) => self.transport = Transport::Connecting(socket),
                     Err(error) => self.redis.handle_connect_failed(now, &error.to_string()),
                 },
                 Output::Disconnect => {
                     match std::mem::replace(&mut self.transport, Transport::Closed) {
-                        Transport::Dialling(socket) | Transport::Open(socket) => abort(socket),
+                        Transport::Connecting(socket) | Transport::Open(socket) => abort(socket),
                         Transport::Closed => {}
                     }
                 }
                 Output::Lease(event) => match event.kind {
-                    EventKind::Acquired { .. } => self.ids.push(event.id),
+                    EventKind::Acquired { .. } => self.held.push(event.id),
                     EventKind::Renewed { .. } => self.renewed += 1,
                     EventKind::Released { .. } => self.released += 1,
                     EventKind::Lost { .. } => self.lost += 1,
                     kind => return Err(io::Error::other(format!("{kind:?}"))),
                 },
-                Output::Query(answer) => eprintln!("{answer:?}"),
+                Output::Query(result) => eprintln!("{result:?}"),
                 Output::Connection(event) => eprintln!("{event:?}"),
             }
         }
     }
 
-    fn dial(&mut self) -> io::Result<TcpStream> {
+    fn start_connect(&mut self) -> io::Result<TcpStream> {
         let mut socket = TcpStream::connect(self.address)?;
         socket.set_nodelay(true)?;
         let interest = Interest::READABLE | Interest::WRITABLE;
@@ -216,7 +215,7 @@ impl Many {
     fn sleep(&mut self, events: &mut Events) -> io::Result<()> {
         let now = self.clock.now();
         let until = self.redis.deadline().at(now);
-        let mut timeout = until.map(|until| until.max(self.next_turn).saturating_since(now));
+        let mut timeout = until.map(|until| until.max(self.next_timeout_at).saturating_since(now));
         if self.redis.leases().holds_any() {
             timeout = Some(timeout.unwrap_or(CLOCK_CHECK).min(CLOCK_CHECK));
         }

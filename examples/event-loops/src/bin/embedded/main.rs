@@ -1,8 +1,8 @@
-//! How a microcontroller holds a lease: a loop over the traits of `embedded-io`, with no type of the standard library.
+//! Holds a lease on a microcontroller. The loop uses the traits of `embedded-io`, and no type of the standard library.
 //!
-//! Teaches what a board has to give: a socket, a clock, a source of entropy, and a way to sleep. `#![no_std]` holds for this
-//! whole file; only `main` and what is below it, which plays the board, says `std::` and needs an operating system.
-//! The core needs an allocator for many leases on a connection; a board without one drives `tenure_core::lease`.
+//! A board has to provide a socket, a clock, random bytes and a way to sleep. The whole file is `#![no_std]`. Only `main` and the code
+//! below it use `std`, to simulate a board. The core needs an allocator to manage many leases on one connection. A board without an
+//! allocator can use `tenure_core::lease` directly.
 //!
 //! `cargo run -p tenure-event-loops --bin embedded -- 127.0.0.1:6379 NAME` opens the valve until its input ends.
 
@@ -23,48 +23,48 @@ use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
-/// What the loop needs of a board.
+/// The hardware that the loop needs.
 trait Board {
     type Socket: Read + ReadReady + Write + WriteReady;
-    /// A counter that never goes back, and runs on in every sleep mode that is used.
+    /// Returns the time. The clock must never go back, and must keep running while the board sleeps.
     fn now(&mut self) -> Tick;
-    /// From the hardware's generator: nobody must be able to guess it.
+    /// Fills `bytes` from the hardware's random number generator. The bytes must be unpredictable.
     fn entropy(&mut self, bytes: &mut [u8]);
-    /// Opens the connection, in less than `limit`.
-    fn dial(&mut self, limit: Duration) -> Option<Self::Socket>;
-    /// Resets the connection, so that nothing of it arrives later.
+    /// Opens the connection within `timeout`.
+    fn connect(&mut self, timeout: Duration) -> Option<Self::Socket>;
+    /// Resets the connection, so that no unsent bytes arrive later.
     fn abort(&mut self, socket: Self::Socket);
-    /// Sleeps until the tick, or until the socket or the switch has something new. It may wake early.
+    /// Sleeps until `until`, until the socket is ready, or until the switch changes. It may return early.
     fn wait(&mut self, socket: Option<&mut Self::Socket>, sending: bool, until: Tick);
-    /// The switch that a person turns.
-    fn is_wanted(&mut self) -> bool;
-    /// What only one board at a time may open.
-    fn valve(&mut self, open: bool);
+    /// Returns whether the operator's switch is on.
+    fn is_switched_on(&mut self) -> bool;
+    /// Opens or closes the valve. Only one board at a time may open it.
+    fn set_valve(&mut self, open: bool);
 }
 
 /// The longest sleep while nothing is due.
-const NAP: Duration = Duration::from_secs(1);
-/// Reads of one round, so that a peer that never stops sending does not keep the deadlines waiting.
-const READS: usize = 16;
+const MAX_SLEEP: Duration = Duration::from_secs(1);
+/// The maximum number of reads per iteration. Without a limit, a peer that never stops sending would delay the timeouts.
+const MAX_READS: usize = 16;
 
-/// Waits for the lease, and keeps the valve open for as long as the switch says so and the lease is held.
+/// Waits for the lock. Then keeps the valve open while the switch is on and the lock is held.
 fn run<B: Board>(board: B, name: &[u8], lease: Duration) -> Result<(), ConfigError> {
     let mut device = Device::new(board, name, lease)?;
     while !device.redis.is_finished() {
         device.read();
         let now = device.board.now();
         device.redis.handle_timeout(now);
-        if !device.board.is_wanted() && !device.is_over {
+        if !device.board.is_switched_on() && !device.is_finishing {
             device.finish();
         }
         let blocked = device.write();
-        // Freshly read, in every round: a board that was late closes before it does anything else.
+        // Read the clock again in every iteration, so that a delayed board closes the valve at once.
         let now = device.board.now();
         let held = device.redis.leases().holds_at(device.lease, now);
-        device.board.valve(held);
-        let due = device.redis.deadline().at(now).unwrap_or(now + NAP);
+        device.board.set_valve(held);
+        let due = device.redis.deadline().at(now).unwrap_or(now + MAX_SLEEP);
         let socket = device.socket.as_mut();
-        device.board.wait(socket, blocked, due.min(now + NAP));
+        device.board.wait(socket, blocked, due.min(now + MAX_SLEEP));
     }
     Ok(())
 }
@@ -74,7 +74,7 @@ struct Device<B: Board> {
     redis: RedisClient,
     lease: LeaseId,
     socket: Option<B::Socket>,
-    is_over: bool,
+    is_finishing: bool,
 }
 
 impl<B: Board> Device<B> {
@@ -89,7 +89,7 @@ impl<B: Board> Device<B> {
             timing: LeaseConfig::new(lease).build()?,
             wait: Wait::Forever,
             secret,
-            // No calendar here: it is only shown to people.
+            // The board has no wall clock. `requested_at_ms` is only information for operators.
             options: Options::default(),
             requested_at_ms: 0,
         };
@@ -99,16 +99,16 @@ impl<B: Board> Device<B> {
             redis,
             lease,
             socket: None,
-            is_over: false,
+            is_finishing: false,
         })
     }
 
-    /// Takes in what has arrived. These reads would block: so it is asked first.
+    /// Reads the bytes that have arrived. A read can block, so this first checks that the socket is ready.
     fn read(&mut self) {
         let Some(socket) = &mut self.socket else {
             return;
         };
-        for _ in 0..READS {
+        for _ in 0..MAX_READS {
             let read = match socket.read_ready() {
                 Ok(false) => return,
                 Ok(true) => socket.read(self.redis.recv_space()),
@@ -122,10 +122,10 @@ impl<B: Board> Device<B> {
         }
     }
 
-    /// Does what the machine says; true if the socket takes no more.
+    /// Handles the outputs of the client. Returns `true` if the socket accepts no more bytes.
     fn write(&mut self) -> bool {
         loop {
-            // Before the bytes are looked at: validity counts from here.
+            // Read the clock before sending, because the validity counts from this time.
             let now = self.board.now();
             match self.redis.poll_output(now) {
                 Output::Idle => return false,
@@ -138,8 +138,8 @@ impl<B: Board> Device<B> {
                     }
                 }
                 Output::Connect => {
-                    let until = self.redis.deadline().at(now).unwrap_or(now + NAP);
-                    self.socket = self.board.dial(until.saturating_since(now));
+                    let until = self.redis.deadline().at(now).unwrap_or(now + MAX_SLEEP);
+                    self.socket = self.board.connect(until.saturating_since(now));
                     let now = self.board.now();
                     match self.socket {
                         Some(_) => self.redis.handle_connected(now),
@@ -156,7 +156,7 @@ impl<B: Board> Device<B> {
                     | EventKind::Renewed { .. }
                     | EventKind::RenewalFailed(_)
                     | EventKind::NoLongerHeld => {}
-                    // Lost, for one.
+                    // For example, the lock was lost.
                     _ => self.finish(),
                 },
                 Output::Query(_) | Output::Connection(_) => {}
@@ -164,18 +164,18 @@ impl<B: Board> Device<B> {
         }
     }
 
-    /// Releases what is held, or gives up asking; the loop ends when that is confirmed, or has expired.
+    /// Releases the lock or cancels the request. The loop ends when the server confirms this, or when the lease has expired.
     fn finish(&mut self) {
-        // In this order: the key must not be free while the valve is open.
-        self.board.valve(false);
-        self.is_over = true;
+        // Close the valve first, because the lock must not be free while the valve is open.
+        self.board.set_valve(false);
+        self.is_finishing = true;
         let now = self.board.now();
         self.redis.drop_guard(now, self.lease);
         self.redis.close(now);
     }
 }
 
-/// Sends what is taken without blocking.
+/// Sends as many bytes as the socket accepts without blocking.
 fn send<S: Write + WriteReady>(socket: &mut S, bytes: &[u8]) -> Result<usize, S::Error> {
     match socket.write_ready()? {
         true => socket.write(bytes),
@@ -183,29 +183,29 @@ fn send<S: Write + WriteReady>(socket: &mut S, bytes: &[u8]) -> Result<usize, S:
     }
 }
 
-// From here on an operating system plays the board.
+// The rest of this file simulates a board on an operating system.
 
 fn main() -> Result<(), std::boxed::Box<dyn core::error::Error>> {
     let [address, name] = tenure_event_loops::arguments("ADDRESS NAME")?;
-    let board = Desk {
+    let board = HostBoard {
         address: address.parse()?,
         clock: tenure_client::system::Clock::new(),
-        is_wanted: true,
+        is_switched_on: true,
         is_open: false,
     };
     run(board, name.as_bytes(), Duration::from_secs(3))?;
     Ok(())
 }
 
-struct Desk {
+struct HostBoard {
     address: std::net::SocketAddr,
     clock: tenure_client::system::Clock,
-    is_wanted: bool,
+    is_switched_on: bool,
     is_open: bool,
 }
 
-impl Board for Desk {
-    type Socket = Wire;
+impl Board for HostBoard {
+    type Socket = HostSocket;
 
     fn now(&mut self) -> Tick {
         self.clock.now()
@@ -215,80 +215,80 @@ impl Board for Desk {
         tenure_client::system::entropy(bytes).expect("the system has entropy");
     }
 
-    fn dial(&mut self, limit: Duration) -> Option<Wire> {
-        let limit = limit.max(Duration::from_millis(1));
-        let socket = std::net::TcpStream::connect_timeout(&self.address, limit).ok()?;
+    fn connect(&mut self, timeout: Duration) -> Option<HostSocket> {
+        let timeout = timeout.max(Duration::from_millis(1));
+        let socket = std::net::TcpStream::connect_timeout(&self.address, timeout).ok()?;
         socket.set_nodelay(true).ok()?;
         socket.set_nonblocking(true).ok()?;
-        Some(Wire(socket))
+        Some(HostSocket(socket))
     }
 
-    fn abort(&mut self, Wire(socket): Wire) {
+    fn abort(&mut self, HostSocket(socket): HostSocket) {
         tenure_event_loops::abort(socket);
     }
 
-    fn wait(&mut self, socket: Option<&mut Wire>, sending: bool, until: Tick) {
+    fn wait(&mut self, socket: Option<&mut HostSocket>, sending: bool, until: Tick) {
         use rustix::event::{PollFd, PollFlags, poll};
 
         let (stdin, now) = (std::io::stdin(), self.clock.now());
         let mut sources = std::vec::Vec::new();
-        if let Some(Wire(socket)) = &socket {
-            let mut wanted = PollFlags::IN;
-            wanted.set(PollFlags::OUT, sending);
-            sources.push(PollFd::new(socket, wanted));
+        if let Some(HostSocket(socket)) = &socket {
+            let mut interest = PollFlags::IN;
+            interest.set(PollFlags::OUT, sending);
+            sources.push(PollFd::new(socket, interest));
         }
-        if self.is_wanted {
+        if self.is_switched_on {
             sources.push(PollFd::new(&stdin, PollFlags::IN));
         }
         let timeout = rustix::event::Timespec::try_from(until.saturating_since(now)).ok();
-        // Woken early or not: the loop looks for itself.
+        // The result does not matter, because the loop checks the socket and the clock itself.
         let _ = poll(&mut sources, timeout.as_ref());
-        let turned = sources.pop().is_some_and(|last| !last.revents().is_empty());
+        let has_input = sources.pop().is_some_and(|last| !last.revents().is_empty());
         drop(sources);
-        if self.is_wanted && turned {
-            self.is_wanted =
+        if self.is_switched_on && has_input {
+            self.is_switched_on =
                 std::io::Read::read(&mut std::io::stdin(), &mut [0; 512]).unwrap_or(0) > 0;
         }
     }
 
-    fn is_wanted(&mut self) -> bool {
-        self.is_wanted
+    fn is_switched_on(&mut self) -> bool {
+        self.is_switched_on
     }
 
-    fn valve(&mut self, open: bool) {
+    fn set_valve(&mut self, open: bool) {
         if core::mem::replace(&mut self.is_open, open) != open {
             std::println!("{}", if open { "open" } else { "closed" });
         }
     }
 }
 
-/// A socket that does not block: the loop has always asked before.
-struct Wire(std::net::TcpStream);
+/// A non-blocking socket. The loop checks that it is ready before each read and write.
+struct HostSocket(std::net::TcpStream);
 
-impl Wire {
-    fn is_ready(&self, wanted: rustix::event::PollFlags) -> std::io::Result<bool> {
-        let mut sources = [rustix::event::PollFd::new(&self.0, wanted)];
+impl HostSocket {
+    fn is_ready(&self, interest: rustix::event::PollFlags) -> std::io::Result<bool> {
+        let mut sources = [rustix::event::PollFd::new(&self.0, interest)];
         Ok(rustix::event::poll(&mut sources, Some(&Default::default()))? > 0)
     }
 }
 
-impl ErrorType for Wire {
+impl ErrorType for HostSocket {
     type Error = std::io::Error;
 }
 
-impl Read for Wire {
+impl Read for HostSocket {
     fn read(&mut self, bytes: &mut [u8]) -> std::io::Result<usize> {
         std::io::Read::read(&mut self.0, bytes)
     }
 }
 
-impl ReadReady for Wire {
+impl ReadReady for HostSocket {
     fn read_ready(&mut self) -> std::io::Result<bool> {
         self.is_ready(rustix::event::PollFlags::IN)
     }
 }
 
-impl Write for Wire {
+impl Write for HostSocket {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         std::io::Write::write(&mut self.0, bytes)
     }
@@ -298,7 +298,7 @@ impl Write for Wire {
     }
 }
 
-impl WriteReady for Wire {
+impl WriteReady for HostSocket {
     fn write_ready(&mut self) -> std::io::Result<bool> {
         self.is_ready(rustix::event::PollFlags::OUT)
     }
