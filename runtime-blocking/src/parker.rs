@@ -239,7 +239,7 @@ mod tests {
         let mut tries = 0;
         while !parker.wait_on(&socket, &wake_flag).unwrap() {
             tries += 1;
-            assert!(tries < 3, "the bell goes on ringing");
+            assert!(tries < 3, "the wake flag stays set");
         }
     }
 }

@@ -38,25 +38,34 @@ fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
     let tests: [(&str, Test); 8] = [
-        ("callers_read_by_themselves", callers_read_by_themselves),
-        ("the_driver_reads_for_two", the_driver_reads_for_two),
-        ("nothing_is_left", nothing_is_left),
+        (
+            "callers_read_their_own_replies",
+            callers_read_their_own_replies,
+        ),
+        (
+            "driver_reads_replies_of_concurrent_requests",
+            driver_reads_replies_of_concurrent_requests,
+        ),
+        ("client_leaks_no_resources", client_leaks_no_resources),
         (
             "locks_are_released_at_the_end_of_main",
             locks_are_released_at_the_end_of_main,
         ),
-        ("a_forked_process_has_nothing", a_forked_process_has_nothing),
         (
-            "a_forked_process_has_nothing_over_tls",
-            a_forked_process_has_nothing_over_tls,
+            "forked_process_inherits_no_locks",
+            forked_process_inherits_no_locks,
         ),
         (
-            "a_forked_process_leaves_locks_on_tokio_alone",
-            a_forked_process_leaves_locks_on_tokio_alone,
+            "forked_process_inherits_no_locks_over_tls",
+            forked_process_inherits_no_locks_over_tls,
         ),
         (
-            "a_forked_process_leaves_locks_on_smol_alone",
-            a_forked_process_leaves_locks_on_smol_alone,
+            "fork_does_not_affect_parent_locks_on_tokio",
+            fork_does_not_affect_parent_locks_on_tokio,
+        ),
+        (
+            "fork_does_not_affect_parent_locks_on_smol",
+            fork_does_not_affect_parent_locks_on_smol,
         ),
     ];
     let trials = tests.map(|(name, test)| {
@@ -114,7 +123,7 @@ fn acquire_and_release(locks: &Locks, count: usize) -> Outcome {
 }
 
 /// The driver does not wake up for each reply.
-fn callers_read_by_themselves() -> Outcome {
+fn callers_read_their_own_replies() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let locks = tenure_blocking::connect(&server.url())?;
@@ -134,7 +143,7 @@ fn callers_read_by_themselves() -> Outcome {
 }
 
 /// The driver reads the replies while several requests are in flight.
-fn the_driver_reads_for_two() -> Outcome {
+fn driver_reads_replies_of_concurrent_requests() -> Outcome {
     let server = some_server()?;
     let locks = tenure_blocking::connect(&server.url())?;
     let before = driver_switches()?;
@@ -161,7 +170,7 @@ fn the_driver_reads_for_two() -> Outcome {
 }
 
 /// A client that is closed or dropped leaves no thread, file, key or connection.
-fn nothing_is_left() -> Outcome {
+fn client_leaks_no_resources() -> Outcome {
     let server = some_server()?;
     let mut client = server.client()?;
     // Create the resources that are initialised once per process.
@@ -268,13 +277,13 @@ fn end_of_main(runtime: &str, address: &str) -> Outcome {
     }
 }
 
-fn a_forked_process_has_nothing() -> Outcome {
+fn forked_process_inherits_no_locks() -> Outcome {
     let server = some_server()?;
     check_fork(&server, &server.url())
 }
 
 /// Any byte that the child sends would break the parent's TLS session.
-fn a_forked_process_has_nothing_over_tls() -> Outcome {
+fn forked_process_inherits_no_locks_over_tls() -> Outcome {
     let kinds = ServerVersion::selected();
     let setup = Server::setup(*kinds.first().ok_or("no server")?);
     let authority = Authority::new()?;
@@ -285,7 +294,7 @@ fn a_forked_process_has_nothing_over_tls() -> Outcome {
     check_fork(&server, &url)
 }
 
-fn a_forked_process_leaves_locks_on_tokio_alone() -> Outcome {
+fn fork_does_not_affect_parent_locks_on_tokio() -> Outcome {
     let server = some_server()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -314,7 +323,7 @@ fn a_forked_process_leaves_locks_on_tokio_alone() -> Outcome {
     Ok(())
 }
 
-fn a_forked_process_leaves_locks_on_smol_alone() -> Outcome {
+fn fork_does_not_affect_parent_locks_on_smol() -> Outcome {
     let server = some_server()?;
     let config = Config::from_url(&server.url())?;
     let executor = smol::LocalExecutor::new();

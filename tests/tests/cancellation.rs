@@ -427,22 +427,22 @@ macro_rules! tests {
 }
 
 tests! {
-    an_acquire_dropped_at_any_instant_leaves_nothing_on_redis_8_6: acquire, Redis86, 200;
-    an_acquire_dropped_at_any_instant_leaves_nothing_on_valkey_9_1: acquire, Valkey91, 200;
-    an_acquire_dropped_at_any_instant_leaves_nothing_on_redis_7_0: acquire, Redis70, 60;
-    a_request_behind_a_hold_here_leaves_nothing_on_redis_8_6: behind_local_holder, Redis86, 60;
-    a_request_behind_a_hold_here_leaves_nothing_on_valkey_9_1: behind_local_holder, Valkey91, 60;
-    a_request_behind_a_hold_here_leaves_nothing_on_redis_7_0: behind_local_holder, Redis70, 20;
-    a_request_behind_a_hold_elsewhere_leaves_nothing_on_redis_8_6: behind_remote_holder, Redis86, 60;
-    a_request_behind_a_hold_elsewhere_leaves_nothing_on_valkey_9_1: behind_remote_holder, Valkey91, 60;
-    a_request_behind_a_hold_elsewhere_leaves_nothing_on_redis_7_0: behind_remote_holder, Redis70, 20;
-    work_dropped_at_any_instant_leaves_nothing_on_redis_8_6: run, Redis86, 60;
-    work_dropped_at_any_instant_leaves_nothing_on_valkey_9_1: run, Valkey91, 60;
-    work_dropped_at_any_instant_leaves_nothing_on_redis_7_0: run, Redis70, 20;
-    a_cut_and_a_drop_leave_nothing_on_redis_8_6: cut, Redis86, 60;
-    a_cut_and_a_drop_leave_nothing_on_valkey_9_1: cut, Valkey91, 60;
-    a_cut_and_a_drop_leave_nothing_on_redis_7_0: cut, Redis70, 21;
-    a_frozen_server_and_a_drop_leave_nothing_on_redis_8_6: frozen, Redis86, 16;
-    a_frozen_server_and_a_drop_leave_nothing_on_valkey_9_1: frozen, Valkey91, 16;
-    a_frozen_server_and_a_drop_leave_nothing_on_redis_7_0: frozen, Redis70, 8;
+    cancelled_acquire_leaves_no_key_on_redis_8_6: acquire, Redis86, 200;
+    cancelled_acquire_leaves_no_key_on_valkey_9_1: acquire, Valkey91, 200;
+    cancelled_acquire_leaves_no_key_on_redis_7_0: acquire, Redis70, 60;
+    cancelled_wait_for_local_holder_leaves_no_key_on_redis_8_6: behind_local_holder, Redis86, 60;
+    cancelled_wait_for_local_holder_leaves_no_key_on_valkey_9_1: behind_local_holder, Valkey91, 60;
+    cancelled_wait_for_local_holder_leaves_no_key_on_redis_7_0: behind_local_holder, Redis70, 20;
+    cancelled_wait_for_remote_holder_leaves_no_key_on_redis_8_6: behind_remote_holder, Redis86, 60;
+    cancelled_wait_for_remote_holder_leaves_no_key_on_valkey_9_1: behind_remote_holder, Valkey91, 60;
+    cancelled_wait_for_remote_holder_leaves_no_key_on_redis_7_0: behind_remote_holder, Redis70, 20;
+    cancelled_run_leaves_no_key_on_redis_8_6: run, Redis86, 60;
+    cancelled_run_leaves_no_key_on_valkey_9_1: run, Valkey91, 60;
+    cancelled_run_leaves_no_key_on_redis_7_0: run, Redis70, 20;
+    cancellation_with_broken_connection_leaves_no_key_on_redis_8_6: cut, Redis86, 60;
+    cancellation_with_broken_connection_leaves_no_key_on_valkey_9_1: cut, Valkey91, 60;
+    cancellation_with_broken_connection_leaves_no_key_on_redis_7_0: cut, Redis70, 21;
+    cancellation_with_frozen_server_leaves_no_key_on_redis_8_6: frozen, Redis86, 16;
+    cancellation_with_frozen_server_leaves_no_key_on_valkey_9_1: frozen, Valkey91, 16;
+    cancellation_with_frozen_server_leaves_no_key_on_redis_7_0: frozen, Redis70, 8;
 }

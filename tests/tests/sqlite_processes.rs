@@ -51,14 +51,11 @@ fn tests() -> ExitCode {
         ("eight_processes_on_many_names_never_overlap", || {
             processes(1_000)
         }),
-        ("what_a_killed_process_held_is_free_at_its_ttl", killed),
-        ("a_lock_is_released_at_the_end_of_main", ends_of_main),
-        (
-            "a_thread_needs_no_other_for_its_locks",
-            caller_needs_no_other_thread,
-        ),
-        ("nothing_is_left", nothing_is_left),
-        ("a_forked_process_has_nothing", forked),
+        ("lock_of_killed_process_expires_after_its_ttl", killed),
+        ("lock_is_released_at_the_end_of_main", ends_of_main),
+        ("caller_needs_no_other_thread", caller_needs_no_other_thread),
+        ("client_leaks_no_resources", client_leaks_no_resources),
+        ("forked_process_inherits_no_locks", forked),
     ];
     let trials = tests.map(|(name, test)| {
         Trial::test(name, move || {
@@ -322,7 +319,7 @@ fn is_clean(folder: &Path) -> bool {
     })
 }
 
-fn nothing_is_left() -> Outcome {
+fn client_leaks_no_resources() -> Outcome {
     let folder = Folder::new()?;
     for close in [true, false] {
         let locks = connect(folder.path())?;

@@ -463,7 +463,7 @@ impl<S: Session> Engine for SessionLocks<S> {
             }
         }
         if self.session_error.is_some() {
-            // The reply to a renewal or a release has told the client that the lock is lost. So the engine no longer reports the key.
+            // The reply to a renewal or a release has already reported that the lock is lost. So the engine no longer reports the key.
             let is_acquire =
                 |command: &Command<'_>| matches!(command.action, Action::Acquire { .. });
             let renewals_and_releases = commands.iter().filter(|command| !is_acquire(command));
