@@ -109,7 +109,7 @@ impl Connector {
     pub(crate) fn new(tls: &Tls, endpoint: &Endpoint) -> Result<Connector, Error> {
         #[allow(
             deprecated,
-            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-by-rustls-and-ring.md says why it is used"
+            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
         )]
         let provider = ring::default_provider();
         let connector = Connector {

@@ -51,7 +51,7 @@ fn client_config(files: &TlsFiles) -> Result<ClientConfig, String> {
 
 #[allow(
     deprecated,
-    reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-by-rustls-and-ring.md says why it is used"
+    reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
 )]
 fn provider() -> CryptoProvider {
     ring::default_provider()
