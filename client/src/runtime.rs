@@ -85,7 +85,7 @@ pub trait Runtime: Send + Sync + 'static {
         None
     }
 
-    /// Fills `bytes` with random bytes that nobody can guess. The mutex of the client can be locked during this call.
+    /// Fills `bytes` with random bytes that nobody can guess. The client may hold its mutex during this call, so do not use the client here.
     ///
     /// # Errors
     /// Returns an error if the system cannot provide random bytes. Requests for locks then fail.

@@ -492,9 +492,12 @@ impl RedisClient {
                             let reply = with_tag(query_exchange, &reply);
                             let (queries, capabilities) =
                                 (&mut self.queries, &mut self.capabilities);
-                            if let Some(key) = QueryExchange::deleted_key(&reply, queries) {
-                                self.leases.handle_changed(now, key);
-                            }
+                            QueryExchange::report_deleted_keys(
+                                &reply,
+                                now,
+                                queries,
+                                &mut self.leases,
+                            );
                             QueryExchange::handle_reply(&reply, now, queries, capabilities);
                         }
                         RequestTag::Check(section) => {

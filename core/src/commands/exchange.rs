@@ -288,7 +288,8 @@ impl Exchange {
         None
     }
 
-    /// Returns the grant if this value says that the lock was acquired or renewed.
+    /// Returns the grant if this value says that the lock was acquired or renewed. If a script has granted it, also records that the server
+    /// has this script.
     #[inline(always)]
     fn parse_grant(
         &self,

@@ -7,7 +7,6 @@ use super::{Capabilities, REMOVE, ScriptForm};
 use crate::connection::Response;
 use crate::decimal;
 use crate::error::{Failure, ServerError};
-#[cfg(doc)]
 use crate::leases::LeaseTable;
 use crate::names::{FENCE_SUFFIX, FORCED_RELEASE_SUFFIX};
 use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
@@ -147,22 +146,31 @@ impl QueryExchange {
         command_count
     }
 
-    /// Returns the key that the server may have deleted because of this query. The server does not notify the client of its own changes, so
-    /// report this key to the holder and the waiters of this process with [`LeaseTable::handle_changed`].
+    /// Tells `leases` about the keys that the server may have deleted because of this query. The server does not notify the client of its
+    /// own changes. Call this before [`handle_reply`](QueryExchange::handle_reply).
     ///
-    /// A forced release deletes a key. But any read does so too, if the key has expired: also that of a forced release that finds no holder.
-    pub fn deleted_key<'a>(
+    /// A forced release deletes a key. Every other command deletes the expired keys that it comes across.
+    pub fn report_deleted_keys(
         reply: &Response<'_, QueryExchange>,
-        queries: &'a Queries,
-    ) -> Option<&'a [u8]> {
+        now: Tick,
+        queries: &Queries,
+        leases: &mut LeaseTable,
+    ) {
         let remaining_replies = usize::from(reply.remaining_replies);
-        match (queries.step(reply.tag.id)?, &reply.value) {
-            (QueryStep::Remove { key, .. }, Value::Bulk(_) | Value::Int(_)) => Some(key),
-            (QueryStep::Read { keys }, Value::Int(-2)) if remaining_replies % 4 == 0 => {
-                let key = keys.iter().rev().nth(remaining_replies / 4);
-                key.map(|key| &**key)
+        match (queries.step(reply.tag.id), &reply.value) {
+            (Some(QueryStep::Remove { key, .. }), Value::Bulk(_) | Value::Int(_)) => {
+                leases.handle_changed(now, key);
             }
-            _ => None,
+            (Some(QueryStep::Read { keys }), Value::Int(-2)) if remaining_replies % 4 == 0 => {
+                if let Some(key) = keys.iter().rev().nth(remaining_replies / 4) {
+                    leases.handle_changed(now, key);
+                }
+            }
+            // `SCAN` does not return expired keys, and the keys of a cancelled query are no longer known.
+            (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
+                leases.handle_maybe_expired(now);
+            }
+            _ => {}
         }
     }
 

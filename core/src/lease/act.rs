@@ -304,7 +304,7 @@ impl Lease {
                 self.attempts_on_server.push_confirmed(confirmed_attempt);
                 let limit = self.reply_timeout().min(self.timing().lease());
                 if let LeasePhase::Granted(hold) = &mut self.phase {
-                    hold.release_reply_due_at = Some(now + limit);
+                    hold.report_due_at = Some(now + limit);
                 }
             }
             Act::CleanUp => {

@@ -17,8 +17,8 @@ pub(super) struct Hold {
     /// What has happened to the key, if it no longer has the token of this lock. Sometimes the first part of a reply already shows this,
     /// before the lease gets the outcome of the operation.
     pub(super) key_loss: Option<KeyLoss>,
-    /// The time at which a release without a reply is reported as unconfirmed.
-    pub(super) release_reply_due_at: Option<Tick>,
+    /// The time at which the end of the hold is reported even without a reply: a release as unconfirmed, or a loss without its details.
+    pub(super) report_due_at: Option<Tick>,
 }
 
 impl Hold {
@@ -27,7 +27,7 @@ impl Hold {
             validity_start,
             granted_at: Some(granted_at),
             key_loss: None,
-            release_reply_due_at: None,
+            report_due_at: None,
         }
     }
 }
@@ -48,7 +48,8 @@ impl Lease {
 
     pub(super) fn give_up_at(&self) -> Option<Tick> {
         let hold = self.hold()?;
-        Some(hold.validity_start + self.timing().give_up_after())
+        let give_up_at = hold.validity_start + self.timing().give_up_after();
+        Some(give_up_at.min(hold.report_due_at.unwrap_or(Tick::MAX)))
     }
 
     /// Reports the lock as lost if its validity has ended.
@@ -103,15 +104,15 @@ impl Lease {
     /// Handles the first part of a reply, which shows that the key was deleted or has another token. From now on, the lock does not count
     /// as held.
     ///
-    /// The loss is reported when the outcome of the operation arrives. If no outcome arrives, the loss is reported when
-    /// [`give_up_after`](crate::config::LeaseConfig::give_up_after) has passed. If the validity has already ended, this call changes
-    /// nothing, because the key is then expected to expire.
+    /// The loss is reported when the outcome of the operation arrives, and at the latest after the reply timeout for renewals. If the
+    /// validity has already ended, this call changes nothing, because the key is then expected to expire.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
             LeasePhase::Granted(hold) if is_valid && hold.key_loss.is_none() => {
                 hold.key_loss = Some(key_loss);
                 if self.state.is_held() {
+                    hold.report_due_at = Some(now + self.settings.timing.reply_timeout());
                     self.report(LeaseEvent::NoLongerHeld);
                 }
             }

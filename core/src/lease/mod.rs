@@ -329,8 +329,8 @@ impl Lease {
                 .or_earlier(key_read_deadline()),
             State::Renewing => at(self.give_up_at(), DeadlineReason::GiveUp),
             State::Releasing => {
-                let release_reply_due_at = self.hold().and_then(|hold| hold.release_reply_due_at);
-                at(release_reply_due_at, DeadlineReason::ReleaseReplyOverdue)
+                let report_due_at = self.hold().and_then(|hold| hold.report_due_at);
+                at(report_due_at, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
             // In this state, `next_action_at` is set only if the client was closed. It is then the time at which all tokens have expired.
@@ -529,7 +529,10 @@ impl Lease {
                     continue;
                 }
                 DeadlineReason::RenewDue => Input::RenewDue,
-                DeadlineReason::ReadDue => Input::KeyChanged,
+                DeadlineReason::ReadDue => {
+                    self.forget_holder();
+                    Input::KeyChanged
+                }
                 DeadlineReason::GiveUp => Input::GiveUp,
                 DeadlineReason::ReleaseReplyOverdue => Input::ReleaseReplyOverdue,
                 DeadlineReason::CleanUpUnneeded => Input::NothingLeft,

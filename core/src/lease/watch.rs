@@ -133,13 +133,25 @@ impl Lease {
         self.apply(Input::KeyChanged, now);
     }
 
-    /// Call this when a write by this process, whose outcome nobody awaits, ends the subscription of this waiter. The waiter makes a new
+    /// Call this when a write by this process ends the waiter's subscription, and the table will ignore the reply. The waiter makes a new
     /// attempt. An attempt that is already under way is not enough, because the store may execute it before the write.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
-        if self.state == State::Acquiring {
-            self.watch.schedule_read(now);
+        match self.state {
+            State::Acquiring | State::Adopting => self.watch.schedule_read(now),
+            State::Backoff => self.handle_maybe_free(now),
+            _ => {}
         }
-        self.handle_maybe_free(now);
+    }
+
+    /// Call this when a command of this process may have deleted expired keys without naming them. A waiter makes a new attempt, unless it
+    /// knows when its key expires.
+    pub fn handle_maybe_expired(&mut self, now: Tick) {
+        if self
+            .waiting()
+            .is_some_and(|wait| wait.holder.valid_until.is_none())
+        {
+            self.handle_maybe_free(now);
+        }
     }
 
     /// Handles a new connection. A holder renews its lease. If its settings allow no further renewal, it reads the key instead. A waiter

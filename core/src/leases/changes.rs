@@ -94,6 +94,13 @@ impl LeaseTable {
         self.update_all(now, Lease::handle_changed);
     }
 
+    /// Handles a command of this process that may have deleted expired keys without naming them. See [`Lease::handle_maybe_expired`].
+    pub fn handle_maybe_expired(&mut self, now: Tick) {
+        for index in self.refused_waiters.clone() {
+            self.update_lease(now, self.id(index), Lease::handle_maybe_expired);
+        }
+    }
+
     /// Handles a notification about the key of this lease, like [`handle_changed`](LeaseTable::handle_changed).
     pub fn handle_changed_by_id(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::handle_changed);

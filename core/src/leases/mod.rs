@@ -48,7 +48,7 @@ mod types;
 mod update_table;
 
 use alloc::boxed::Box;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -149,8 +149,8 @@ pub struct LeaseTable {
     rng: Rng,
     /// How many locks are held.
     held_count: usize,
-    /// How many requests were refused and wait for their next attempt.
-    waiting_count: usize,
+    /// The slots of the requests that were refused and wait for their next attempt.
+    refused_waiters: BTreeSet<u32>,
     /// How many leases write a new token at every renewal.
     rotating_count: usize,
     now: Tick,
@@ -186,7 +186,7 @@ impl LeaseTable {
             cancelled_ops: Vec::new(),
             rng,
             held_count: 0,
-            waiting_count: 0,
+            refused_waiters: BTreeSet::new(),
             rotating_count: 0,
             now: Tick::ZERO,
             closed: false,
@@ -273,7 +273,7 @@ impl LeaseTable {
     /// Returns whether any request was refused and waits for its lock. While this is `true`, the driver has to read notifications without
     /// delay.
     pub fn awaits_change(&self) -> bool {
-        self.waiting_count > 0
+        !self.refused_waiters.is_empty()
     }
 
     /// Returns the time limit for an attempt to connect that begins at `now`. This is the shortest [`Lease::max_connect_time`] of all held
@@ -378,8 +378,9 @@ impl LeaseTable {
         let may_be_free = match outcome {
             Outcome::Cleared { .. } => true,
             Outcome::Refused { .. } => slot.lease.is_fair(),
-            // After this write, the store sends no notification to this process until the key is read again.
+            // After a write, the store sends no notification to this process until the key is read again.
             Outcome::Granted { .. } => slot.sharing().is_shared(),
+            Outcome::Failed { maybe_executed, .. } => maybe_executed && slot.sharing().is_shared(),
             _ => false,
         };
         match may_be_free {

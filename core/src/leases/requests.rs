@@ -111,13 +111,10 @@ impl LeaseTable {
 
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        let is_shared = |slot: &Slot| slot.sharing().is_shared();
-        let waiter = match self.slot(id).is_some_and(is_shared) {
-            // If a renewal is under way, the store sends no notification after it until the key is read again. The table will ignore the
-            // outcome of this renewal, so a waiter has to read the key again.
-            true => self.other_waiter(id),
-            false => None,
-        };
+        // If a renewal of a shared lock is under way, the store sends no notification after it until the key is read again. The table will
+        // ignore the outcome of this renewal, so a waiter has to read the key again.
+        let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
+        let waiter = shared_slot.and_then(|slot| self.queues.front_index(&self.slots, &slot.key));
         self.update_lease(now, id, Lease::abandon);
         if let Some(waiter) = waiter {
             self.update_lease(now, self.id(waiter), Lease::handle_unsubscribed);

@@ -57,8 +57,11 @@ impl LeaseTable {
         let old_state = replace(&mut slot.state, state);
         self.held_count += usize::from(state.is_held());
         self.held_count -= usize::from(old_state.is_held());
-        self.waiting_count += usize::from(state == State::Backoff);
-        self.waiting_count -= usize::from(old_state == State::Backoff);
+        if state == State::Backoff {
+            self.refused_waiters.insert(index);
+        } else if old_state == State::Backoff {
+            self.refused_waiters.remove(&index);
+        }
         if state == State::Held {
             slot.lease.compact(&mut self.cached_settings);
         } else if state == State::Done && old_state != State::Done {

@@ -283,12 +283,12 @@ impl Table<'_> {
 
     /// Returns the version of the server, and the settings that determine whether a crash can lose locks.
     pub(crate) fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let may_delete: &[u8] = if self.may_delete()? { b"yes" } else { b"no" };
         let facts = ["version", "innodb_flush_log_at_trx_commit", "sync_binlog"];
         let columns = facts.map(|fact| format!("cast(@@global.{fact} as char)"));
         let mut rows = self.query(format!("select {}", columns.join(", ")))?;
         let value = |at| bytes(rows.first_mut()?, at);
         let values = (0..facts.len()).map(value);
+        let may_delete: &[u8] = if self.may_delete() { b"yes" } else { b"no" };
         let named = facts.iter().zip(values);
         Ok(named
             .filter_map(|(fact, value)| Some((fact.as_bytes().into(), value?)))
@@ -296,14 +296,12 @@ impl Table<'_> {
             .collect())
     }
 
-    /// Returns whether the user has the permission to delete rows. Deletes nothing.
-    fn may_delete(&mut self) -> Result<bool, StoreError> {
+    /// Returns `false` if the server says that the user has no permission to delete rows. Deletes nothing.
+    fn may_delete(&mut self) -> bool {
         let tables = ["tenure_locks", "tenure_holders", "tenure_queue"];
         let statements = tables.map(|table| format!("explain delete from {table} where false"));
-        match self.query(statements.join(";")) {
-            Err(error) if error.fault == StoreFault::Denied => Ok(false),
-            result => result.map(|_| true),
-        }
+        let result = self.query(statements.join(";"));
+        !result.is_err_and(|error| error.fault == StoreFault::Denied)
     }
 
     /// Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.

@@ -3,7 +3,9 @@
 //! Most clients here do not poll, so a missed notification makes the test fail.
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use tenure_client::{Cause, Config, Event, Lock, LockOptions, Locks, Lost, Observer};
@@ -254,7 +256,7 @@ fn s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock() {
 /// The server deletes an expired key when a command reads it, and does not notify the client that has sent this command.
 #[test]
 fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
-    for force_release in [false, true] {
+    for query in ["inspect", "force_release", "list", "cancelled inspect"] {
         simulate(6, move |test| async move {
             let (holder, client) = (test.client().await, test.client().await);
             let lease = 400 * MS;
@@ -265,15 +267,15 @@ fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
             let waiter = test.wait(&client, "a");
             test.world.sleep(lease + MS).await;
             let locks = &client.locks;
-            let was_free = match force_release {
-                true => client
-                    .call(locks.force_release("a"))
-                    .await
-                    .unwrap()
-                    .is_none(),
-                false => client.call(locks.inspect("a")).await.unwrap().is_none(),
-            };
-            assert!(was_free || waiter.at().is_some());
+            match query {
+                "inspect" => drop(client.call(locks.inspect("a")).await.unwrap()),
+                "force_release" => drop(client.call(locks.force_release("a")).await.unwrap()),
+                "list" => drop(client.call(locks.list("")).await.unwrap()),
+                _ => {
+                    let mut cx = Context::from_waker(Waker::noop());
+                    assert!(pin!(locks.inspect("a")).poll(&mut cx).is_pending());
+                }
+            }
             test.world.sleep(50 * MS).await;
             waiter.assert_woken(acquired + lease + MS, SOON);
         });

@@ -125,6 +125,43 @@ fn s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
     }
 }
 
+/// The server has executed the renewal, which ends the subscription of its connection.
+#[test]
+fn s9_waiter_subscribes_again_after_an_unconfirmed_renewal_of_a_shared_lock() {
+    simulate(|test| async move {
+        let (_, locks) = test.client(&test.server).await;
+        let request = locks.lock("n").options(options().lease(30 * LEASE));
+        let reader = request.clone().shared().acquire().await.unwrap();
+        let mut writer = request.fair().waiter_lease(30 * LEASE).acquire();
+        assert!(is_pending(&mut writer));
+        test.world.sleep(ms(200)).await;
+        test.server.take_replica(0);
+        reader.renew_now().await.unwrap_err();
+        test.server.add_replica(ms(3));
+        test.world.sleep(ms(50)).await;
+        assert!(test.server.delete("lock:n"));
+        test.world.sleep(ms(50)).await;
+        assert!(!is_pending(&mut writer));
+    });
+}
+
+#[test]
+fn s14_shared_lock_that_a_failover_brings_back_keeps_its_fence_unless_a_higher_one_is_requested() {
+    simulate(|test| async move {
+        let (_, locks) = test.client(&test.server).await;
+        let request = locks.lock("n").fenced();
+        let reader = request.clone().shared().acquire().await.unwrap();
+        let (old_fence, old_data) = (reader.fence(), test.server.snapshot());
+        reader.release().await.unwrap();
+        let highest = request.clone().acquire().await.unwrap().fence().unwrap();
+        test.server.fail_over(old_data, 0);
+        let request = request.shared();
+        assert_eq!(request.clone().acquire().await.unwrap().fence(), old_fence);
+        let reader = request.fence_above(highest).acquire().await.unwrap();
+        assert!(reader.fence() > Some(highest));
+    });
+}
+
 #[test]
 fn s16_h2_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
     simulate(|test| async move {

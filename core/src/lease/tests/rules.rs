@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use super::super::{Cause, Lease, LeaseEvent, LeaseOp, Loss, OpKind, Outcome, State};
+use super::super::{Cause, KeyLoss, Lease, LeaseEvent, LeaseOp, Loss, OpKind, Outcome, State};
 use crate::config::{LeaseConfig, MAX_LEASE, MIN_LEASE, Wait};
 use crate::error::{ConfigError, ConnectionFault, Failure, ServerError};
 use crate::time::Tick;
@@ -339,6 +339,24 @@ fn s8_unconfirmed_release_is_reported_once_and_continues() {
         Outcome::Cleared { was_held: true },
     );
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
+}
+
+/// The command that reads the cause can be stuck behind unsent bytes, where it has no timeout of its own.
+#[test]
+fn s8_known_loss_is_reported_even_if_its_details_do_not_arrive() {
+    let mut lease = held_lease();
+    lease.renew_now(START);
+    next_op(&mut lease);
+    lease.handle_key_loss(KeyLoss::Gone, START + MS);
+    assert_eq!(lease.poll_event(), Some(LeaseEvent::NoLongerHeld));
+    let (cause, stop_by) = (Cause::Gone, START + MS + lease.timing().reply_timeout());
+    lease.handle_timeout(stop_by - MS);
+    assert_eq!(lease.poll_event(), None);
+    lease.handle_timeout(stop_by);
+    assert_eq!(
+        lease.poll_event(),
+        Some(LeaseEvent::Lost(Loss { cause, stop_by }))
+    );
 }
 
 #[test]

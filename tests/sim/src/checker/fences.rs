@@ -9,6 +9,8 @@ pub(super) struct Fences {
     last: BTreeMap<Vec<u8>, (u64, bool)>,
     /// Keys whose last fence belongs to the holders of a shared lock. A holder that joins them gets the same fence.
     shared: BTreeSet<Vec<u8>>,
+    /// The fences that shared locks have had, and whether the server may have returned to older data since then.
+    common: BTreeMap<(Vec<u8>, u64), bool>,
     /// The fences of each request, one for each successful write.
     by_request: BTreeMap<u64, Vec<u64>>,
     /// The server's clock was set, so it may be behind the last fence.
@@ -33,6 +35,10 @@ impl Fences {
     ) -> Result<(), String> {
         self.by_request.entry(request).or_default().push(fence);
         let joins = is_shared && !self.shared.insert(key.to_vec());
+        // Older data can contain a shared lock that had ended. A holder that joins this lock gets its old fence.
+        if is_shared && *self.common.entry((key.to_vec(), fence)).or_default() {
+            return Ok(());
+        }
         match self.last.insert(key.to_vec(), (fence, false)) {
             // Without the counter, the server can only use its clock.
             Some((_, true)) if self.clock_was_set => Ok(()),
@@ -54,6 +60,9 @@ impl Fences {
 
     /// Records that the server may have lost all counters.
     pub(super) fn handle_data_loss(&mut self) {
+        self.common
+            .values_mut()
+            .for_each(|may_return| *may_return = true);
         self.last.values_mut().for_each(|last| last.1 = true);
     }
 
