@@ -61,6 +61,6 @@ pub use tenure_core::store::{
 
 pub use crate::clock_comparison::ClockStep;
 pub use client::open_with;
-pub use engine_trait::{Bytes, ChangeCheckSettings, ChangeNotifier, Engine, KeyInfo, StoreError};
+pub use engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, StoreError};
 pub use session::{Owner, Session};
 pub use session_locks::SessionLocks;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tenure_client::engine::{
-    Action, Bytes, ChangeCheckSettings, ChangeNotifier, Command, Engine, KeyHolder, KeyInfo,
-    KeyState, Reply, StoreError, open_with,
+    Action, Bytes, ChangeNotifier, Command, Engine, KeyHolder, KeyInfo, KeyState, PollingSettings,
+    Reply, StoreError, open_with,
 };
 use tenure_client::{Config, Error, LockOptions, Locks, StoreFault};
 use tenure_tokio::TokioRuntime;
@@ -198,11 +198,11 @@ impl Engine for TestStore {
         Ok(Some(std::mem::take(&mut state.changed)))
     }
 
-    fn change_check_settings(&self) -> ChangeCheckSettings {
-        ChangeCheckSettings {
+    fn polling_settings(&self) -> PollingSettings {
+        PollingSettings {
             interval_while_waiting: HOUR,
             reports_all_keys: true,
-            ..ChangeCheckSettings::default()
+            ..PollingSettings::default()
         }
     }
 

@@ -424,9 +424,9 @@ fn abandoned_session_lock_stays_taken_until_its_lease_ends() {
     let held = process.acquire("a");
     process.leases.abandon(process.now(), held);
     process.advance(LEASE - LEASE / 50);
-    assert!(server.is_locked(b"a") && process.engine.change_check_settings().checks_while_idle);
+    assert!(server.is_locked(b"a") && process.engine.polling_settings().checks_while_idle);
     process.advance(LEASE / 50);
-    assert!(!server.is_locked(b"a") && !process.engine.change_check_settings().checks_while_idle);
+    assert!(!server.is_locked(b"a") && !process.engine.polling_settings().checks_while_idle);
 }
 
 #[test]

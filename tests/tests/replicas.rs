@@ -134,7 +134,7 @@ fn s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
 }
 
 #[test]
-fn s16_h2_only_one_of_two_primaries_has_a_holder() -> Outcome {
+fn s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let lock = hold(tenure)?;
         // The old primary keeps executing renewals, but its replica no longer receives them.
@@ -182,7 +182,7 @@ fn s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcome {
 }
 
 #[test]
-fn s16_h3_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome {
+fn s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome {
     on_each_server(|server, replica, _| {
         let proxy = Proxy::start(server.addr())?;
         let url = format!("redis://{}/", proxy.addr());

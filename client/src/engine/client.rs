@@ -14,7 +14,7 @@ use tenure_core::redis::{ConnectionEvent, RedisConfig};
 use tenure_core::store::{Reply, ReplyPart};
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
-use super::engine_trait::{Bytes, ChangeCheckSettings, Engine, KeyInfo, StoreError};
+use super::engine_trait::{Bytes, Engine, KeyInfo, PollingSettings, StoreError};
 use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob};
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
@@ -63,7 +63,7 @@ pub(super) struct EngineClient<E: Engine> {
     /// Results and events that have not been reported yet.
     machine_events: VecDeque<MachineEvent>,
     /// How often to call [`Engine::changes`], and what that method returns.
-    change_check_settings: ChangeCheckSettings,
+    polling_settings: PollingSettings,
     /// The waiting requests that found their lock taken after the last change by another client. After the next change, each of them makes
     /// another attempt. Empty if the store reports which keys have changed.
     refused_waiters: HashSet<LeaseId>,
@@ -100,7 +100,7 @@ impl<E: Engine> EngineClient<E> {
             connection: EngineState::Closed(Tick::ZERO),
             failures: 0,
             machine_events: VecDeque::new(),
-            change_check_settings: ChangeCheckSettings::default(),
+            polling_settings: PollingSettings::default(),
             refused_waiters: HashSet::new(),
             last_checked_at: Some(Tick::ZERO),
             clock_comparison: ClockComparison::default(),
@@ -178,18 +178,17 @@ impl<E: Engine> EngineClient<E> {
     fn change_check_due(&self) -> Option<Tick> {
         // If `checks_while_idle` is set, the check also releases locks whose leases have ended. So the check is needed even if
         // notifications are disabled.
-        let is_enabled =
-            self.settings.notifications || self.change_check_settings.checks_while_idle;
+        let is_enabled = self.settings.notifications || self.polling_settings.checks_while_idle;
         let can_check = is_enabled && self.connection == EngineState::Open;
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
         let checks_without_waiters =
-            self.leases.holds_any() || self.change_check_settings.checks_while_idle;
+            self.leases.holds_any() || self.polling_settings.checks_while_idle;
         let interval = match (self.leases.awaits_change(), checks_without_waiters) {
-            (true, _) => self.change_check_settings.interval_while_waiting,
+            (true, _) => self.polling_settings.interval_while_waiting,
             (false, true) => self
-                .change_check_settings
+                .polling_settings
                 .interval_while_waiting
-                .max(self.change_check_settings.interval_while_held),
+                .max(self.polling_settings.interval_while_held),
             (false, false) => return None,
         };
         Some(last_checked_at + interval)
@@ -200,9 +199,9 @@ impl<E: Engine> EngineClient<E> {
         let FinishedJob {
             result,
             clock_readings,
-            change_check_settings,
+            polling_settings,
         } = job;
-        self.change_check_settings = change_check_settings;
+        self.polling_settings = polling_settings;
         let sent_at = clock_readings.0;
         let margin = || self.leases.shortest_margin();
         if let Some(step) = self.clock_comparison.compare(clock_readings, margin) {
@@ -270,8 +269,7 @@ impl<E: Engine> EngineClient<E> {
         self.failures = 0;
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
             key_state.will_notify = self.settings.notifications;
-            if !self.change_check_settings.reports_all_keys
-                && matches!(op.kind, OpKind::Acquire { .. })
+            if !self.polling_settings.reports_all_keys && matches!(op.kind, OpKind::Acquire { .. })
             {
                 self.refused_waiters.insert(op.id);
             }

@@ -78,11 +78,11 @@ pub trait Engine: Send + 'static {
     }
 
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
-    /// that nothing has changed. If [`ChangeCheckSettings::reports_all_keys`] is `false`, the result must contain only the keys whose
+    /// that nothing has changed. If [`PollingSettings::reports_all_keys`] is `false`, the result must contain only the keys whose
     /// tokens were removed by force, and can omit all others. Default: always `None`.
     ///
     /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
-    /// [`change_check_settings`](Engine::change_check_settings) sets the time between two calls.
+    /// [`polling_settings`](Engine::polling_settings) sets the time between two calls.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
@@ -92,8 +92,8 @@ pub trait Engine: Send + 'static {
 
     /// Returns how often the client should call [`changes`](Engine::changes). The client calls this method after each use of the store, so
     /// a store can return different settings each time.
-    fn change_check_settings(&self) -> ChangeCheckSettings {
-        ChangeCheckSettings::default()
+    fn polling_settings(&self) -> PollingSettings {
+        PollingSettings::default()
     }
 
     /// Returns whether the locks belong to a [database session](super::SessionLocks). Session locks cannot be shared, and support no
@@ -117,7 +117,7 @@ pub trait Engine: Send + 'static {
 
 /// How often a client calls [`Engine::changes`], and what that method returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ChangeCheckSettings {
+pub struct PollingSettings {
     /// The delay between two calls while a request waits. The [`ChangeNotifier`] can cause additional calls. Default: 25 ms.
     pub interval_while_waiting: Duration,
     /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
@@ -132,9 +132,9 @@ pub struct ChangeCheckSettings {
     pub checks_while_idle: bool,
 }
 
-impl Default for ChangeCheckSettings {
-    fn default() -> ChangeCheckSettings {
-        ChangeCheckSettings {
+impl Default for PollingSettings {
+    fn default() -> PollingSettings {
+        PollingSettings {
             interval_while_waiting: Duration::from_millis(25),
             reports_all_keys: false,
             interval_while_held: Duration::from_millis(500),

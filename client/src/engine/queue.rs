@@ -18,7 +18,7 @@ use tenure_core::queries::{Queries, QueryId};
 use tenure_core::store::{Command, OwnedCommand, Reply};
 use tenure_core::time::Tick;
 
-use super::engine_trait::{Bytes, ChangeCheckSettings, ChangeNotifier, Engine, StoreError};
+use super::engine_trait::{Bytes, ChangeNotifier, Engine, PollingSettings, StoreError};
 use crate::machine::JobRunner;
 use crate::process::OwnerProcess;
 use crate::watchers;
@@ -58,8 +58,8 @@ pub(super) struct FinishedJob {
     pub(super) result: JobResult,
     /// What the clocks showed just before the job: the runtime's clock, then the store's clock, then the runtime's clock again.
     pub(super) clock_readings: (Tick, u64, Tick),
-    /// The value of [`Engine::change_check_settings`] after the job.
-    pub(super) change_check_settings: ChangeCheckSettings,
+    /// The value of [`Engine::polling_settings`] after the job.
+    pub(super) polling_settings: PollingSettings,
 }
 
 /// The job queue and the engine.
@@ -206,12 +206,12 @@ impl<E: Engine> JobQueue<E> {
             }
             Job::Query(id, query) => JobResult::Queried(id, catch_panic(|| query(engine))),
         };
-        let change_check_settings = engine.change_check_settings();
+        let polling_settings = engine.polling_settings();
         let mut state = lock(&self.state);
         state.finished.push_back(FinishedJob {
             result,
             clock_readings,
-            change_check_settings,
+            polling_settings,
         });
         Some(state.driver_waker.clone())
     }

@@ -10,9 +10,7 @@ use tenure_core::names::{Token, escape};
 use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
 use tenure_core::time::Tick;
 
-use super::engine_trait::{
-    Bytes, ChangeCheckSettings, ChangeNotifier, Engine, KeyInfo, StoreError,
-};
+use super::engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, StoreError};
 use super::local_waiters;
 use super::session::{Owner, Session};
 
@@ -544,12 +542,12 @@ impl<S: Session> Engine for SessionLocks<S> {
         Ok((!changed.is_empty()).then_some(changed))
     }
 
-    fn change_check_settings(&self) -> ChangeCheckSettings {
-        ChangeCheckSettings {
+    fn polling_settings(&self) -> PollingSettings {
+        PollingSettings {
             reports_all_keys: true,
             interval_while_held: S::CHECK_INTERVAL,
             checks_while_idle: self.session_error.is_some() || !self.locked.is_empty(),
-            ..ChangeCheckSettings::default()
+            ..PollingSettings::default()
         }
     }
 

@@ -482,7 +482,7 @@ mod tests {
     /// The server does not undo the writes of a script that fails. So an error after the first write could leave the key of the lock on the
     /// server.
     #[test]
-    fn s14_h5_script_does_everything_that_can_fail_before_its_first_write() {
+    fn s14_script_does_everything_that_can_fail_before_its_first_write() {
         for (script, counter) in [(&ACQUIRE_FENCED, "KEYS[2]"), (&ACQUIRE_FAIR, "KEYS[4]")] {
             let writes = positions(script, "redis.call('SET'");
             let reads = [
@@ -504,7 +504,7 @@ mod tests {
     /// if the clock of the server is set back. The script formats numbers as integers, because Lua would print a large number with an
     /// exponent.
     #[test]
-    fn s14_h4_fence_counter_expires_one_day_after_the_time_in_its_fence() {
+    fn s14_fence_counter_expires_one_day_after_the_time_in_its_fence() {
         let expected_write = "SET',KEYS[2],string.format('%.0f',n),'PXAT',string.format('%.0f',math.ceil(n/1000)+86400000)";
         assert!(ACQUIRE_FENCED.text.contains(expected_write));
     }

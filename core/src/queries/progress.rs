@@ -23,7 +23,7 @@ pub(super) enum Progress {
     Inspect {
         key: [Vec<u8>; 1],
     },
-    List(List),
+    List(ListProgress),
     Remove {
         key: Vec<u8>,
         /// If set, only this token is removed.
@@ -35,7 +35,7 @@ pub(super) enum Progress {
 
 /// The state of a list.
 #[derive(Clone, Debug)]
-pub(super) struct List {
+pub(super) struct ListProgress {
     key_start: Vec<u8>,
     pattern: Vec<u8>,
     /// The maximum number of names to return.
@@ -77,7 +77,7 @@ impl Progress {
             },
             Query::StoreInfo => Progress::StoreInfo(StoreFacts::default()),
             Query::List { start, limit } => {
-                Progress::List(List::new(names.key_start(start)?, limit))
+                Progress::List(ListProgress::new(names.key_start(start)?, limit))
             }
         })
     }
@@ -90,7 +90,7 @@ impl Progress {
             Progress::StoreInfo(store_facts) => *store_facts = StoreFacts::default(),
             Progress::List(list) => {
                 let restarts = list.restarts + 1;
-                *list = List::new(core::mem::take(&mut list.key_start), list.limit);
+                *list = ListProgress::new(core::mem::take(&mut list.key_start), list.limit);
                 list.restarts = restarts;
             }
         }
@@ -116,9 +116,9 @@ impl Progress {
     }
 }
 
-impl List {
-    fn new(key_start: Vec<u8>, limit: usize) -> List {
-        List {
+impl ListProgress {
+    fn new(key_start: Vec<u8>, limit: usize) -> ListProgress {
+        ListProgress {
             pattern: glob_pattern(&key_start),
             key_start,
             limit,

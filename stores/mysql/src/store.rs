@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 
 use mysql_async::Opts;
 use tenure_client::StoreFault;
-use tenure_client::engine::{
-    Bytes, ChangeCheckSettings, Command, Engine, KeyInfo, Reply, StoreError,
-};
+use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, PollingSettings, Reply, StoreError};
 use tenure_core::config::DEFAULT_REPLY_TIMEOUT;
 use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
@@ -295,10 +293,10 @@ impl Engine for MySql {
         Ok(Some(self.watch.compare(states)))
     }
 
-    fn change_check_settings(&self) -> ChangeCheckSettings {
-        ChangeCheckSettings {
+    fn polling_settings(&self) -> PollingSettings {
+        PollingSettings {
             reports_all_keys: true,
-            ..ChangeCheckSettings::default()
+            ..PollingSettings::default()
         }
     }
 

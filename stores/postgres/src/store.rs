@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{
-    Bytes, ChangeCheckSettings, ChangeNotifier, Command, Engine, KeyInfo, Reply, StoreError,
+    Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Reply, StoreError,
 };
 use tenure_core::config::DEFAULT_REPLY_TIMEOUT;
 use tenure_core::fence;
@@ -368,14 +368,14 @@ impl Engine for Postgres {
         Ok((!changed.is_empty()).then_some(changed))
     }
 
-    fn change_check_settings(&self) -> ChangeCheckSettings {
-        ChangeCheckSettings {
+    fn polling_settings(&self) -> PollingSettings {
+        PollingSettings {
             interval_while_waiting: match self.is_pooled {
                 true => POLL_EVERY,
                 false => CHECK_INTERVAL,
             },
             reports_all_keys: true,
-            ..ChangeCheckSettings::default()
+            ..PollingSettings::default()
         }
     }
 

@@ -163,7 +163,7 @@ fn s14_shared_lock_that_a_failover_brings_back_keeps_its_fence_unless_a_higher_o
 }
 
 #[test]
-fn s16_h2_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
+fn s16_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         let lock = hold(&locks).await;
@@ -183,7 +183,7 @@ fn s16_h2_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
 }
 
 #[test]
-fn s16_h3_write_of_a_dead_connection_is_confirmed_only_after_another_write() {
+fn s16_write_of_a_dead_connection_is_confirmed_only_after_another_write() {
     simulate(|test| async move {
         let (client, locks) = test.client(&test.server).await;
         hold(&locks).await.release().await.unwrap();
