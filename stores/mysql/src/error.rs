@@ -60,6 +60,10 @@ fn of_server(error: &ServerError) -> StoreError {
         ),
         // The client connects again at once, and then creates the tables.
         1146 => (StoreFault::Io, "create the tables again"),
+        1060 => (
+            StoreFault::Io,
+            "try again: another client has just upgraded the tables",
+        ),
         1054 | 1932 => (
             StoreFault::Unusable,
             "drop the tables of Tenure and create them again with tenure_mysql::CREATE_TABLES",

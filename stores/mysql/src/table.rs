@@ -23,20 +23,28 @@ use crate::error;
 
 /// The statements that create the tables of this store. [`open`](crate::open) executes them if the tables are missing. If the user of your
 /// program may not create tables, execute them yourself.
+///
+/// The statements also upgrade the tables of an earlier version without shared locks. That version can still use the tables. It needs the
+/// column `slot`, which is always 0.
 pub const CREATE_TABLES: &str = "\
 create table if not exists tenure_locks (
-  name varbinary(1400) not null, token varbinary(400) not null default '',
+  name varbinary(1400) not null, slot int not null default 0, token varbinary(400) not null default '',
   until_us bigint not null default 0, fence bigint not null default 0,
   note varbinary(800) not null default '', note_until_us bigint not null default 0,
   primary key (name)) engine=innodb;
+create table if not exists tenure_queue (
+  name varbinary(1400) not null, token varbinary(400) not null,
+  came_us bigint not null, alive_us bigint not null, lease_us bigint not null, most int unsigned not null default 1,
+  primary key (name, token)) engine=innodb;
+set @upgrade = (select if(count(*), 'do 0', 'alter table tenure_queue add column most int unsigned not null default 1')
+  from information_schema.columns where table_schema = database() and table_name = 'tenure_queue' and column_name = 'most');
+prepare tenure_upgrade from @upgrade;
+execute tenure_upgrade;
+deallocate prepare tenure_upgrade;
 create table if not exists tenure_holders (
   name varbinary(1400) not null, token varbinary(400) not null,
   until_us bigint not null, most int unsigned not null,
   primary key (name, token), key (name, until_us)) engine=innodb;
-create table if not exists tenure_queue (
-  name varbinary(1400) not null, token varbinary(400) not null,
-  came_us bigint not null, alive_us bigint not null, lease_us bigint not null, most int unsigned not null,
-  primary key (name, token)) engine=innodb;
 create table if not exists tenure_transactions (slot smallint unsigned not null, primary key (slot)) engine=innodb;
 insert ignore into tenure_transactions
   with recursive n as (select 0 i union all select i + 1 from n where i < 127) select a.i * 128 + b.i from n a, n b;";

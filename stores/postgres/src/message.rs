@@ -15,7 +15,7 @@ use crate::table::lock_timeout_ms;
 pub(crate) type Parameter = (&'static str, &'static str, String);
 
 /// Locks the row of `KEY`. Creates the row if it is missing.
-pub(crate) const LOCK: &str = "insert into tenure_locks as l (key) values (KEY) on conflict (key) do update set key = excluded.key where false";
+pub(crate) const LOCK: &str = "insert into tenure_locks as l (key) values (KEY) on conflict (key, slot) do update set key = excluded.key where false";
 
 /// Executes statements, and returns all rows. Each statement uses some of the values. If the server can keep a statement under a name, it
 /// plans the statement only once.

@@ -20,17 +20,26 @@ use crate::error;
 /// The statements that create the tables. Execute them if Tenure may not create tables in your database.
 ///
 /// The user of your program needs `select`, `insert`, `update` and `delete` on these tables.
+///
+/// The statements also upgrade the tables of an earlier version without shared locks. That version can still use the tables. It needs the
+/// column `slot`, which is always 0.
 pub const CREATE_TABLES: &str = "\
 create table if not exists tenure_locks (
-  key bytea primary key, token bytea, until_us bigint not null default 0, fence bigint not null default 0,
-  note bytea, note_until_us bigint not null default 0) with (fillfactor = 50);
+  key bytea not null, slot int not null default 0, token bytea, until_us bigint not null default 0,
+  fence bigint not null default 0, note bytea, note_until_us bigint not null default 0,
+  primary key (key, slot)) with (fillfactor = 50);
 create table if not exists tenure_holders (
   key bytea not null, token bytea not null, until_us bigint not null, most bigint not null,
   primary key (key, token));
 create index if not exists tenure_holders_until on tenure_holders (key, until_us);
 create table if not exists tenure_queue (
   key bytea not null, token bytea not null, came_us bigint not null, alive_us bigint not null, lease_us bigint not null,
-  most bigint not null default 1, primary key (key, token));";
+  most bigint not null default 1, primary key (key, token));
+do $$ begin
+  if not exists (select from pg_attribute where attrelid = 'tenure_queue'::regclass and attname = 'most') then
+    alter table tenure_queue add column most bigint not null default 1;
+  end if;
+end $$;";
 
 /// Lets only one client create the tables at a time, because `create table if not exists` fails if it runs twice at once.
 const ONE_AT_A_TIME: &str = "select pg_advisory_xact_lock(7885632091244113779);";
@@ -131,7 +140,7 @@ const ACQUIRE: &str = concat!(
       where not exists (select from held where held.key = r.key) and (r.floor is null or r.floor <= c.us + ",
     day!(),
     ") order by r.key
-      on conflict (key) do update set token = excluded.token, until_us = excluded.until_us,
+      on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us,
         fence = case excluded.fence when 0 then l.fence else greatest(l.fence + 1, excluded.fence) end
       where l.until_us <= (select us from c) and (excluded.fence = 0 or l.fence <= (select us from c) + ",
     day!(),

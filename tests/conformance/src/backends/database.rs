@@ -43,7 +43,7 @@ const POSTGRESQL: SqlDialect = SqlDialect {
     now: "(extract(epoch from now()) * 1000000)::bigint",
     key: "key",
     token: "convert_from(token, 'UTF8')",
-    replace: "on conflict (key) do update set token = excluded.token, until_us = excluded.until_us",
+    replace: "on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us",
 };
 
 const MYSQL: SqlDialect = SqlDialect {
