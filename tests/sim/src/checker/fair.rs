@@ -3,7 +3,7 @@
 //! The check uses the true times at which the server executed commands, not the tickets that the server assigns. A waiter comes first if it
 //! was in the queue before the other request started, and has sent its heartbeats in time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tenure_core::time::Tick;
@@ -26,6 +26,8 @@ pub(super) struct Queues {
     entries: BTreeMap<Vec<u8>, u64>,
     /// The earliest time at which the request of each queue entry can have started.
     requested_at: BTreeMap<Vec<u8>, Tick>,
+    /// The tokens of the granted attempts for shared locks.
+    shared_tokens: BTreeSet<Vec<u8>>,
     /// The number of fair requests that were granted.
     pub(super) fair_grants: u64,
     /// The number of requests that were not fair, and got a lock while its queue had waiters.
@@ -79,17 +81,27 @@ impl Queues {
                 ms,
                 entry,
                 limit,
+                token,
                 ..
             } => match reply {
                 ServerReply::Int(1..) => {
-                    self.fair_grants += 1;
                     self.waiting.remove(&ms);
+                    // If a command for a shared lock is executed twice, it succeeds both times. The second success is not a new grant.
+                    if !limit.is_empty() && !self.shared_tokens.insert(token.to_vec()) {
+                        return Ok(());
+                    }
+                    self.fair_grants += 1;
                     let requested_at = match entry {
                         // A request that does not wait comes after all waiters.
                         b"" => Tick::MAX,
                         _ => self.requested_at[entry],
                     };
                     self.check_order((key, !limit.is_empty()), ms, requested_at, at)
+                }
+                // A script that fails after its writes may have granted the lock, which removes the waiter from the queue.
+                ServerReply::Error(text) if text.ends_with("after the write") => {
+                    self.waiting.remove(&ms);
+                    Ok(())
                 }
                 // The queue is full.
                 ServerReply::Array(items) if items.len() > 2 => Ok(()),

@@ -11,6 +11,8 @@ pub(super) struct Fences {
     shared: BTreeSet<Vec<u8>>,
     /// The fences that shared locks have had, and whether the server may have returned to older data since then.
     common: BTreeMap<(Vec<u8>, u64), bool>,
+    /// The last fence of each key that came from the server's clock. Further fences in the same microsecond count up from this one.
+    from_clock: BTreeMap<Vec<u8>, u64>,
     /// The fences of each request, one for each successful write.
     by_request: BTreeMap<u64, Vec<u64>>,
     /// The server's clock was set, so it may be behind the last fence.
@@ -39,11 +41,16 @@ impl Fences {
         if is_shared && *self.common.entry((key.to_vec(), fence)).or_default() {
             return Ok(());
         }
-        match self.last.insert(key.to_vec(), (fence, false)) {
+        let previous = self.last.insert(key.to_vec(), (fence, false));
+        let from_clock = self.from_clock.entry(key.to_vec()).or_insert(fence);
+        if previous.is_some_and(|(last, _)| fence > last + 1) {
+            *from_clock = fence;
+        }
+        match previous {
             // Without the counter, the server can only use its clock.
             Some((_, true)) if self.clock_was_set => Ok(()),
             // In the simulation, a server can lose its data and issue the next fence in the same microsecond.
-            Some((last, true)) if fence == last => Ok(()),
+            Some((last, true)) if fence == last || fence == *from_clock => Ok(()),
             Some((last, _)) if fence == last && joins => Ok(()),
             Some((last, _)) if fence <= last => Err(format!(
                 "S14 fence {fence} of {} comes after {last}",

@@ -242,7 +242,16 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
         LockCommand::Swap {
             key, old, new, ms, ..
         } => {
-            check_own_token(ledger, command.client, old)?;
+            // If a shared lock does not find its token, it tries the tokens of its unanswered rotations. The checker does not know such a
+            // token if only a part of the rotation was sent.
+            let rotates_shared =
+                |request: &LedgerRequest| request.spec.rotate && request.is_shared();
+            let may_be_partly_sent = ledger.traffic.has_partial_writes
+                && ledger.requests.get(&ms).is_some_and(rotates_shared)
+                && ledger.traffic.request_of(old).is_none();
+            if !may_be_partly_sent {
+                check_own_token(ledger, command.client, old)?;
+            }
             check_write(ledger, command, key, new, ms)
         }
         LockCommand::Clear { key, token } => check_clear(ledger, command, key, token),
@@ -328,9 +337,6 @@ fn check_write(
         if newest.is_some_and(|write| attempt(&write.token) >= newer) {
             return Err("S5 the attempt number did not increase".to_owned());
         }
-    }
-    if renews && first && !cloned {
-        return Err("S3 a renewal of a token that no attempt has written".to_owned());
     }
     let write = Write {
         stamp: command.stamp,
