@@ -12,13 +12,13 @@
 //! | release | `DELEX key IFEQ token` | `DELIFEQ key token` | script: compare, `DEL` |
 //!
 //! The handshake determines which commands the client tries first. If the server refuses a command, the client sends the operation in
-//! another form. It remembers in [`Capabilities`] what the server supports, until the connection ends. So if a proxy reports the wrong kind
-//! of server, this only costs one additional round trip.
+//! another form. Until the connection ends, [`Capabilities`] records what the server supports. So a proxy that reports the wrong kind of
+//! server costs only one additional round trip.
 //!
 //! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. A native command could
 //! be refused, and the process could end before the client sends the script instead.
 //!
-//! If [replicas](crate::replicas) have to confirm a lease, the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write of this lease.
+//! If a lease requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write.
 //!
 //! If the user has no permission to read, the client sends the commands without `GET`. It then cannot report who holds a lock. It also
 //! cannot distinguish a missing key from a key with another token.
@@ -210,8 +210,8 @@ impl Capabilities {
             }
             (CommandForm::SetGet, ServerError::NoPerm) => self.may_read = false,
             (CommandForm::Set, ServerError::NoPerm) => {
-                // The server refuses even `SET` without `GET`, so the user has no permission to write this key. It is still unknown whether
-                // the user has permission to read, so assume this permission.
+                // The server refuses even `SET` without `GET`, so the user has no permission to write this key. The earlier refusal of
+                // `SET .. GET` therefore says nothing about reading. Assume again that the user may read.
                 self.may_read = true;
                 return server_failure(false);
             }
@@ -286,8 +286,8 @@ impl CommandForm {
         )
     }
 
-    /// Returns what the client already knew about the key before it sent this form. The client uses this as the result if the server does
-    /// not reply.
+    /// Returns what the client already knew about the key before it sent this form. The client uses this knowledge as the result if the
+    /// server does not reply.
     fn known_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadRemoval(KeyLoss::Gone) if kind == OpKind::Clear => {

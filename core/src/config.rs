@@ -11,7 +11,7 @@ use crate::time::micros;
 pub const MIN_LEASE: Duration = Duration::from_millis(20);
 /// The longest lease: 30 days.
 pub const MAX_LEASE: Duration = Duration::from_secs(MAX_LEASE_DAYS * 24 * 3600);
-// Error messages use this number to say `30d`, because `2592000s` is hard to read.
+// `MAX_LEASE` in days. Error messages say `30d`, because `2592000s` is hard to read.
 const MAX_LEASE_DAYS: u64 = 30;
 /// The shortest safety margin: 1 ms.
 pub const MIN_MARGIN: Duration = Duration::from_millis(1);
@@ -24,8 +24,8 @@ pub const MAX_LABEL_LENGTH: usize = 128;
 /// The default reply timeout of every operation except renewals: 5 s.
 pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// By default, a waiter makes its next attempt after 10 s at the latest, even if the server has sent no notification. This matters only if
-/// a notification is lost, because a waiter makes an attempt as soon as a notification arrives.
+/// The default for the longest delay between two attempts of a waiter: 10 s. The delay matters only if a notification is lost, because a
+/// waiter makes an attempt as soon as a notification arrives.
 pub const DEFAULT_MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The default waiter lease: a waiter of a fair lock keeps its place in the queue for 5 s after each attempt.
@@ -42,10 +42,9 @@ pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 /// | `give_up_after` | two thirds of the lease; without renewal, the lease minus two margins |
 /// | `reply_timeout` | a fifth of the time between `renew_every` and `give_up_after`, at most 5 s |
 ///
-/// With these defaults, a client keeps its locks if an outage is not longer than a third of the lease. In the worst case, the outage begins
-/// when a renewal is due, at 1/5 of the lease. It then ends at 8/15 of the lease. A connection attempt that began during the outage fails
-/// at 47/75 of the lease at the latest. The lock would count as lost at 2/3 of the lease, so there is still enough time to connect again
-/// and to renew the lease.
+/// With these defaults, a client keeps its locks if an outage is not longer than a third of the lease. For example, take a lease of 30 s.
+/// In the worst case, the outage begins when a renewal is due, at 6 s, and ends at 16 s. A connection attempt that began during the outage
+/// fails by 18.8 s. The lock counts as lost only at 20 s, so there is still time to connect again and to renew the lease.
 ///
 /// ```
 /// use core::time::Duration;
@@ -93,7 +92,7 @@ impl LeaseConfig {
         self
     }
 
-    /// Sets the safety margin. For the client, the lease ends this much earlier than for the server. The margin compensates for clocks that
+    /// Sets the safety margin: how much earlier the lease ends for the client than for the server. The margin compensates for clocks that
     /// run at different speeds.
     pub const fn margin(mut self, margin: Duration) -> LeaseConfig {
         self.margin = Some(margin);
@@ -247,8 +246,8 @@ impl Timing {
         self.lease.div_ceil(1000)
     }
 
-    /// Returns the validity: the lease minus the margin. The client holds the lock for this long after it has sent the last confirmed
-    /// command.
+    /// Returns the validity: the lease minus the margin. The validity is counted from the time at which the last confirmed command was
+    /// sent.
     pub const fn validity(&self) -> Duration {
         Duration::from_micros(self.validity)
     }

@@ -5,8 +5,7 @@
 //! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
 //! The `now` that you pass to `transmit` becomes the sending time of the requests. So read the clock before you call `transmit`, and not
-//! after the write. If the transport does not accept the first byte of a request this time, the next call of `transmit` sets the sending
-//! time of this request.
+//! after the write. If the transport accepts no byte of a request, the request gets its sending time from a later call of `transmit`.
 //!
 //! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If you continued to use the connection,
 //! later replies could be assigned to the wrong requests. [`Connection::end`] reports for each unanswered request whether the server may
@@ -155,8 +154,8 @@ pub struct Connection<T> {
     info: ServerInfo,
     scanner: Scanner,
     received: Buffer,
-    /// If a string is too long, the connection skips it: this is the number of bytes that are still to be skipped. The last few of these
-    /// bytes are not skipped, but overwritten with an encoded empty string.
+    /// The number of bytes that remain of a string that is too long. The connection discards them, except for the last few, which it
+    /// overwrites with an encoded empty string.
     bytes_to_skip: usize,
     /// The requests without a complete reply. Requests that the connection itself has made, for example in the handshake, have no tag.
     requests: Requests<Option<T>>,

@@ -59,7 +59,7 @@ fn write_next_group(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usiz
     len + 8
 }
 
-/// The digit `0` in each byte. Adding it turns eight digits into text.
+/// The character `0` in each byte. Adding this constant turns eight digit values into ASCII text.
 const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 
 /// Returns the eight digits of a number below 10^8, one in each byte. The first digit is in the lowest byte.

@@ -221,7 +221,7 @@ impl Failure {
             Failure::Server(error) => error.is_temporary(),
             Failure::Connection(fault) => fault.is_temporary(),
             Failure::SlowReplies | Failure::NoReply | Failure::Unconfirmed(_) => true,
-            // If `QueueFull` counted as temporary, the request would not fail, but wait until the queue has a free place.
+            // `QueueFull` is not temporary on purpose: the request must fail, and not wait for a free place in the queue.
             _ => false,
         }
     }

@@ -11,8 +11,8 @@
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! The store can delete the counter at the time that [`kept_until_ms`] returns. A fence is never lower than the current time. So after that
-//! time, a new fence is higher than the last one even without the counter.
+//! The store can delete the counter at the time that [`kept_until_ms`] returns. By then, the clock has passed the last fence. A new fence
+//! is never lower than the current time, so it is higher than the last fence even without the counter.
 //!
 //! ```
 //! use tenure_core::fence::{DAY, FenceFault, new_fence};
@@ -29,8 +29,10 @@
 //! assert_eq!(new_fence(now, Some(now + DAY + 1), 0), Err(FenceFault::CounterTooHigh));
 //! ```
 
-/// One day in microseconds. The arguments `counter` and `floor` of [`new_fence`] can be at most this far ahead of the clock. The store
-/// keeps the last fence of a lock until the clock is this far past that fence.
+/// One day in microseconds.
+///
+/// A fence is also a time in microseconds. The store keeps the last fence of a lock until one day after that time. [`new_fence`] refuses a
+/// `counter` or a `floor` that is more than one day ahead of the clock.
 pub const DAY: u64 = 86_400_000_000;
 
 /// The highest fence. Doubles, which are the numbers of JSON and Lua, can represent every integer up to this one exactly.

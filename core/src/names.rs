@@ -131,8 +131,8 @@ impl Names {
         (1..=MAX_NAME_LENGTH).contains(&name.len()).then_some(name)
     }
 
-    /// If the name of a lock begins with `start`, its key begins with the returned bytes. Keys that belong to no lock can begin with the
-    /// same bytes, so check each key with [`name_of`](Names::name_of).
+    /// Returns the key prefix of all locks whose names begin with `start`. Keys that belong to no lock can begin with the same bytes, so
+    /// check each key with [`name_of`](Names::name_of).
     ///
     /// # Errors
     /// [`ConfigError::Name`] if `start` has more than 1,024 bytes. An empty `start` matches every name.
@@ -198,8 +198,7 @@ pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
     pattern
 }
 
-/// A forced release leaves a note with the removed token. If it removed all holders of a shared lock, the note contains this text instead of a
-/// token.
+/// Stands for the token in the note of a forced release that removed all holders of a shared lock.
 pub const ALL_HOLDERS: &[u8] = b"*";
 
 /// Returns the label of the client that removed this token by force. Returns `None` if the note is about another token. The note has the
@@ -239,12 +238,12 @@ pub fn escape_text(text: &[u8]) -> String {
         .iter()
         .filter_map(|marker| text.windows(marker.len()).position(|part| part == *marker))
         .min();
-    // The text ends where the secret starts.
+    // Cut the text before the repeated arguments or the first token, because both can be secret.
     let end = secret_start.unwrap_or(text.len()).min(MAX_TEXT_LEN);
     escape_with(text, end, |b| b == b' ' || b == b'%' || is_printable(b))
 }
 
-/// Converts an escaped text back to the name. `None` if no name has this escaped text.
+/// Converts an escaped text back to the name. `None` if the text is not a correctly escaped name.
 fn unescape(escaped: &[u8]) -> Option<Vec<u8>> {
     let mut name = Vec::with_capacity(escaped.len());
     let mut rest = escaped;

@@ -167,8 +167,8 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// Creates an empty table. A query fails if it has no result after `timeout`. For a list, this time starts again with each page, unless
-    /// the connection was lost since the query started.
+    /// Creates an empty table. A query fails if it has no result after `timeout`. For a list, the timeout starts again with each page,
+    /// unless the connection was lost since the query started.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,

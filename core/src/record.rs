@@ -64,7 +64,7 @@ pub struct QueueEntry {
     pub joined_at: u64,
     /// The waiter loses its place in the queue at this time if it makes no other attempt before.
     pub until: u64,
-    /// When it is this waiter's turn, the lock stays reserved for it for this long.
+    /// How long the lock stays reserved for the waiter when its turn comes.
     pub lease: Duration,
     /// How many clients can hold the lock at the same time, as requested by this waiter.
     pub sharing: Sharing,
@@ -155,8 +155,8 @@ impl Record {
         self.holders.iter().filter(move |holder| holder.until > now)
     }
 
-    /// Whether the record can be deleted. A new fence is never lower than the current time. So the last fence is not needed any more when
-    /// the clock of the store has passed it.
+    /// Whether the record can be deleted. The last fence is needed only until the store's clock has passed it, because a new fence is never
+    /// lower than the current time.
     pub fn can_be_deleted(&self, now: u64) -> bool {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
@@ -411,7 +411,7 @@ impl Record {
         }
     }
 
-    /// Returns the state of the lock. If `own_index` is the index of a holder, the result contains this holder even if its lease has ended.
+    /// Returns the state of the lock. If `own_index` is set, reports the holder at that index, even if its lease has ended.
     fn state(&self, now: u64, own_index: Option<usize>) -> KeyState<'static> {
         let entry = match own_index {
             Some(own_index) => self.holders.get(own_index),
@@ -452,8 +452,8 @@ impl Record {
         Ok(self.fence)
     }
 
-    /// Returns a new queue entry for a waiter. If the waiter is already in the queue, the new entry keeps the earlier time at which the
-    /// waiter joined.
+    /// Returns a new queue entry for a waiter. If the waiter is already in the queue, the new entry keeps the earlier of the two join
+    /// times.
     fn queue_entry(&self, now: u64, token: &[u8], waiter: &Waiter) -> QueueEntry {
         let existing_entry = self.queue.iter().find(|entry| *entry.token == *token);
         let joined_at = now.saturating_sub(micros(waiter.waited));

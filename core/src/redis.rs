@@ -81,7 +81,7 @@ use events::{handle_push, report_no_notifications};
 use queries::RequestTag;
 use server_checks::ServerChecks;
 
-/// If at least this many bytes are unsent, the client encodes no further operations. An operation that is not encoded yet is easy to drop.
+/// The number of unsent bytes at which the client stops encoding operations. An operation that is not encoded yet is easy to cancel.
 const MAX_UNSENT_BYTES: usize = 16 * 1024;
 /// The upper bound of the delay before the first attempt to reconnect. The bound doubles with each failure, up to
 /// [`RedisConfig::max_reconnect_delay`].
@@ -128,7 +128,7 @@ enum Resubscribe {
 
 /// A client for Redis and Valkey. It does no I/O itself. The [module](self) describes how to drive it.
 ///
-/// A clone of the client holds the same locks with the same tokens. A copied virtual machine contains such a clone. [Token
+/// A clone of the client holds the same locks with the same tokens. Copying a virtual machine has the same effect. [Token
 /// rotation](crate::leases::Options::rotate) detects that two copies use the same server.
 #[derive(Clone, Debug)]
 pub struct RedisClient {
@@ -328,7 +328,7 @@ impl RedisClient {
     }
 
     /// Tells the client that the transport has accepted the first `n` bytes of the last [`Output::Transmit`]. After each write to the
-    /// transport, call this before any other method. Otherwise, that method could drop a command that is already on its way.
+    /// transport, call this before any other method. Otherwise, the client could treat a sent command as unsent, and drop it.
     pub fn transmitted(&mut self, _now: Tick, n: usize) {
         self.connection.transmitted(n);
     }

@@ -88,10 +88,10 @@ pub enum Action<'a> {
     },
     /// Releases the lock if the key has the token of one of these attempts.
     Release {
-        /// The attempts whose tokens the store removes. First come the attempts whose token counts as a held lock, and then the attempts
-        /// that got no reply.
+        /// The attempts whose tokens the store removes. The attempts of the held lock come first, followed by the other unanswered
+        /// attempts.
         attempts: &'a [u32],
-        /// The number of attempts at the start of `attempts` whose token counts as a held lock.
+        /// How many of the first `attempts` belong to the held lock. If the key has one of their tokens, the lock was still held.
         holding_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -208,8 +208,8 @@ pub enum KeyHolder<'a> {
     Nobody,
     /// The key has this token.
     Token(Cow<'a, [u8]>),
-    /// The key has a token that the store has already reported as [`ReplyPart::KeyHolder`], or a token of this request. For a token of this
-    /// request, the value is the attempt that wrote it. For other tokens, it is `None`.
+    /// The key has a token that the lease table already knows. `Some(attempt)` is a token of this request. `None` is another token, which
+    /// the store has reported as [`ReplyPart::KeyHolder`].
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SeveralRequests,

@@ -285,8 +285,8 @@ fn script_arguments(
     }
 }
 
-/// Returns the entry of a request in the queue: `lease token`, or `lease token limit` for a shared lock. The first part is the waiter lease
-/// in milliseconds. The server writes the token to the key when it hands the lock over to the request.
+/// Returns the entry of a request in the queue: `lease token`, or `lease token limit` for a shared lock. `lease` is the waiter lease in
+/// milliseconds. The server writes the token to the key when it hands the lock over to the request.
 fn queue_entry(tokens: Tokens<'_>, lease: Duration, sharing: Sharing) -> Vec<u8> {
     let ms = lease.as_millis().to_string();
     let mut entry = [ms.as_bytes(), b" ", tokens.waiter_token().as_bytes()].concat();

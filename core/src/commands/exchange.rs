@@ -109,8 +109,8 @@ impl Exchange {
             subscribes: false,
             replicas: None,
         };
-        // Only waiting requests subscribe together with their operation. A holder subscribes later with a separate read, because each of
-        // its writes ends the subscription.
+        // Only waiting requests subscribe together with their operation. A holder subscribes later with a separate read, because a client's
+        // own write to a key ends its subscription.
         let is_waiting_request = op.waits && (exchange.joins_queue() || form.reads_ttl());
         exchange.subscribes = capabilities.is_tracking()
             && (is_waiting_request || form == CommandForm::ReadAndSubscribe);
@@ -288,8 +288,8 @@ impl Exchange {
         None
     }
 
-    /// Returns the grant if this value says that the lock was acquired or renewed. If a script has granted it, also records that the server
-    /// has this script.
+    /// Returns the grant if the reply says that the lock was acquired or renewed. If the reply comes from a script, also records that the
+    /// server has cached the script.
     #[inline(always)]
     fn parse_grant(
         &self,
@@ -366,13 +366,13 @@ impl Exchange {
                 self.handle_missing_token(leases)
             }
             (CommandForm::ReadType, Value::Simple(b"none")) => refused_reply(KeyHolder::Nobody),
-            // The key belongs to a shared lock. The request joins the queue of this lock, because it could otherwise wait forever while new
+            // The key belongs to a shared lock, so the request joins the queue. Outside the queue, the request could wait forever while new
             // clients keep joining the holders.
             (CommandForm::ReadType, Value::Simple(b"zset")) if op.waits && !op.fair => {
                 leases.make_fair(op.id);
                 ReplyMeaning::Resend(capabilities.form(&Op { fair: true, ..op }))
             }
-            // Locks use these types, so another client holds the lock. It is unknown which client.
+            // A sorted set or a string can be a lock, so the key counts as held by an unknown client.
             (CommandForm::ReadType, Value::Simple(b"zset" | b"string")) => {
                 refused_reply(KeyHolder::Unknown)
             }
@@ -444,8 +444,8 @@ impl Exchange {
         })
     }
 
-    /// Handles a reply to a command that releases the lock. If no single script releases all tokens, there is one command for each token.
-    /// The first commands contain the tokens that possibly hold the lock.
+    /// Handles a reply to a command that releases the lock. The client sends either one script for all tokens, or one command for each
+    /// token. In the second case, the tokens of the held lock come first.
     fn parse_release(
         &self,
         reply: &Response<'_, Exchange>,
@@ -497,7 +497,7 @@ impl Exchange {
             capabilities.tracking = Tracking::Off;
         }
         if let ReplyMeaning::Reply(store::Reply::Refused(key_state)) = &mut meaning {
-            // `PTTL` subscribes to the key. If it has failed, the client must not rely on a notification.
+            // `PTTL` is the read that subscribes to the key. If `PTTL` has failed, the client must not rely on a notification.
             let will_notify =
                 self.subscribes && !details.caching_failed && capabilities.tracking == Tracking::On;
             key_state.will_notify = will_notify && error.is_none();
@@ -527,8 +527,7 @@ impl Exchange {
             return;
         };
         let error = value.error().map(ServerError::of);
-        // Use only the token. If the server has handed the lock over to a waiter for a shared lock, the key contains the token, a space and
-        // the limit.
+        // Ignore everything after the first space. After a shared lock was handed over to a waiter, the key contains `token limit`.
         let token = value.as_bytes();
         let token = token.and_then(|token| token.split(|byte| *byte == b' ').next());
         if error == Some(ServerError::NoPerm) {
@@ -558,8 +557,8 @@ impl Exchange {
             });
         }
         if self.replicas.is_some() {
-            // This read includes the changes that earlier notifications have reported. A notification that arrives during `WAIT` reports a
-            // later change.
+            // The `GET` has seen every change that was notified so far, so forget those notifications. A notification that arrives during
+            // `WAIT` reports a later change.
             leases.clear_notification(now, self.op.id, outcome);
         }
     }
@@ -602,8 +601,8 @@ impl Exchange {
         KeyHolder::KnownToken(own_attempt)
     }
 
-    /// Returns the result for a key that does not have the expected token. The reply does not contain the actual token. If a rotation got
-    /// no reply, assumes that the key has the new token of this rotation.
+    /// Returns the result for a reply that says only that the expected token is missing. If an earlier rotation got no reply, assumes that
+    /// the key has the token from that rotation.
     fn handle_missing_token(&self, leases: &LeaseTable) -> ReplyMeaning {
         let rotated_attempt = leases
             .lease(self.op.id)

@@ -8,8 +8,8 @@ use crate::names::escape;
 use crate::queries::{Queries, QueryId};
 use crate::resp::{Arg, Value};
 
-/// The sections of `INFO` that [`store_info_commands`] requests, in this order. The client sends `TIME` first, because `INFO` takes a while
-/// and would delay the reply.
+/// The sections of `INFO` that [`store_info_commands`] requests, in this order. `TIME` is sent before them, because `INFO` is slow and
+/// would delay the reading of the server's clock.
 const STORE_INFO_SECTIONS: [&str; 4] = ["server", "memory", "persistence", "replication"];
 
 /// A section of `INFO` that shows a [`Risk`].

@@ -13,12 +13,12 @@ use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
 use crate::resp::{Arg, Value};
 use crate::time::Tick;
 
-/// The client reads a token up to the byte with this index. Without a limit, the reply could be very large if another program has stored
-/// its data under the key.
+/// The index of the last byte that the client reads of a token. Without a limit, the reply could be very large if another program has
+/// stored its data under the key.
 const LAST_TOKEN_BYTE: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
-/// The client reads the fence counter up to the digit with this index.
+/// The index of the last digit that the client reads of the fence counter.
 const LAST_COUNTER_DIGIT: u64 = 19;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
@@ -149,7 +149,8 @@ impl QueryExchange {
     /// Tells `leases` about the keys that the server may have deleted because of this query. The server does not notify the client of its
     /// own changes. Call this before [`handle_reply`](QueryExchange::handle_reply).
     ///
-    /// A forced release deletes a key. Every other command deletes the expired keys that it comes across.
+    /// A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a command accesses
+    /// it.
     pub fn report_deleted_keys(
         reply: &Response<'_, QueryExchange>,
         now: Tick,
@@ -166,7 +167,7 @@ impl QueryExchange {
                     leases.handle_changed(now, key);
                 }
             }
-            // `SCAN` does not return expired keys, and the keys of a cancelled query are no longer known.
+            // It is unknown which keys were deleted: `SCAN` does not return expired keys, and a cancelled query no longer has its keys.
             (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
                 leases.handle_maybe_expired(now);
             }

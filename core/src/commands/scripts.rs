@@ -79,7 +79,7 @@ impl Script {
     }
 }
 
-/// Returns whether it is possible that a script has written something before it failed with this error.
+/// Returns whether a script may have written something before it failed with this error.
 ///
 /// If a server cannot accept writes, for example because its memory is full, the script fails before it has written anything. After the
 /// first write, the server no longer checks its memory, its role, its replicas and its disk.
@@ -135,8 +135,8 @@ v,set=false,true end "
 /// their lowest limit, and `common` to their fence. `ms` is the time of the server in milliseconds.
 ///
 /// The key of a shared lock is a sorted set. A member with a positive score is the token of a holder, and its score is the time at which
-/// the lease ends. A member with a negative score is a limit, or the letter `f` and the fence. The score of a limit is the end of the last
-/// lease with this limit, as a negative number.
+/// the lease ends. A member with a negative score is either the fence, with the prefix `f`, or a limit on the number of holders. The score
+/// of a limit is `-t`, where `t` is the time at which the last lease with that limit ends.
 macro_rules! count_holders {
     () => {
         "local held,most,common=0,1/0,nil \
@@ -151,8 +151,8 @@ if held==0 then redis.call('DEL',KEYS[1]) set,most,common=false,1/0,nil end end 
 /// Defines two Lua functions. `add` adds a holder to a shared lock. `admit` takes waiters from the queue and adds them as holders, at most
 /// 100 at once.
 ///
-/// When a waiter becomes a holder, it gets the token from its queue entry, and a lease that is as long as a waiter lease. The queue entry
-/// of a waiter for a shared lock ends with its limit, or with `*` for no limit.
+/// An admitted waiter holds the lock with the token from its queue entry, at first for the length of its waiter lease. The queue entry of a
+/// waiter for a shared lock ends with its limit, or with `*` for no limit.
 macro_rules! add_holders {
     () => {
         "local function add(token,last,limit) \
@@ -195,9 +195,10 @@ redis.call('PEXPIREAT',q,last) redis.call('PEXPIREAT',a,last) "
 }
 
 /// Computes the score `s` of the waiter `w`: the time at which it began to wait, by the clock of the server. A waiter that is already in
-/// the queue keeps its old score if the new one is higher. So a slow command does not move the waiter back in the queue. If the clock of
-/// the server is set back, new waiters get lower scores. The next attempt of a waiter that is already in the queue then lowers its score,
-/// too.
+/// the queue keeps its old score if the new one is higher. So a slow command does not move the waiter back in the queue.
+///
+/// A lower score does replace the old one. This matters if the server's clock is set back: new waiters then get lower scores, and each
+/// older waiter regains its place with its next attempt.
 macro_rules! compute_score {
     ($age:literal) => {
         concat!(
@@ -249,8 +250,8 @@ pub const CLEAR: Script = Script {
 
 /// Releases a lock by force, or deletes any other value under its key. If the key belongs to a lock, the script also writes a record of the
 /// release to the helper key. The record contains the label of the client that released the lock, and the removed token. If a shared lock
-/// is released for all holders, the record contains `*` instead of a token. The record expires when the lease would have ended, but after
-/// at least a minute and at most 30 days.
+/// is released for all holders, the record contains `*` instead of a token. The record is kept for the rest of the lease, but for at least
+/// a minute and at most 30 days.
 ///
 /// Arguments: the label, and optionally a token. With a token, the script releases the lock only for the holder with this token.
 ///
@@ -291,7 +292,7 @@ redis.pcall('SET',KEYS[2],ARGV[1]..'.'..(note or v),'PX',string.format('%d',ttl)
 /// - `-2` if the last fence is too large
 /// - `-3` if the helper key does not contain a number
 ///
-/// Both numbers are Unix times in microseconds. They are "too large" if they are more than a day ahead of the clock of the server.
+/// The number to exceed and the last fence are Unix times in microseconds. "Too large" means more than a day ahead of the server's clock.
 pub const ACQUIRE_FENCED: Script = Script {
     text: concat!(
         read_token!(),
@@ -332,9 +333,13 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 ///
 /// The queue consists of two sorted sets with the same entries. The score in the first set is the time at which the waiter came. The score
 /// in the second set is the time at which its waiter lease ends. A waiter lease is the time for which a waiter keeps its place without a
-/// new attempt. An entry consists of the length of the waiter lease in milliseconds, a space, and a token. The key gets this token when the
-/// lock is handed over to the waiter. The client also sends how long the request has waited. So the request gets its old place back after
-/// an outage, or after the server has lost its data.
+/// new attempt.
+///
+/// An entry has the form `lease token`, where `lease` is the waiter lease in milliseconds. The script writes `token` to the key when it
+/// hands the lock over to the waiter.
+///
+/// The client sends how long the request has waited. So the request gets its old place back after an outage, or after the server has lost
+/// its data.
 ///
 /// Arguments:
 ///

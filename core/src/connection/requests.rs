@@ -91,8 +91,8 @@ impl<T: Copy> Requests<T> {
         });
     }
 
-    /// Returns the bytes to send. If the transport accepts the first byte of a request before the next call, `now` is the sending time of
-    /// this request.
+    /// Returns the bytes to send. `now` becomes the sending time of each request whose first byte the transport accepts before the next
+    /// call.
     pub(super) fn transmit(&mut self, now: Tick) -> &[u8] {
         self.offered_at = now;
         self.unsent.chunk()

@@ -33,8 +33,9 @@ impl Lease {
                 ..
             } if matches!(self.state, State::Acquiring | State::Adopting) => {
                 self.confirmed_attempt = seen_attempt;
-                // The token of this attempt is on the server, so remember the attempt for the clean-up. If a proxy sends every command
-                // twice, the same happens after every replacement of the token. The limit for remembered attempts stops this loop.
+                // The token of `seen_attempt` is on the server, so remember it for the clean-up. The lease now replaces the token. If a
+                // proxy sends every command twice, each replacement is refused too and leads here again. The limit on remembered attempts
+                // stops that loop.
                 match self.remember_attempt(seen_attempt) {
                     true => Input::FoundOwnToken,
                     false => Input::FinalFailure,
@@ -45,8 +46,8 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
-                // If every renewal writes a new token, the current token can be that of a copy of this process. This process must not
-                // delete the token of the copy, so it does not remember the attempt.
+                // With token rotation, a clone of this process may have written the token in the key. The clean-up must not delete the
+                // clone's token, so a holder with rotation does not remember the attempt.
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
                 {
@@ -73,8 +74,8 @@ impl Lease {
                 self.attempts_on_server.remove(self.confirmed_attempt);
                 Input::FoundOwnToken
             }
-            // If an earlier clean-up got no reply, it can still have removed the token. Then this clean-up finds no token, although the
-            // lock was not lost.
+            // An earlier clean-up may have removed the token and got no reply. In that case, a missing token does not mean that the lock
+            // was lost.
             Outcome::Cleared { was_held } if was_held || self.attempts_on_server.may_be_cleared => {
                 Input::TokenRemoved
             }
@@ -94,8 +95,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                // A server without free memory cannot add this request to the queue. But the request can be there already: another request
-                // of this process adds it when it releases the lock.
+                // A server without free memory cannot add this request to the queue. But the request may already be queued: when a process
+                // releases a fair lock, the release also queues the next waiter of that process.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
                     self.remember_queue_place();
                 }
@@ -124,8 +125,8 @@ impl Lease {
         if holder.change_detection == ChangeDetection::EarlyPoll
             && holder.valid_until.is_some_and(|end| now < end)
         {
-            // The lock became free before the lease of the holder ended, but the store has sent no notification. After the end of that
-            // lease, no notification is necessary, because a shared lock can have room again without a change of the key.
+            // The lock became free before the holder's lease ended, so the store should have sent a notification. Once the holder's lease
+            // has ended, a missing notification is normal: a place in a shared lock can expire without changing the key.
             self.watch.notification = Some(Notification::Missed);
         }
         self.attempts_on_server.may_be_in_queue = false;
@@ -313,8 +314,8 @@ impl Lease {
             }
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
-                // If the error is permanent, every clean-up fails. So this call sets the time at which all tokens have expired and the
-                // clean-ups stop.
+                // After a permanent error, the clean-up would be repeated forever. `handle_connection_down` sets `all_tokens_expired_at`,
+                // the time at which the clean-ups stop.
                 self.handle_connection_down(now);
             }
             Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),
@@ -326,7 +327,7 @@ impl Lease {
                 });
             }
             Act::ReportAlreadyLost => {
-                // If the lease has ended, nobody has deleted the key: it has expired.
+                // If the validity has already ended, report the missing key as expired, not as deleted.
                 let valid_until = self.validity_end().unwrap_or(now);
                 let late_by = now.saturating_since(valid_until);
                 let cause = match late_by.is_zero() {

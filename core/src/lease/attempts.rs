@@ -7,8 +7,8 @@ const MAX_UNANSWERED: usize = 6;
 /// token was seen on the server.
 const CAPACITY: usize = MAX_UNANSWERED + 2;
 
-/// A short list of attempts. It begins with the attempts of the held lock: the attempt that was confirmed last, and then the renewals with
-/// a new token that got no reply.
+/// A short list of the attempts whose tokens may be on the server. The *attempts of the held lock* come first. These are the last confirmed
+/// attempt, followed by the token rotations that got no reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptsOnServer {
     attempts: [u32; CAPACITY],

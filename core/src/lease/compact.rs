@@ -13,7 +13,7 @@ use crate::time::{Tick, micros};
 pub(crate) struct CompactHold {
     validity_start: Tick,
     next_action_at: Option<Tick>,
-    /// The lease does not read the key until this many microseconds after `validity_start`.
+    /// The time before which the lease does not read the key, in microseconds after `validity_start`.
     read_pause_us: u32,
     seq: u32,
     attempt: u32,

@@ -17,7 +17,7 @@ pub(super) struct Hold {
     /// What has happened to the key, if it no longer has the token of this lock. Sometimes the first part of a reply already shows this,
     /// before the lease gets the outcome of the operation.
     pub(super) key_loss: Option<KeyLoss>,
-    /// The time at which the end of the hold is reported even without a reply: a release as unconfirmed, or a loss without its details.
+    /// The time at which the lease stops waiting for a reply. It then reports a release as unconfirmed, or a loss without its details.
     pub(super) report_due_at: Option<Tick>,
 }
 
@@ -84,8 +84,8 @@ impl Lease {
     /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
     /// left, or if the lock was never granted.
     ///
-    /// If the holder releases the lock at `now`, the lock stays taken for this long. But if the key has the token of an attempt that is not
-    /// in [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock), the release deletes the key at once.
+    /// If the holder releases the lock at `now`, the lock stays taken for the returned time. But if the key has the token of an attempt
+    /// that is not in [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock), the release deletes the key at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_on_server.of_held_lock().is_empty())
@@ -164,7 +164,7 @@ impl Lease {
             stop_by = hold.validity_start + self.timing().validity();
             self.attempts_on_server
                 .push_confirmed(self.confirmed_attempt);
-            // By now, another client can hold the lock, but this lease has not seen the token of that client. So the holder is unknown.
+            // Another client may hold the lock by now, but no reply has shown its token. `last_failure` marks the holder as unknown.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.is_unchecked_after_reconnect() {
             // Renewals without a reply can no longer write their tokens, because the token that they would replace is gone.

@@ -109,10 +109,10 @@ pub struct Lease {
     settings: LeaseSettings,
     /// The time at which the next attempt, renewal or clean-up is due.
     next_action_at: Option<Tick>,
-    /// The time at which all tokens of this lease on the server have expired. It is set when the connection is lost, and cleared when the
-    /// driver takes the next operation that writes a token.
+    /// The time by which all tokens of this lease will have expired on the server. It is set when the connection is lost, and cleared when
+    /// the driver takes the next operation that writes a token.
     all_tokens_expired_at: Option<Tick>,
-    /// The last failure, if it is the reason why the holder of the lock is unknown. `None` if a holder was seen.
+    /// The failure that kept the request from learning who holds the lock. `None` if a holder was seen.
     last_failure: Option<Failure>,
     current_op: CurrentOp,
     cancelled_op: Option<LeaseOp>,
@@ -201,8 +201,8 @@ impl Lease {
         self.remember_queue_place();
     }
 
-    /// Remembers that this request may have a place in the queue of a fair lock. When another request of this process releases the lock, it
-    /// adds the next request of this process to the queue. So this request can be in the queue before its first attempt.
+    /// Remembers that this request may have a place in the queue of a fair lock. A request can be queued even before its first attempt:
+    /// when a process releases the lock, the release also queues the next waiter of that process.
     fn remember_queue_place(&mut self) {
         self.attempts_on_server.may_be_in_queue |= self.is_fair() && !self.is_single_try();
     }
@@ -267,8 +267,8 @@ impl Lease {
         self.attempt
     }
 
-    /// Returns the last failure, if it is the reason why the holder of the lock is unknown. Returns `None` if a holder was seen, or if this
-    /// lease holds the lock.
+    /// Returns the failure that kept the request from learning who holds the lock. Returns `None` if a holder was seen, or if this lease
+    /// holds the lock.
     pub fn last_failure(&self) -> Option<Failure> {
         self.last_failure
     }
@@ -490,8 +490,8 @@ impl Lease {
         // lasts for one more waiter lease.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
-        // The margin is added because this clock may run faster than the server's. The millisecond is added because the server rounds
-        // expiry times up.
+        // The margin is added because the client's clock may run faster than the server's. The millisecond is added because the server
+        // rounds expiry times up.
         let all_tokens_expired_at =
             now + (lease - validity) + longest_lease + Duration::from_millis(1);
         self.all_tokens_expired_at
@@ -500,8 +500,8 @@ impl Lease {
 
     /// Handles a failed attempt to connect. This ends the request if it makes only one attempt, or if the failure is not temporary.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
-        // The failure affects only a request that needs a connection to continue. A held lock stays held until it counts as lost, and a
-        // clean-up is repeated. An operation that was sent gets its own outcome.
+        // The failure affects only a request that needs a connection to continue. It does not end a held lock or a clean-up. An operation
+        // that was sent gets its own outcome.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
             State::Adopting | State::Confirming => self.has_op(),

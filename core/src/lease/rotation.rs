@@ -54,8 +54,11 @@ impl Lease {
     /// Returns whether `seen_attempt` belongs to the held lock. Call this when the server has refused an operation because the key has the
     /// token of `seen_attempt`.
     ///
-    /// There are two such cases. `seen_attempt` can be a rotation whose reply was lost. Or it is the refused operation itself: if a proxy
-    /// sends a rotation twice, the server executes the first copy and refuses the second one.
+    /// The attempt belongs to the held lock in two cases:
+    ///
+    /// - It is an earlier rotation whose reply was lost.
+    /// - It is the rotation that was just refused. If a proxy sends a rotation twice, the first copy writes the token, and the server
+    ///   refuses the second copy.
     pub(crate) fn is_token_of_hold(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_token_of_op =
             matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
@@ -73,8 +76,8 @@ impl Lease {
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
-        // The list must have room for the new attempt. Otherwise, the client could not delete the new token from the server if the reply is
-        // lost.
+        // Rotate only if `attempts_on_server` has room for the new attempt. Otherwise, the client could not delete the new token from the
+        // server if the reply is lost.
         let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
         match self.rotation == Rotation::On && !self.attempts_on_server.is_full() {
             true => OpKind::Rotate { attempt, old },

@@ -74,8 +74,8 @@ pub enum Input {
     TokenNotFound,
     /// The server returned a temporary error.
     Failed,
-    /// The operation failed, and the request ends because another attempt is not possible or would not help. A held lock and a clean-up
-    /// continue after this failure.
+    /// The operation failed, and the request ends because another attempt is not possible or would not help. This input does not end a held
+    /// lock or a clean-up.
     FinalFailure,
     /// No byte of the operation was sent.
     Unsent,

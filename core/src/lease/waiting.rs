@@ -9,13 +9,14 @@ use crate::time::{Tick, micros};
 
 /// The longest delay before the second attempt. This limit doubles with each attempt, up to `MAX_BACKOFF`. The actual delay is random.
 const FIRST_BACKOFF_LIMIT: Duration = Duration::from_millis(20);
+/// The longest delay between two attempts of a waiter that gets no notifications.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// The shortest delay between two attempts.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The shortest time between the last attempt and the end of the wait. The reply has to arrive in this time.
 const MIN_TIME_AFTER_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// After this process has released the lock, the next attempt normally gets its reply within this time. If the wait ends later and the
-/// attempt still has no reply, the request reports an error instead of a timeout.
+/// The time within which the next waiter expects a reply after this process has released the lock. If the reply is overdue when the wait
+/// ends, the request reports an error instead of a timeout.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
@@ -38,8 +39,8 @@ pub(super) struct Waiting {
     pub(super) last_held_at: Option<Tick>,
     /// How long the last command and its reply took, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
-    /// How many attempts have failed. `None` after the last attempt before the timeout. From then on, the request makes another attempt
-    /// only if the key changes.
+    /// How many attempts have failed. `None` once the request has made its last scheduled attempt. From then on, the request makes another
+    /// attempt only if the key changes.
     failed_attempts: Option<u8>,
 }
 
@@ -59,8 +60,8 @@ pub(super) enum ChangeDetection {
     Polling,
     /// The store sends a notification.
     Notification,
-    /// The store has promised a notification. Nevertheless, the request makes its next attempt long before the holder's lease ends. If that
-    /// attempt succeeds, the store has failed to send a notification.
+    /// The store has promised a notification, and the next attempt is scheduled long before the holder's lease ends. If that attempt finds
+    /// the lock free, a notification was missed.
     EarlyPoll,
 }
 
@@ -173,7 +174,7 @@ impl Lease {
         };
         let mut next_attempt_at = now + self.rng.duration_up_to(max_delay).max(MIN_BACKOFF);
         if let Some(end) = holder.valid_until {
-            // After a lease has ended, a short random delay keeps the waiters from sending their attempts at the same moment.
+            // Try again when the holder's lease ends. A short random delay keeps the waiters from all trying at the same moment.
             next_attempt_at =
                 next_attempt_at.min(end + self.rng.duration_up_to(MIN_BACKOFF) + MIN_BACKOFF);
         }
@@ -186,8 +187,8 @@ impl Lease {
             .min(wait.last_attempt_at())
             .max(now + Duration::from_micros(1));
         self.next_action_at = Some(next_attempt_at);
-        // Near the end of the lease, a successful attempt does not prove that a notification was missed. The server's clock may be ahead,
-        // and the lease may end while the attempt is on its way.
+        // Near the end of the holder's lease, a successful attempt does not prove that a notification was missed. The server's clock may be
+        // ahead, and the lease may end while the attempt is on its way.
         let time_to_arrival = (next_attempt_at + wait.round_trip()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification

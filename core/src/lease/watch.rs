@@ -26,8 +26,8 @@ pub(super) struct Watch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification came before the key was read. Perhaps a write by this client caused it: if the key had already expired, the store
-    /// first deletes it, and notifies the client of that.
+    /// The notification came before the key was read. The client's own write may be the cause: before the store writes to an expired key,
+    /// it deletes the key and sends a notification.
     Unexpected,
     /// The notification came after the key was read.
     Expected,
@@ -43,8 +43,8 @@ pub(super) enum KeyRead {
     /// The client has to read the key at the time `no_read_before`. Either this is the first read after a grant, or an earlier read has
     /// failed or was postponed.
     Due,
-    /// A grant or renewal is under way. Some time after that, the client has to read the key, because the store sends notifications only
-    /// about keys that the client has read.
+    /// A grant or renewal is under way. The client has to read the key afterwards, because the store sends notifications only about keys
+    /// that the client has read.
     DueAfterGrant,
 }
 
@@ -76,8 +76,8 @@ impl Lease {
         self.is_notified() || self.is_unchecked_after_reconnect()
     }
 
-    /// Returns whether the client has connected again and has not read the key since then. If the new server was a replica before, perhaps
-    /// it never received the newest token.
+    /// Returns whether the client has connected again and has not read the key since then. After a failover, the new server may not have
+    /// the newest token.
     pub(super) fn is_unchecked_after_reconnect(&self) -> bool {
         self.attempts_on_server.of_held_lock().first() == Some(&self.confirmed_attempt)
     }
@@ -133,8 +133,9 @@ impl Lease {
         self.apply(Input::KeyChanged, now);
     }
 
-    /// Call this when a write by this process ends the waiter's subscription, and the table will ignore the reply. The waiter makes a new
-    /// attempt. An attempt that is already under way is not enough, because the store may execute it before the write.
+    /// Makes the waiter subscribe again with a new attempt. Call this when this process writes the key and the table will ignore the reply.
+    /// Such a write ends the subscription without a notification. An attempt that is already under way is not enough, because the store may
+    /// execute it before the write.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::Adopting => self.watch.schedule_read(now),
@@ -143,8 +144,8 @@ impl Lease {
         }
     }
 
-    /// Call this when a command of this process may have deleted expired keys without naming them. A waiter makes a new attempt, unless it
-    /// knows when its key expires.
+    /// Call this when a command of this process, such as `SCAN`, may have deleted unknown expired keys. A waiter makes a new attempt,
+    /// unless it knows when the holder's lease ends.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self
             .waiting()

@@ -26,7 +26,7 @@ impl LeaseCell {
     }
 
     /// Converts the lease to its compact form if no operation is under way. `cached` contains the settings of the last lease that was made
-    /// compact. If this lease has the same settings, it shares their memory.
+    /// compact. If this lease has the same settings, both leases share one copy.
     pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;

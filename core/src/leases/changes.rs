@@ -6,11 +6,11 @@ use super::{LeaseId, LeaseTable};
 use crate::lease::{Lease, Outcome};
 use crate::time::Tick;
 
-/// If this many notifications in a row come although no key has changed, the server's memory for tracked keys is probably full.
+/// The limit for notifications in a row about unchanged keys. If it is reached, the server's table of tracked keys is probably full.
 const MAX_NEEDLESS_NOTIFICATIONS: u32 = 100;
 /// The longest time between two notifications that are counted as "in a row".
 const MAX_NEEDLESS_GAP: Duration = Duration::from_secs(1);
-/// If two expiry times differ by less than this, the lease was not renewed in between.
+/// The tolerance for comparing two expiry times of a key. A smaller difference means that the lease was not renewed in between.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
 impl LeaseTable {
@@ -94,7 +94,7 @@ impl LeaseTable {
         self.update_all(now, Lease::handle_changed);
     }
 
-    /// Handles a command of this process that may have deleted expired keys without naming them. See [`Lease::handle_maybe_expired`].
+    /// Handles a command of this process, such as `SCAN`, that may have deleted unknown expired keys. See [`Lease::handle_maybe_expired`].
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         for index in self.refused_waiters.clone() {
             self.update_lease(now, self.id(index), Lease::handle_maybe_expired);
@@ -106,8 +106,8 @@ impl LeaseTable {
         self.update_lease(now, id, Lease::handle_changed);
     }
 
-    /// Returns whether a waiter found its lock free although the store had not sent the expected notification. After that, returns `false`
-    /// until this happens again.
+    /// Returns whether a waiter found its lock free although the store had not sent the expected notification. Returns `true` only once,
+    /// until another notification is missed.
     pub fn take_missed_notification(&mut self) -> bool {
         core::mem::take(&mut self.missed_notification)
     }

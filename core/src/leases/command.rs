@@ -82,8 +82,8 @@ impl LeaseTable {
     }
 
     /// Makes the request fair, so that it gets a place in the queue of the store. Call this if the request is for an exclusive lock, but
-    /// several clients share the lock at the moment. Without this place, new clients could always share the lock before the last holder
-    /// releases it, so the request would never get the lock.
+    /// several clients share the lock at the moment. Outside the queue, the request could wait forever while new clients keep joining the
+    /// holders.
     pub(crate) fn make_fair(&mut self, id: LeaseId) {
         let requested_at = self.now;
         if let Some(slot) = self.slot_mut(id) {
@@ -98,8 +98,8 @@ impl LeaseTable {
         self.lease(op.id).is_some_and(|lease| lease.awaits(op.seq))
     }
 
-    /// If this operation does not find its token, another client has perhaps released the lock by force. Returns whether the store has to
-    /// report which client it was.
+    /// Returns whether the store has to look for a forced release if the operation does not find its token. The store then reports which
+    /// client released the lock.
     pub fn wants_removal_report(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
@@ -191,8 +191,8 @@ impl LeaseTable {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_removal(op.id, force_release_note);
         }
-        // The store does not report the tokens of a shared lock. If the store does not find the expected token, perhaps a renewal whose
-        // reply was lost has replaced this token.
+        // The store does not report the tokens of a shared lock. If the expected token is missing, a rotation whose reply was lost may have
+        // replaced it.
         let unconfirmed_attempt = self
             .lease(op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -301,8 +301,8 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force. `force_release_note` is the note that this client has left. The note is ignored
-    /// if it is about another holder.
+    /// Remembers which client released this lock by force. `force_release_note` is the note that the forced release has left. The note is
+    /// ignored if it is about another holder.
     fn record_removal(&mut self, id: LeaseId, force_release_note: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;

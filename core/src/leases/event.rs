@@ -49,7 +49,7 @@ pub enum EventKind {
     Lost {
         /// Why the lock was lost, and by when the work has to stop.
         lost: Loss,
-        /// The label of the client that holds the lock now, or that released it by force. `None` if this client is not known.
+        /// The label of the client that holds the lock now, or that released it by force. `None` if the label is unknown.
         by: Option<Box<str>>,
     },
     /// The holder has released the lock.

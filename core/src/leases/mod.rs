@@ -69,7 +69,7 @@ use queue::QueuePlace;
 use rotation::RotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
-/// What is known about the lock from the last refusal or error. When another request becomes the first in the local queue, it gets a copy.
+/// What is known about the lock from the last refusal or error. The next request in the local queue gets a copy when it becomes the first.
 #[derive(Clone, Debug, Default)]
 struct LastSeen {
     holder: Holder,
@@ -80,15 +80,17 @@ struct LastSeen {
     token_suffix: [u8; 16],
     /// Whether the last two attempts saw the same token.
     is_token_unchanged: bool,
-    /// The time at which the lease of the client with this token ends.
+    /// The time at which the lease of the last seen holder ends.
     lease_end: Option<Tick>,
 }
 
 /// The data that only a few leases need.
 #[derive(Clone)]
 struct LeaseExtras {
-    /// The number that the fencing token must exceed, if a fencing token was requested. A grant that came too late for the caller does not
-    /// raise this number: all holders of a shared lock have the same fencing token, so the next grant has to return the same token again.
+    /// The number that the fencing token must exceed, if a fencing token was requested.
+    ///
+    /// The floor stays the same after a grant that came too late for the caller. All holders of a shared lock have the same fencing token,
+    /// so the next grant must be able to return that fencing token again.
     fence_floor: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
@@ -161,8 +163,9 @@ pub struct LeaseTable {
     max_poll_interval: Duration,
     /// Whether the store has failed to send a notification.
     missed_notification: bool,
-    /// How many notifications in a row came although the key had not changed. `last_needless_at` is the time of the last one.
+    /// How many notifications in a row came although the key had not changed.
     needless_notifications: u32,
+    /// The time of the last notification that was checked for `needless_notifications`.
     last_needless_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     last_flush: Option<Tick>,
@@ -378,7 +381,7 @@ impl LeaseTable {
         let may_be_free = match outcome {
             Outcome::Cleared { .. } => true,
             Outcome::Refused { .. } => slot.lease.is_fair(),
-            // After a write, the store sends no notification to this process until the key is read again.
+            // A write ends the subscription of this process to the key, so the waiter has to subscribe again.
             Outcome::Granted { .. } => slot.sharing().is_shared(),
             Outcome::Failed { maybe_executed, .. } => maybe_executed && slot.sharing().is_shared(),
             _ => false,
@@ -463,8 +466,8 @@ impl LeaseTable {
                 continue;
             }
             if self.slots[index as usize].lease.state() == State::Queued {
-                // This request has made no attempt, so it does not know why the lock is not available. The first request in the queue knows
-                // the reason. This request copies it, to report either a timeout or an error.
+                // A queued request has made no attempt, so it does not know whether to report a timeout or an error. Copy what the first
+                // request in the queue has seen.
                 let key = &self.slots[index as usize].key;
                 if let Some(front_index) = self.queues.front_index(&self.slots, key) {
                     self.copy_last_seen(now, front_index, index);
@@ -503,7 +506,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns what is known about the lock of this lease, so that the caller can change this information.
+    /// Returns a mutable reference to what this lease last saw of its lock.
     fn last_seen(&mut self, id: LeaseId) -> Option<&mut LastSeen> {
         let slot = self.slot_mut(id)?;
         Some(slot.last_seen.get_or_insert_default())

@@ -111,8 +111,8 @@ impl LeaseTable {
 
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        // If a renewal of a shared lock is under way, the store sends no notification after it until the key is read again. The table will
-        // ignore the outcome of this renewal, so a waiter has to read the key again.
+        // A renewal of the shared lock may be under way, and its write ends the subscription of this process. Normally, the outcome of the
+        // renewal wakes the waiter, which subscribes again. The table ignores the outcomes of an abandoned lease, so wake the waiter here.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
         let waiter = shared_slot.and_then(|slot| self.queues.front_index(&self.slots, &slot.key));
         self.update_lease(now, id, Lease::abandon);

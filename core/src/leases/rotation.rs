@@ -36,8 +36,8 @@ impl LeaseTable {
     /// without new tokens.
     ///
     /// If you never call this, the new tokens are made from the secret of the request. Copies of a process then write the same tokens, so
-    /// one copy can renew or release the lock of the other copy. If the reply to a renewal was lost, a client even takes the token of its
-    /// copy for its own, and does not notice the copy.
+    /// one copy can renew or release the lock of the other copy. If the reply to a renewal was lost, one copy even mistakes the other's
+    /// token for its own, so the cloning goes unnoticed.
     ///
     /// ```
     /// # use core::time::Duration;

@@ -59,8 +59,8 @@ pub struct LeaseRequest<'a> {
 pub struct Options {
     /// If set, the store returns a [fencing token](crate::fence) above this number with the grant.
     pub fence_above: Option<u64>,
-    /// If set, the lock is granted in the order of the requests. A waiter that makes no further attempt loses its place in the queue after
-    /// this time.
+    /// If set, the lock is granted in the order of the requests. The value is how long a waiter keeps its place in the queue after each
+    /// attempt.
     pub fair_waiter_lease: Option<Duration>,
     /// The maximum length of the queue after this request has joined. If the queue would be longer, the request fails with
     /// [`Failure::QueueFull`](crate::error::Failure::QueueFull). This option requires [`fair_waiter_lease`](Options::fair_waiter_lease).

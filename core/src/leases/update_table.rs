@@ -158,7 +158,7 @@ impl LeaseTable {
             (None, last_seen)
         } else {
             let last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
-            // An error is not copied if the options of `from` could be its cause, because `to` can have other options.
+            // Copy only temporary errors of the server or the connection. Other errors may come from an option that only `from` uses.
             let failure = source.lease.last_failure().map(|failure| match failure {
                 Failure::Server(_) | Failure::Connection(_) if failure.is_temporary() => failure,
                 _ => Failure::NoReply,
@@ -168,7 +168,7 @@ impl LeaseTable {
         let slot = &mut self.slots[to as usize];
         slot.lease
             .handle_known_holder(failure, is_held_here.then_some(now));
-        // If `from` has no error text, `to` keeps its own. This text can come from a reply of which only the first part has arrived.
+        // If `from` has no error text, `to` keeps its own. `to` may have got its text from a reply that is not complete yet.
         let own_text = slot
             .last_seen
             .take()
@@ -177,7 +177,8 @@ impl LeaseTable {
         slot.last_seen = Some(Box::new(last_seen));
     }
 
-    /// Updates the local queue after the state of a lease has changed. Returns another lease that has changed because of this.
+    /// Updates the local queue after the state of a lease has changed. If the update changes a second lease, returns the index of the
+    /// second lease.
     #[inline(never)] // Inlining would slow down renewals, which leave the queue unchanged.
     fn update_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
         let slot = &self.slots[index as usize];
@@ -197,7 +198,7 @@ impl LeaseTable {
                 (former_front != NO_LEASE).then(|| {
                     let lease = &mut self.slots[former_front as usize].lease;
                     lease.pause_attempts(now);
-                    // If the former first lease also holds the lock, somebody has deleted its key. Its renewal then detects the loss.
+                    // If `former_front` also believes that it holds the lock, its key must have been deleted. A renewal detects the loss.
                     lease.renew_now(now);
                     former_front
                 })

@@ -14,7 +14,7 @@ const MAX_BATCH_SIZE: usize = 60;
 /// The preferred number of keys in a page of a scan. A page of this size does not exceed the maximum length of a reply, even if all names
 /// have the maximum length.
 const PREFERRED_PAGE_SIZE: u64 = 64;
-/// The maximum number of keys to scan for a page. The number for the next page grows if few of the scanned keys are locks.
+/// The maximum number of keys to scan for a page. If few of the scanned keys are locks, the next page scans more keys, up to this limit.
 const MAX_SCAN_COUNT: u64 = 4096;
 
 /// The state of a query between its steps.

@@ -20,7 +20,7 @@ impl RedisClient {
     /// Starts a query. The result is always reported as an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// For a list, this time starts again with each page, unless the connection was lost since the query started.
+    /// For a list, the timeout starts again with each page, unless the connection was lost since the query started.
     ///
     /// If the connection ends, the client repeats queries that only read. If the server has perhaps executed a removal, the client does not
     /// repeat it. The removal then fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).

@@ -62,7 +62,7 @@ impl ServerChecks {
         self.unchecked_server = None;
     }
 
-    /// Handles the reply to a check. Returns the server if the client had to wait for this check, and can use the server now.
+    /// Handles the reply to a check. If the client was waiting for this check before using the server, returns the server's [`ServerInfo`].
     ///
     /// # Errors
     /// The reason why the server must not be used, and the text to report with this reason.

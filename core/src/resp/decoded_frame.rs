@@ -135,7 +135,7 @@ impl Frame for Resp3Frame {
                 },
                 text: data,
             },
-            // These frames are never valid replies. The client does not know the reply `?`, so it treats the outcome of its command as
+            // These frames are never valid replies. They become the status `?`, which fits no command, so the client treats the outcome as
             // unknown. Null would be dangerous here, because it can mean that a lock was granted.
             Self::Hello { .. } | Self::ChunkedString(_) => Value::Simple(b"?"),
             Self::Array { data, .. } => {

@@ -40,8 +40,8 @@ pub enum Arg<'a> {
 /// A text of at most nine bytes, in encoded form. If the text is a constant, the compiler encodes it.
 #[derive(Clone, Copy)]
 pub struct ShortText {
-    /// The encoded text, such as `$3\r\nSET\r\n`, then zeros, and in the last byte the length of the encoded text. The type is an array of
-    /// two integers, because the compiler can compute these as constants.
+    /// The encoded text, such as `$3\r\nSET\r\n`, padded with zeros. The last byte contains the encoded length. The type is an array of two
+    /// integers, because the compiler can compute these as constants.
     encoded: [u64; 2],
 }
 

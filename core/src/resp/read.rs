@@ -103,7 +103,7 @@ impl<'a> Value<'a> {
 /// ```
 ///
 /// This function never panics, even for bytes that no scanner has checked. A value becomes [`Value::Null`] if it is invalid, incomplete, or
-/// nested deeper than [`MAX_DEPTH`]. Even if an invalid frame announces more elements, their number never exceeds the number of bytes.
+/// nested deeper than [`MAX_DEPTH`]. An aggregate never has more elements than the frame has bytes, whatever count the frame announces.
 pub fn read(frame: &[u8]) -> Value<'_> {
     let mut values = ValueIter {
         rest: frame,

@@ -33,8 +33,7 @@ struct TestedLease {
     is_lost: bool,
     /// Whether the caller has dropped the guard or the future.
     guard_dropped: bool,
-    /// Whether clean-ups are the only operations that are still allowed. This is so after the caller has released the lock, or has learned
-    /// that the request or the hold has ended.
+    /// Whether the lease may send only clean-ups. Set when the caller releases the lock, or learns that the request or the hold has ended.
     only_clean_up_allowed: bool,
     cleared_attempts: Vec<u32>,
     newest_attempt: u32,

@@ -341,7 +341,7 @@ fn s8_unconfirmed_release_is_reported_once_and_continues() {
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
 }
 
-/// The command that reads the cause can be stuck behind unsent bytes, where it has no timeout of its own.
+/// The command that reads the cause of the loss can be stuck in the transmit buffer. Its reply timeout starts only when it is sent.
 #[test]
 fn s8_known_loss_is_reported_even_if_its_details_do_not_arrive() {
     let mut lease = held_lease();
@@ -479,7 +479,7 @@ fn s9_no_attempt_follows_the_last_one_before_the_timeout() {
             break;
         }
     }
-    // The last attempt is due four round trips (8 ms) before the timeout. If the attempt before it is still waiting for its reply, the last
+    // The last attempt is due four round trips (8 ms) before the timeout. If the previous attempt is still waiting for its reply, the last
     // attempt comes up to 2 ms later.
     assert!(
         last_attempt_at >= START + MS * 92 && last_attempt_at <= START + MS * 94,

@@ -240,7 +240,7 @@ fn s14_late_grant_keeps_its_fence_after_confirmation() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(1_000)), Wait::Forever);
-    // When the client reads the reply, 600 ms of the validity of 900 ms have passed.
+    // When the client reads the reply, only 300 ms of the 900 ms validity are left.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty());

@@ -197,7 +197,7 @@ fn s9_max_hold_applies_even_if_the_last_renewal_waited_for_a_connection() {
     let id = world.acquire("a", timing, Wait::Forever);
     world.run(ms(30));
     let granted_at = world.events[0].0;
-    // A renewal is due at 7.2 s. It must be sent before 7.3 s, but the client has no connection until 7.5 s.
+    // A renewal is due at 7.2 s. `max_hold` allows renewals only until 7.3 s, but the client has no connection until 7.5 s.
     world.run_until(granted_at + ms(6_900));
     world.connect_result = ConnectResult::Refused;
     world.disconnect();

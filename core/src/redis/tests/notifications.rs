@@ -407,7 +407,7 @@ fn holder_subscribes_again_shortly_after_its_last_renewal() {
         world.client.renew_now(world.now, id);
         world.run(ms(10));
     }
-    // The client has not read the key yet. It does so only once, shortly after the last of several quick renewals.
+    // The client has not read the key yet. It reads the key only once, shortly after the last of several quick renewals.
     assert_eq!(world.server.count_commands("CACHING"), 0);
     world.run(ms(100));
     assert_eq!(world.server.count_commands("CACHING"), 1);
@@ -823,8 +823,8 @@ fn s9_notifications_with_a_known_reason_do_not_cause_polling() {
         .map(|name| world.acquire(name, timing(LEASE), Wait::Forever))
         .collect();
     world.run(ms(5));
-    // The server deletes the expired keys of previous holders only when the client acquires these locks. It then notifies the client of the
-    // deletions.
+    // The keys of the previous holders have expired, but the server deletes them only when the client acquires the locks. Each deletion
+    // causes a notification.
     for name in &names {
         let notification = format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n+lock:{name}\r\n");
         world

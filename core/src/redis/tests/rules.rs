@@ -192,7 +192,7 @@ fn s4_release_cancels_an_unsent_renewal() {
 
 #[test]
 fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
-    // The lock is released, dropped or abandoned. Then the test reads the output of the client itself, without the simulated driver.
+    // The lock is released, dropped or abandoned. Then the test polls the client directly, without the simulated driver.
     for ending in 0..3 {
         let mut world = World::new(Server::valkey());
         let id = world.acquire_and_wait("a", timing(ms(3_000)));
@@ -256,8 +256,7 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
     let _ = world.client.poll_output(world.now);
     world.client.transmitted(world.now, 1);
     world.write_limit = usize::MAX;
-    // The test does not pass this byte to the simulated server, so the server cannot parse the rest. Instead, the test checks the remaining
-    // output itself.
+    // The simulated server never got the first byte, so it cannot parse the rest. The test therefore checks the remaining output directly.
     world.client.release(world.now, id);
     let crate::redis::Output::Transmit(bytes) = world.client.poll_output(world.now) else {
         panic!()
@@ -429,8 +428,7 @@ fn s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
         matches!(kind, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced),
         "{kind:?}"
     );
-    // Rule S6: after the guard is dropped, the client deletes the key, although attempt 2 acquired the lock, and the key has the token of
-    // attempt 1.
+    // Rule S6: attempt 2 acquired the lock, but the key has the token of attempt 1. Dropping the guard must still delete the key.
     world.drop_guard(id);
     world.run(ms(10));
     assert_eq!(world.stored_token("a"), None);

@@ -63,8 +63,8 @@ pub(super) struct Server {
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
     pub(super) wait_error: Option<&'static str>,
-    /// Whether this connection has written anything. Before the first write, `WAIT` immediately reports nine replicas, although none of
-    /// them has confirmed anything.
+    /// Whether this connection has written anything. Before the first write, there is nothing to confirm, so `WAIT` immediately reports
+    /// nine replicas.
     pub(super) connection_has_written: bool,
     /// How long the last command blocks this connection, in microseconds. The server sends the reply after this time.
     pub(super) blocked_us: u64,

@@ -1,6 +1,5 @@
-//! Tests for the end of a wait. If the lock is still held when the time of a request is over, the result is `TimedOut`. If the server has a
-//! problem, the result is `Failed`. If several requests of a process wait for the same lock during such a problem, they all report the same
-//! failure.
+//! Tests for the end of a wait. If the lock is still held when the wait ends, the result is `TimedOut`. If the server has a problem, the
+//! result is `Failed`. If several requests of a process wait for the same lock during such a problem, they all report the same failure.
 
 use core::time::Duration;
 

@@ -210,7 +210,7 @@ fn s9_late_grant_is_renewed_before_the_caller_gets_it() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);
-    // When the client reads the reply, 600 ms of the validity of 900 ms have passed.
+    // When the client reads the reply, only 300 ms of the 900 ms validity are left.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty() && !world.is_held(id));
