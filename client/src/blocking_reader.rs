@@ -5,8 +5,8 @@
 //! mutex is locked. This module decides which thread *waits* on the socket.
 //!
 //! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit for the one command that it is
-//! about to send. As soon as a second command is in flight, the permit ends and the driver waits again. So no caller depends on the thread
-//! of another caller, which is possibly not running when data arrives.
+//! about to send. As soon as a second command is in flight, the permit ends and the driver waits again. So a caller never depends on
+//! another caller's thread to read its reply. That thread might not be running when the reply arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,9 +21,10 @@ use crate::lock_state::LockState;
 ///
 /// - Before the request, the thread calls [`acquire_permit`](BlockingReader::acquire_permit) to get a read permit.
 /// - The thread polls the future of the request once. Then it calls [`may_continue`](BlockingReader::may_continue).
-/// - While the result is `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls the
-///   future again.
-/// - If the thread stops before the result is `false`, it calls [`return_permit`](BlockingReader::return_permit).
+/// - While `may_continue` and `read_available` return `true`, the thread waits on the socket, calls
+///   [`read_available`](BlockingReader::read_available) and polls the future again.
+/// - If the thread stops waiting before either method has returned `false`, the thread calls
+///   [`return_permit`](BlockingReader::return_permit).
 ///
 /// The streams of the runtime must implement [`try_read`](crate::runtime::Stream::try_read). The driver's thread can call
 /// [`pause_reading`](BlockingReader::pause_reading) before it sleeps.
@@ -49,9 +50,9 @@ impl BlockingReader {
     /// Returns a read permit for the command that the calling thread is about to send. Returns `None` if a command is in flight or another
     /// thread has a permit.
     ///
-    /// The client does not wake the driver for this command. This method never blocks. In a forked process, this method can still return a
-    /// permit, but the client refuses the request that follows. In this case, call only [`return_permit`](BlockingReader::return_permit),
-    /// and no other method of this type.
+    /// The client does not wake the driver for a command that is sent with a permit. This method never blocks. In a forked process, this
+    /// method can still return a permit, but the client refuses the request that follows. In this case, call only
+    /// [`return_permit`](BlockingReader::return_permit), and no other method of this type.
     pub fn acquire_permit(&self) -> Option<ReadPermit> {
         self.shared.acquire_permit()
     }
@@ -80,7 +81,7 @@ impl BlockingReader {
     /// Pauses the driver's reading if possible, and returns whether this succeeded. If the result is `true`, the driver's thread can sleep
     /// without waiting on the socket. Call this before each sleep.
     ///
-    /// If a new command requires that the driver reads again, the client wakes the driver. If no command is in flight, the driver's thread
+    /// If the driver must read the reply to a new command, the client wakes the driver. If no command is in flight, the driver's thread
     /// must check the socket again after a short time.
     pub fn pause_reading(&self) -> bool {
         !self.uses_second_connection.load(Ordering::Acquire) && self.shared.pause_reading()
@@ -124,8 +125,7 @@ impl ReaderSelector {
     }
 
     /// Returns whether the permit is still valid, so that its owner continues to wait on the socket. Ends the permit unless exactly one
-    /// command is in flight. With several commands, the next reply can belong to another request, and without a command, no reply will
-    /// arrive.
+    /// command is in flight. With several commands, the next reply can belong to another request. Without a command, no reply will arrive.
     pub(crate) fn may_continue(&mut self, permit: ReadPermit, in_flight: Option<usize>) -> bool {
         if in_flight != Some(1) {
             self.return_permit(permit);
@@ -137,8 +137,8 @@ impl ReaderSelector {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Ends the permit after the driver has read data, because this data can contain the reply for which the caller waits. The next reply
-    /// then belongs to another request.
+    /// Ends the permit. Called after the driver has read data, which may include the reply for the permit's owner. The next reply would
+    /// then belong to another request.
     pub(crate) fn end_permit(&mut self) {
         self.permit = None;
     }

@@ -33,8 +33,8 @@ impl fmt::Display for ClockStep {
 /// The smallest margin that a lease can have.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
-/// How far the store's clock is ahead of the client's clock, in microseconds. If the store's clock is corrected in small steps, this value
-/// is adjusted and nothing is reported.
+/// How far the store's clock is ahead of the client's clock, in microseconds. If the store's clock is corrected in small steps, the value
+/// follows these steps, and no [`ClockStep`] is reported.
 #[derive(Debug, Default)]
 pub(crate) struct ClockComparison(Option<i128>);
 

@@ -41,8 +41,8 @@ pub struct Config {
     prefix: String,
     plain_keys: bool,
     label: Option<String>,
-    /// The settings for a Redis or Valkey server. Other stores use some of them, such as the timeouts. The field `names` gets its value
-    /// from `prefix` and `label` when a client is created.
+    /// The settings for a Redis or Valkey server. Other stores use some of them, such as the timeouts. `redis.names` gets its value from
+    /// `prefix` and `label` when a client is created.
     redis: RedisConfig,
     pub(crate) defaults: LockOptions,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
@@ -202,7 +202,7 @@ impl Config {
         self
     }
 
-    /// Sets the label of this client, which tells other clients who holds a lock: they show it in the results of queries and in error
+    /// Sets the label of this client. The label says who holds a lock. Other clients show the label in the results of queries and in error
     /// messages. The escaped label must have at most 128 bytes. Default: host name and process ID.
     pub fn label(mut self, label: impl Into<String>) -> Config {
         self.label = Some(label.into());
@@ -251,7 +251,7 @@ impl Config {
     /// Sets how long a waiter waits for a notification. If none arrives in this time, the waiter makes another attempt anyway, because a
     /// notification can get lost. Default: 10 s.
     ///
-    /// [`Duration::MAX`] disables these attempts, but not the attempt at the end of the holder's lease.
+    /// [`Duration::MAX`] disables this polling. The waiter still makes an attempt when the holder's lease ends.
     pub fn max_poll_interval(mut self, limit: Duration) -> Config {
         self.redis.max_poll_interval = limit;
         self
@@ -284,14 +284,15 @@ impl Config {
         self
     }
 
-    /// Makes the client refuse a server that could evict locks. The client also refuses a server if it has no permission to read the
-    /// server's eviction policy.
+    /// Makes the client refuse a server that could evict locks. The client also refuses a server whose eviction policy the client is not
+    /// permitted to read.
     ///
     /// If the server is refused, every request fails with [`Error::Misconfigured`], which says what to change. Without this setting, the
-    /// client uses such a server, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
+    /// client uses the server anyway, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
     ///
     /// The client checks the server with `INFO memory` after each connect, before it requests a lock. If somebody sets a dangerous policy
-    /// while locks are held, the client refuses the server at its next reconnect. It then cannot renew these locks, so they are lost.
+    /// while locks are held, the client refuses the server at its next reconnect. The client then cannot renew the held locks, so they are
+    /// lost.
     ///
     /// ```
     /// # use tenure_client as tenure;

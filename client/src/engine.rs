@@ -1,7 +1,7 @@
 //! Lets you add a store that has a blocking interface, such as an embedded database or a blocking database driver. This module may change
 //! before version 1.0.
 //!
-//! An [`Engine`] stores the locks. [`tenure_core::store`] says what it must do for each command. The engine gets complete commands,
+//! An [`Engine`] stores the locks. [`tenure_core::store`] says what the engine must do for each command. The engine gets complete commands,
 //! executes each command as one atomic step, and returns complete replies. The methods of an engine are allowed to block, because the
 //! client calls them on a separate thread, or on a thread that waits for the reply anyway. The client does not lock its mutex during these
 //! calls, so other threads can still use the client.

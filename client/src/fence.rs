@@ -80,9 +80,9 @@ pub enum WriteResult {
     Outdated,
 }
 
-/// The source code of the script. The lock is still held with this fence if two conditions are true: its token is marked as fenced, and the
-/// fence counter still has this number. Every new holder with a fence increases the counter. Every new holder without a fence writes a
-/// token without this mark.
+/// The source code of the script. The writer still holds the lock if two conditions are true: the lock's token is marked as fenced, and the
+/// fence counter still equals the writer's fence. Every new holder with a fence increases the counter. Every new holder without a fence
+/// writes a token without this mark.
 const WRITE_SCRIPT: &str = "\
 local v=redis.call('GET',KEYS[1]) \
 if not v or string.sub(v,1,6)~='tn1:f:' or redis.call('GET',KEYS[2])~=ARGV[1] then return 0 end \

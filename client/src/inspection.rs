@@ -34,7 +34,7 @@ pub struct Inspection {
     /// The remaining lease time. The next renewal extends it. `None` if the key does not expire.
     pub remaining: Option<Duration>,
     /// The fencing token of the holder. `None` if the holder requested no fencing token. Also `None` if the lock has been held for more
-    /// than a day, because the server deletes the number after a day.
+    /// than a day, because the server deletes its fence counter after a day.
     pub fence: Option<u64>,
     /// Whether the lock was already released, but stays taken until its [minimum hold time](crate::LockOptions::min_hold) ends.
     pub released_early: bool,

@@ -18,7 +18,7 @@ impl Request {
     /// [`run`](Request::run), and this process waits for the lock again.
     ///
     /// When `stop` is ready, this process stops waiting for the lock. Work that has started is not affected. To shut down, let the work
-    /// observe the same signal, finish and return. This process is still the leader until the work returns.
+    /// observe the same signal as `stop`, finish and return. This process is still the leader until the work returns.
     ///
     /// `work` gets a read-only view of the lock. The time for which a process leads is called a term. The [`fence`](Held::fence) of the
     /// lock is the number of the term, and is higher for each new term. To find out who leads, call

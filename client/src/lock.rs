@@ -25,7 +25,7 @@ use crate::token::OwnerToken;
 /// Dropping the guard releases the lock, even during a panic or outside a runtime. The drop sends the release to the server but does not
 /// wait for the reply. If the socket does not accept the data at once, the driver sends it later.
 ///
-/// Only dropping the last handle of a client can block: see [`Locks`](crate::Locks).
+/// A drop can block only if the guard is the last handle of its client: see [`Locks`](crate::Locks).
 ///
 /// Rust does not drop static variables when the process ends. If your [`Locks`](crate::Locks) are in a static variable,
 /// [close](crate::Locks::close) them before the process ends. Otherwise, the last releases can get lost.
@@ -182,7 +182,8 @@ impl Held {
     /// does not change while the lock is held. This method still returns the fence after the lock has ended.
     ///
     /// Send the fence with every write to the data that the lock protects. The storage must refuse a write if it has already seen a higher
-    /// fence. The storage then also refuses the write of a process that checks the lock, is paused until the lock is lost, and then writes.
+    /// fence. This protects the data even if a process is paused between checking the lock and writing, and loses the lock during the
+    /// pause.
     ///
     /// ```
     /// # use tenure_client as tenure;

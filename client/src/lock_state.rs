@@ -24,7 +24,7 @@ const NOT_HELD: u64 = 0;
 pub struct LockState {
     name: Box<[u8]>,
     id: AtomicU64,
-    /// The end of the lock's validity in microseconds, plus one, because zero means that the lock is not held.
+    /// The end of the lock's validity in microseconds, plus one. The one is added because zero means that the lock is not held.
     valid_until: AtomicU64,
     fence: AtomicU64,
     /// How many renewals have succeeded or failed. It changes only while `inner` is locked.
@@ -91,7 +91,7 @@ pub struct Transition {
     pub has_ended: bool,
 }
 
-/// What a release or a drop has ended, and when the request or the lock began.
+/// Whether a release or a drop has ended a request or a lock. The `Tick` is the time at which the request or the lock began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
     /// A request without a result.
@@ -170,7 +170,8 @@ impl LockState {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Updates the state after an event. Adds wakers to `wakers`, which the store must call after it has unlocked its mutexes.
+    /// Updates the state after an event. Adds the wakers of the affected futures to `wakers`. The store must unlock its mutexes before it
+    /// calls them.
     pub fn handle_event(&self, kind: &EventKind, now: Tick, wakers: &mut Vec<Waker>) -> Transition {
         let mut inner = self.inner();
         let began_at = inner.began_at;

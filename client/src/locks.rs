@@ -30,8 +30,8 @@ use crate::token::OwnerToken;
 /// # Dropping the last handle
 ///
 /// Every `Locks` and every [`Lock`] is a handle of the client. With `tenure-smol` and `tenure-blocking`, dropping the last handle blocks
-/// until the releases are certain to reach the server. Otherwise, the process could end before the background thread has sent them. The
-/// drop stops waiting after 1 s without a reply, and after 5 s in any case. To avoid blocking a thread of your executor,
+/// until the releases are certain to reach the server. Otherwise, the process could end before the background thread has sent the releases.
+/// The drop stops waiting after 1 s without a reply, and after 5 s in any case. To avoid blocking a thread of your executor,
 /// [`close`](Locks::close) the client first.
 ///
 /// ```
@@ -327,8 +327,8 @@ impl Locks {
             if let Poll::Ready(all_released) = closing.poll_closed(cx) {
                 return Poll::Ready(all_released);
             }
-            // When the first store is closed, `closing` continues with the separate store for locks with replicas. The driver of the first
-            // store then no longer wakes this future, so register the timeout with the separate store.
+            // Locks with replicas have a separate store. Once the main store is closed, `closing` waits for the separate store. The main
+            // store's driver no longer wakes this future, so register the timeout with the separate store.
             if !Arc::ptr_eq(&timeout.registration.store, &closing.store) {
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
@@ -505,8 +505,8 @@ impl WakerRegistration {
         }
     }
 
-    /// Waits until the store is closed. If the store has a separate store for locks with replicas, then waits until that store is closed
-    /// too. Returns whether all locks were released.
+    /// Waits until the store is closed. Then waits for the separate store for locks with replicas, if there is one. Returns whether all
+    /// locks were released.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let all_released = ready!(self.store.poll_closed(&mut self.watcher_id, cx));
         match self.store.store_for_replicated_locks() {

@@ -77,8 +77,8 @@ pub(crate) trait Machine: Send + 'static {
 pub(crate) trait JobRunner: Send + Sync {
     /// Starts a thread that executes the jobs and wakes the driver, unless such a thread is already running.
     fn spawn_worker(self: Arc<Self>);
-    /// Executes the next job on the caller's thread. If another thread is executing a job, waits for that job if `wait` is set, and
-    /// otherwise does nothing. Returns whether this call has executed a job.
+    /// Executes the next job on the caller's thread. If another thread is executing a job, `wait` decides whether this call waits for that
+    /// job or returns at once. Returns whether this call has executed a job.
     fn run_one_job(&self, wait: bool) -> bool;
 }
 

@@ -153,12 +153,13 @@ pub enum Event<'a> {
     /// same reason twice in a row.
     NoNotifications(&'a NoNotifications),
     /// A setting of the server can cause the loss of locks. For example, the server evicts locks when its memory is full, or loses them
-    /// when it restarts. The client reports a setting again only after a change.
+    /// when it restarts. The client reports a setting again only after the setting has changed.
     ///
     /// The client cannot report this event if its user on the server has no permission to read the settings. With
     /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server that can evict locks.
     Risk(&'a Risk),
-    /// The clock of the store has jumped, by more than the margin of a lock that is held. The client then renews all its locks immediately.
+    /// The clock of the store has jumped, by more than the [safety margin](crate::LockOptions::margin) of a held lock. The client then
+    /// renews all its locks immediately.
     ///
     /// Only stores that use the clock of this machine, such as a file, report this event.
     ClockStepped(&'a ClockStep),

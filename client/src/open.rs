@@ -15,8 +15,8 @@ use crate::shared_state::handle::{Handle, StoreForReplicatedLocks};
 
 /// Creates the handle and the driver of a client.
 ///
-/// `shared_for_replicated_locks` is the state for the locks that replicas must confirm. While the server waits for replicas, it processes no other
-/// commands of the same connection. So these locks need a separate connection.
+/// `shared_for_replicated_locks` is the state for the locks that replicas must confirm. While the server waits for replicas, it processes
+/// no other commands of the same connection. So locks with replicas need a separate connection.
 pub(crate) fn open<M: Machine, B: Runtime>(
     config: &Config,
     shared: Arc<Shared<M, B>>,

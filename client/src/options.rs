@@ -106,8 +106,8 @@ impl LockOptions {
         self
     }
 
-    /// Sets the safety margin: for the client, the lease ends this much earlier than for the server. Default: a tenth of the lease, at
-    /// least 2 ms.
+    /// Sets the safety margin. The client subtracts the margin from the lease, and so stops relying on the lock before it expires on the
+    /// server. Default: a tenth of the lease, at least 2 ms.
     ///
     /// The margin is needed because the clocks of client and server can run at different speeds.
     pub const fn margin(mut self, margin: Duration) -> LockOptions {
@@ -139,7 +139,7 @@ impl LockOptions {
         self
     }
 
-    /// Sets the maximum hold time. The client stops renewing the lock so early that its lease ends within this time. Default: no maximum.
+    /// Sets the maximum hold time. The client stops renewing early enough for the last lease to end within `max_hold`. Default: no maximum.
     ///
     /// The maximum hold time must be at least one lease. If you set no lease, and the maximum hold time is shorter than 30 s, the client
     /// uses the maximum hold time as the lease.
@@ -153,16 +153,16 @@ impl LockOptions {
         self
     }
 
-    /// Sets the minimum hold time, at most 30 days. If the lock is released or dropped earlier, no other request gets it until this time
+    /// Sets the minimum hold time, at most 30 days. If the lock is released or dropped earlier, no other request gets it until `min_hold`
     /// has passed since the grant.
     ///
     /// Use this for a periodic task that many machines try to start, but that should run only once per period, even if the task ends
     /// quickly. After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early)
     /// is `true`. Waiters get the lock when the minimum hold time has passed.
     ///
-    /// The minimum also applies to a lock that was lost because no renewal was confirmed, if its key still exists when the
-    /// [`Lock`](crate::Lock) is dropped. If the process dies or calls [`Lock::abandon`](crate::Lock::abandon), the minimum does not apply,
-    /// and the lock becomes free when its lease expires.
+    /// A lock can be lost because no renewal was confirmed. The minimum then still applies if the key exists when the [`Lock`](crate::Lock)
+    /// is dropped. If the process dies or calls [`Lock::abandon`](crate::Lock::abandon), the minimum does not apply, and the lock becomes
+    /// free when its lease expires.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -207,8 +207,9 @@ impl LockOptions {
 
     /// Requests a fencing token above `floor`. Pass the highest fencing token that your storage system has seen.
     ///
-    /// With this option, each new fencing token is higher than all earlier ones, even if the lock server loses its data. If `floor` is more
-    /// than a day ahead of the server's clock, the request fails with [`Error::Misconfigured`](crate::Error::Misconfigured).
+    /// With this option, each new fencing token is higher than all earlier ones, even if the lock server loses its data. A fencing token is
+    /// also a Unix time in microseconds. If `floor` is more than a day ahead of the server's clock, the request fails with
+    /// [`Error::Misconfigured`](crate::Error::Misconfigured).
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -248,8 +249,8 @@ impl LockOptions {
     /// Sets how long a waiting process keeps its place in the queue without a heartbeat, and enables [`fair`](LockOptions::fair). Default:
     /// 5 s.
     ///
-    /// A waiting process sends three heartbeats in this time. A process that dies while it waits delays the other waiters by at most twice
-    /// this time.
+    /// A waiting process sends three heartbeats per waiter lease. If the process dies, it delays the other waiters by at most two waiter
+    /// leases.
     ///
     /// ```
     /// use std::time::Duration;
@@ -265,7 +266,7 @@ impl LockOptions {
         self
     }
 
-    /// Sets the maximum number of waiters, and enables [`fair`](LockOptions::fair). If `count` requests are already waiting, this request
+    /// Sets the maximum number of waiters, and enables [`fair`](LockOptions::fair). If `count` requests are already waiting, a new request
     /// fails at once with [`Error::QueueFull`](crate::Error::QueueFull).
     ///
     /// With `1`, one request holds the lock, a second request waits, and all further requests are refused.
@@ -354,7 +355,7 @@ impl LockOptions {
     /// lock to another client. `docs/operations.md` describes the limits of this guarantee.
     ///
     /// While the server waits for replicas, it processes no other commands of the same connection. So the client uses a separate connection
-    /// for these locks, and opens it for the first such request.
+    /// for locks with replicas. The first request with this option opens that connection.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;
@@ -375,8 +376,8 @@ impl LockOptions {
     /// Requires that the server and the replicas have written the grant and each renewal to disk. Use this together with
     /// [`replicas`](LockOptions::replicas).
     ///
-    /// The client sends the command `WAITAOF`, which needs Redis 7.2 or Valkey, with an append-only file on each server. Set `within` to
-    /// more than a second, because a replica reports only once a second what it has on disk.
+    /// The client sends the command `WAITAOF`, which needs Redis 7.2 or Valkey, with an append-only file on each server. In `replicas`, set
+    /// `within` to more than a second, because a replica reports only once a second what it has on disk.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;

@@ -120,7 +120,8 @@ enum Transport<S> {
 }
 
 impl<B: Runtime, S: Stream> Redis<B, S> {
-    /// Reads until no more data is available, or until the maximum number of reads is reached. If there is a `cx`, later data wakes its task.
+    /// Reads until no more data is available, or until the maximum number of reads is reached. If `cx` is given, its task is woken when
+    /// more data arrives.
     fn read(&mut self, mut cx: Option<&mut Context<'_>>) -> Received {
         let mut received = Received::default();
         for _ in 0..MAX_READS_PER_ROUND {
@@ -148,8 +149,8 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
         received
     }
 
-    /// Processes the result of a read. Returns the current time, and whether the connection is still open. The clock is read after the
-    /// data, so that a late reply cannot extend a lease that has already expired.
+    /// Processes the result of a read. Returns the current time, and whether the connection is still open. This method checks the clock
+    /// after the data has arrived, so that a late reply cannot extend a lease that has already expired.
     #[inline(always)]
     fn handle_read(&mut self, read: io::Result<usize>) -> (Tick, bool) {
         let now = self.runtime.now();

@@ -61,8 +61,8 @@ impl Request {
     /// If the work returns a `Result`, `run` returns a result inside a result: `run(..).await??`.
     ///
     /// If an `async move` block uses only one field of a variable, the block captures only that field. The other fields are dropped after
-    /// the lock is released. If dropping the variable ends the work, for example by rolling back a transaction, use the whole variable in
-    /// the block.
+    /// the lock is released. Some variables must be dropped while the lock is held, such as a transaction that rolls back when dropped.
+    /// Move such a variable into the block as a whole.
     ///
     /// `Ok` means that the lock was held until the work had finished. `run` then waits up to 1 s for the server to confirm the release.
     ///
@@ -110,7 +110,7 @@ impl Lock {
             if let Poll::Ready(lost) = Pin::new(&mut lost).poll(cx) {
                 return Poll::Ready(Err(lost));
             }
-            // Check the clock too: after a pause of the process, this future can run before the driver, which reports the loss.
+            // Check the clock too: after a pause of the process, this future can run before the driver has reported the loss.
             match self.loss() {
                 Some(lost) => Poll::Ready(Err(lost)),
                 None => work.as_mut().poll(cx).map(Ok),

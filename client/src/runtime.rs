@@ -51,8 +51,8 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Opens a connection. Each call must resolve the host name again, because its address can change.
     ///
-    /// Dropping the future must cancel the attempt to connect. The future is polled while the mutex of the client is locked, so it must not
-    /// use the client.
+    /// Dropping the future must cancel the attempt to connect. The future is polled while the mutex of the client is locked, so the future
+    /// must not use the client.
     fn dial(
         &self,
         endpoint: &Endpoint,
@@ -67,8 +67,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns the current time, which the client records as the time at which a command is sent.
     ///
     /// This method can be faster than [`now`](Runtime::now), because it is allowed to ignore a suspension that has just ended. The returned
-    /// time is then too early. This is safe, because the lease then only expires earlier for the client than on the server. Default:
-    /// [`now`](Runtime::now).
+    /// time is then too early. This is safe, because the only effect is that the lease expires earlier for the client than on the server.
+    /// Default: [`now`](Runtime::now).
     fn now_for_sending(&self) -> Tick {
         self.now()
     }
@@ -119,8 +119,8 @@ pub trait Stream: Send + 'static {
     /// Reads bytes that have arrived, or registers the current task to be woken. Returns 0 at the end of the stream.
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// Returns `true` if every task can call [`poll_read`](Stream::poll_read), and if new data wakes the task that has called it most
-    /// recently. If `true`, a task reads the reply to its own request, as long as no other request is in flight. Default: `false`.
+    /// Returns `true` if every task can call [`poll_read`](Stream::poll_read), and if new data wakes the task that has called `poll_read`
+    /// most recently. If `true`, a task reads the reply to its own request, as long as no other request is in flight. Default: `false`.
     fn wakes_last_reader(&self) -> bool {
         false
     }

@@ -1,8 +1,8 @@
 //! The shared state of one client: its state machine and its locks. Callers and the driver use this state.
 //!
 //! A caller's task, a dropped guard and the driver all work in the same way. Each of them locks the state, makes a change, and immediately
-//! sends as much as the socket accepts. There is one exception: if other commands are in flight, the driver sends the command of a caller
-//! that waits for the reply. Wakers and observers are called after the state is unlocked.
+//! sends as much as the socket accepts. There is one exception: while other commands are in flight, a caller that waits for its reply
+//! leaves the sending to the driver. Wakers and observers are called after the state is unlocked.
 
 pub(crate) mod driver;
 pub(crate) mod handle;
@@ -79,13 +79,14 @@ fn fill_random<B: Runtime>(runtime: &B, bytes: &mut [u8]) -> Result<(), Error> {
     })
 }
 
-/// The maximum number of jobs that a caller's thread executes, and the time after which it starts no further job. Without these limits,
-/// jobs of other callers could keep the thread busy after its own reply has arrived.
+/// The maximum number of jobs that a caller's thread executes in a row. Without a limit, jobs of other callers could keep the thread busy
+/// after its own reply has arrived.
 const CALLER_MAX_JOBS: u32 = 8;
+/// How long a caller's thread can execute jobs in a row. After this time, the thread starts no further job.
 const CALLER_MAX_TIME: Duration = Duration::from_millis(100);
 
-/// How long a task can wait on the connection for its own reply before the driver reads again. This is shorter than the time until the
-/// driver's first work for a new lock, which is to read its key after 100 ms.
+/// How long a task can wait on the connection for its own reply before the driver reads again. The limit is below 100 ms, because the
+/// driver reads the key of a new lock after 100 ms.
 const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
 
 /// The maximum number of callers whose requests the driver sends in one write. With larger batches, the server would be idle while the
@@ -117,20 +118,20 @@ struct ClientState<M> {
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
     requests_left_to_driver: usize,
-    /// Secrets for further requests in the same write. They are discarded before the write, so that a snapshot of a virtual machine
-    /// contains unused secrets only if it also contains unsent requests.
+    /// Random secrets for the tokens of further requests in the same write. Unused secrets are discarded before the write, because clones
+    /// of a virtual machine would share them. So a snapshot contains unused secrets only if it also contains unsent requests.
     spare_secrets: Vec<[u8; 16]>,
     /// Whether new data from the server wakes the driver. `false` after a task has read a reply itself.
     driver_reads: bool,
-    /// A task of a caller can read the reply to its own request, instead of the driver. This is the waker of that task.
+    /// The waker of the caller's task that is reading its own reply in place of the driver.
     reading_caller_waker: Option<Waker>,
     /// The time at which the last request was sent. `None` if the driver has run since then.
     last_request_at: Option<Tick>,
     reader_selector: ReaderSelector,
     /// The time to which the driver's timer is set.
     timer_due: Tick,
-    /// The earliest deadline for which a caller has woken the driver. The driver sets its timer to this deadline even if the lock that
-    /// needed it has already been released. Otherwise, each of many short locks would wake the driver again.
+    /// The earliest deadline for which a caller has woken the driver. The driver sets its timer to this deadline even if the caller's lock
+    /// has already been released. Otherwise, each of many short locks would wake the driver again.
     wake_by: Tick,
     /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
     connect_result: Option<Result<(), Error>>,
@@ -189,8 +190,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         // Read the time before `change` creates commands, because leases are counted from this time.
         let now = self.runtime.now_for_sending();
         let result = change(&mut state, now, &mut wakers);
-        // If the request failed at once, do not leave it to the driver. The failure must be reported before another lease gets the index of
-        // this request in the lease table.
+        // If the request failed at once, report the failure now and do not wait for the driver. Otherwise, a new lease could reuse the
+        // failed request's index in the lease table before the failure is reported.
         let is_left_to_driver = driver_may_send
             && state.requests_left_to_driver + 1 < MAX_REQUESTS_PER_WRITE
             && state.has_commands_in_flight()
@@ -250,8 +251,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     }
 
     /// Lets a task read the reply to its own request, so that the driver need not run. The task reads only if no other request depends on
-    /// the connection. It reads only for a short time, because nobody would read the replies if the task stopped polling its future.
-    /// Returns `true` if the reply is still missing and the task continues to read. New data then wakes the task.
+    /// the connection. After a short time, the driver takes over, in case the task has stopped polling its future. Returns `true` if the
+    /// reply is still missing and the task continues to read. New data then wakes the task.
     fn reads_own_reply(&self, cx: &mut Context<'_>) -> bool {
         let mut wakers = Vec::new();
         let mut state = self.lock();
@@ -277,7 +278,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
             return false;
         };
         state.driver_reads = false;
-        // From this time on, the driver reads again, even if the task is still waiting.
+        // At `driver_reads_at`, the driver reads again, even if the task is still waiting.
         let driver_reads_at = last_request_at + CALLER_MAX_READ_TIME;
         if driver_reads_at < state.timer_due {
             state.wake_by = state.wake_by.min(driver_reads_at);
@@ -634,8 +635,8 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
     }
 
     fn acquire_permit(&self) -> Option<ReadPermit> {
-        // Do not wait for a locked mutex. In a forked process, it could stay locked forever. In the original process, another thread is
-        // using the client, so this caller would not get a permit.
+        // Do not wait for a locked mutex. In a forked process, the mutex could stay locked forever. In the original process, a locked mutex
+        // means that another thread is using the client, so this caller would not get a permit.
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

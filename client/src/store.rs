@@ -19,7 +19,7 @@ use crate::options::LockOptions;
 use crate::token::OwnerToken;
 use crate::watchers;
 
-/// The access of one client to a store, with all locks of this client.
+/// One client's interface to a store. It manages all locks of the client.
 ///
 /// Every method returns at once, can be called from any thread, and needs no runtime.
 pub trait Store: Send + Sync + 'static {

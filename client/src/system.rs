@@ -62,7 +62,7 @@ impl Clock {
         Clock::with_clocks(Instant::now(), suspended)
     }
 
-    /// Converts a time of this clock to an [`Instant`], assuming that the machine is not suspended until then.
+    /// Converts a time of this clock to an [`Instant`], assuming that the machine is not suspended before `tick`.
     pub fn instant(&self, tick: Tick) -> Instant {
         // If the time is too far away for an `Instant`, use a month from now.
         let month = Duration::from_secs(30 * 24 * 3600);
@@ -124,8 +124,8 @@ impl<R: RunningClock> Clock<R> {
         Tick::from_micros(now.max(latest))
     }
 
-    /// Returns the time that the runtime's clock will show at `tick`, assuming that the machine is not suspended until then. A timer that
-    /// is set to this time can fire too early, but never too late.
+    /// Returns the time that the runtime's clock will show at `tick`, assuming that the machine is not suspended before `tick`. A timer
+    /// that is set to the result can fire too early, but never too late.
     pub fn running_time_at(&self, tick: Tick) -> Duration {
         let suspension = self.detected_suspension.load(Ordering::Relaxed);
         Duration::from_micros(tick.as_micros().saturating_sub(suspension))
@@ -157,7 +157,7 @@ pub fn entropy(bytes: &mut [u8]) -> io::Result<()> {
 /// [`Stream::abort`](crate::runtime::Stream::abort).
 pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
     let socket = socket.into();
-    // If this fails, the connection is closed gracefully. At worst, a late command then writes a key that stays until its TTL ends.
+    // If `set_linger` fails, the connection is closed gracefully. At worst, a late command then writes a key that stays until its TTL ends.
     let _ = socket.set_linger(Some(Duration::ZERO));
     // Reset the connection now. Otherwise it would stay open as long as another thread waits on the socket, or a forked process has the
     // socket open.
@@ -186,8 +186,8 @@ fn micros(span: Duration) -> u64 {
         .saturating_add(u64::from(span.subsec_micros()))
 }
 
-/// Returns a function that measures the time that the monotonic clock has not counted since this call: suspensions, and corrections of its
-/// rate.
+/// Returns a function that measures how much time the monotonic clock has missed since the function was created. The clock misses time
+/// while the machine is suspended, or while the system slows the clock down.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     let start = read_clocks();
@@ -195,7 +195,8 @@ pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
 }
 
 /// Returns a function that always returns zero, because this system has no second clock to compare with. On Windows, the monotonic clock of
-/// the standard library already counts suspensions. On Apple systems, it does not, so a suspension is not detected there.
+/// the standard library already counts suspensions. On Apple systems, the monotonic clock stops during a suspension, so the suspension is
+/// not detected.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     || Duration::ZERO

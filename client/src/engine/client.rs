@@ -64,8 +64,8 @@ pub(super) struct EngineClient<E: Engine> {
     machine_events: VecDeque<MachineEvent>,
     /// How often to call [`Engine::changes`], and what that method returns.
     polling_settings: PollingSettings,
-    /// The waiting requests that found their lock taken after the last change by another client. After the next change, each of them makes
-    /// another attempt. Empty if the store reports which keys have changed.
+    /// The waiters that were refused since another client last changed the store. After the next change, each of them makes another
+    /// attempt. Empty if the store reports which keys have changed.
     refused_waiters: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
     last_checked_at: Option<Tick>,
@@ -299,7 +299,7 @@ impl<E: Engine> EngineClient<E> {
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
         match error.fault {
             // The store is still open, so there is no need to open it again. But tell the lease table that the store does not work at the
-            // moment: if a lease ends before the store works again, its lock needs no release.
+            // moment. The table then skips the release of any lock whose lease ends before the store works again.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
             _ => self.reopen(now, error, EngineState::Open),

@@ -1,4 +1,4 @@
-//! The trait [`Engine`], which every store of this kind implements, and its types.
+//! The trait [`Engine`], which every store with a blocking interface implements, and its types.
 
 use std::fmt;
 use std::sync::Arc;
@@ -78,8 +78,8 @@ pub trait Engine: Send + 'static {
     }
 
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
-    /// that nothing has changed. If [`PollingSettings::reports_all_keys`] is `false`, the result must contain only the keys whose
-    /// tokens were removed by force, and can omit all others. Default: always `None`.
+    /// that nothing has changed. If [`PollingSettings::reports_all_keys`] is `false`, the result can omit keys, except those whose tokens
+    /// were removed by force. Default: always `None`.
     ///
     /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
     /// [`polling_settings`](Engine::polling_settings) sets the time between two calls.
@@ -103,7 +103,7 @@ pub trait Engine: Send + 'static {
     }
 
     /// Gives the store its [`ChangeNotifier`], with which it can report changes at once. The client calls this once, before it opens the
-    /// store. Default: the store does not use it.
+    /// store. Default: the store ignores the notifier.
     fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {
         drop(change_notifier);
     }
@@ -123,12 +123,12 @@ pub struct PollingSettings {
     /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
     /// attempt after each change. Default: `false`.
     pub reports_all_keys: bool,
-    /// The delay between two calls while locks are held and no request waits. If `interval_while_waiting` is longer, it applies instead. If
-    /// the store does not use its [`ChangeNotifier`], a holder learns within this time that its lock was released by force. Default: 500
-    /// ms.
+    /// The delay between two calls while locks are held and no request waits. If `interval_while_waiting` is longer, the client uses that
+    /// interval instead. If the store does not use its [`ChangeNotifier`], a holder notices a forced release only at the next call.
+    /// Default: 500 ms.
     pub interval_while_held: Duration,
-    /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Set this to `true` as long as the store
-    /// itself must release locks whose leases end. Default: `false`.
+    /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Set this to `true` while the store needs
+    /// these calls to release expired locks. Default: `false`.
     pub checks_while_idle: bool,
 }
 
@@ -148,7 +148,7 @@ impl Default for PollingSettings {
 pub struct ChangeNotifier(Arc<dyn Fn() + Send + Sync>);
 
 impl ChangeNotifier {
-    /// Creates a value that calls `notify`, for tests of a store.
+    /// Creates a notifier that calls `notify`, for tests of a store.
     pub fn new(notify: impl Fn() + Send + Sync + 'static) -> ChangeNotifier {
         ChangeNotifier(Arc::new(notify))
     }
@@ -159,7 +159,7 @@ impl ChangeNotifier {
         (self.0)();
     }
 
-    /// Returns whether both values belong to the same store.
+    /// Returns whether both notifiers belong to the same store.
     pub(super) fn is_same(&self, other: &ChangeNotifier) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

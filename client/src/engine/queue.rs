@@ -1,5 +1,5 @@
-//! The job queue of an engine. A worker thread executes the jobs. If a caller blocks its own thread until the reply arrives, this thread
-//! can also execute jobs.
+//! The job queue of an engine. A worker thread executes the jobs. A caller's thread that blocks until its reply arrives can also execute
+//! jobs.
 //!
 //! Only one thread at a time uses the engine, and it takes the jobs in order. So the commands of a lease are executed in order.
 
@@ -177,8 +177,8 @@ impl<E: Engine> JobQueue<E> {
         }
     }
 
-    /// Executes the next job, or several commands in one batch. If another thread is using the engine, this method waits for that thread if
-    /// `wait` is `true`, and otherwise returns `None` at once.
+    /// Executes the next job, or several commands in one batch. If another thread is using the engine, `wait` decides whether this method
+    /// waits for the engine or returns `None` at once.
     ///
     /// Returns the waker of the driver, or `None` if no job was executed.
     fn run_next_job(&self, wait: bool) -> Option<Option<Waker>> {
@@ -216,8 +216,8 @@ impl<E: Engine> JobQueue<E> {
         Some(state.driver_waker.clone())
     }
 
-    /// Moves the next commands from the queue to `commands`, up to `max_commands` in total. Stops before a command with a shorter time
-    /// limit, and before any other kind of job.
+    /// Moves the next commands from the queue to `commands`, up to `max_commands` in total. Stops before a command whose time limit is
+    /// shorter than `limit`, and before any other kind of job.
     fn add_following_commands(
         &self,
         commands: &mut Vec<OpCommand>,
@@ -289,8 +289,8 @@ impl<E> Drop for JobQueue<E> {
     }
 }
 
-/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, this queues a [`Job::CheckChanges`] and wakes the driver,
-/// which makes sure that the job is executed.
+/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckChanges`] and wakes the
+/// driver. The driver makes sure that the job is executed.
 fn create_change_notifier<E: Engine>(
     state: &Arc<Mutex<QueueState<E>>>,
     was_notified: &Arc<AtomicBool>,
@@ -313,7 +313,7 @@ fn catch_panic<T>(call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, Sto
         .unwrap_or_else(|_| Err(unanswered_error("it has panicked")))
 }
 
-/// Creates the error for a job without a reply, which the engine has perhaps executed.
+/// Creates the error for a job without a reply. The engine may have executed the job.
 fn unanswered_error(what: &str) -> StoreError {
     let text = format!("{what}, which is a bug of the store");
     StoreError {

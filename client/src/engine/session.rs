@@ -15,8 +15,8 @@ pub trait Session: Send + 'static {
     /// Identifies a lock on the server.
     type Name: Clone + Eq + Hash + Send;
 
-    /// The time between two checks whether the session still exists. The engine makes these checks while the session has locks. Default:
-    /// 500 ms. If the session cannot use its [`ChangeNotifier`] to report its end, set a shorter time.
+    /// How often the engine checks that the session still exists, while the session has locks. Default: 500 ms. If the session cannot use
+    /// its [`ChangeNotifier`] to report its end, set a shorter time.
     const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
     /// Opens a session. The engine calls this only when no session is open.
@@ -62,8 +62,8 @@ pub trait Session: Send + 'static {
     /// Returns an error if the server does not report the facts.
     fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// Gives the session its [`ChangeNotifier`]. The session should use it when the server closes the connection. Default: the session does
-    /// not use it.
+    /// Gives the session its [`ChangeNotifier`]. The session should call the notifier when the server closes the connection. Default: the
+    /// session ignores the notifier.
     fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {
         drop(change_notifier);
     }

@@ -51,8 +51,8 @@ struct LockedName {
     key: Bytes,
     token: Bytes,
     lease: Duration,
-    /// The end of the lease, after which the engine unlocks the name. Until the server has confirmed the lock, this is the time of the
-    /// request.
+    /// The end of the lease, after which the engine unlocks the name. Until the server has confirmed the lock, the field contains the time
+    /// of the request.
     held_until: Tick,
 }
 
@@ -224,8 +224,8 @@ impl<S: Session> SessionLocks<S> {
         granted.into_iter().map(reply).map(Ok).collect()
     }
 
-    /// Locks the names that are free. If the session had no locks and has ended, no lock was lost. So this method then opens a new session
-    /// and tries again.
+    /// Locks the names that are free. If the session has ended while it had no locks, opens a new session and tries again. This is safe,
+    /// because no lock was lost.
     fn lock(
         &mut self,
         names: &[S::Name],
@@ -325,7 +325,7 @@ impl<S: Session> SessionLocks<S> {
     /// Decides whether to keep the session after an error, and returns the error for the client.
     ///
     /// The session is kept only if it still exists and has a lock that is held. Otherwise the session is closed, and the server unlocks all
-    /// its names. This also unlocks names that the server has perhaps locked without a reply.
+    /// its names. These include any name that the server has locked without its reply reaching the client.
     fn handle_error(&mut self, error: StoreError) -> StoreError {
         let now = self.session.now();
         let is_in_use = self.locked.values().any(|locked| locked.held_until > now);
@@ -370,9 +370,9 @@ impl<S: Session> SessionLocks<S> {
         })
     }
 
-    /// Makes the server end the session when it has been idle for as long as the longest lease of its locks. The server measures this time
-    /// from the arrival of the last statement. A statement arrives later than it was sent, so no lease ends too early. If the client
-    /// freezes, its locks become free soon after their leases have ended.
+    /// Sets the idle limit of the session to the longest lease of its locks. The server ends a session that is idle for longer. The server
+    /// measures the idle time from the arrival of the last statement. A statement arrives later than it was sent, so no lease ends too
+    /// early. If the client freezes, its locks become free soon after their leases have ended.
     fn set_idle_limit(&mut self) {
         let longest_lease = self.locked.values().map(|locked| locked.lease).max();
         self.session.set_idle_limit(longest_lease);
@@ -591,7 +591,7 @@ fn new_token(command: &Command<'_>) -> Bytes {
     }
 }
 
-/// Creates a token that only shows who holds a lock: its label describes another session. No client has this token.
+/// Creates a token that is only used to show who holds a lock. `label` describes the holder's session. No client owns this token.
 fn display_token(label: &str) -> Vec<u8> {
     let label = escape(label.as_bytes(), usize::MAX);
     Token::new(&label, 0, &[0; 16], 0).as_bytes().to_vec()

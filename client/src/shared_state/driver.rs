@@ -23,9 +23,9 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of rounds in one poll of the driver. After these rounds, other tasks can run.
 const MAX_ROUNDS: usize = 32;
 
-/// When a client ends, it waits for the replies to its releases. `MAX_REPLY_WAIT` limits the wait for the next reply, and `MAX_TOTAL_WAIT`
-/// limits the whole wait.
+/// How long a client that is ending waits for the next reply to its releases.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
+/// How long a client that is ending waits in total for the replies to its releases.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
 /// The first pause and the longest pause between two checks for replies to releases. The pause doubles after each check.
 const CHECK_PAUSES: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
@@ -38,7 +38,7 @@ const CHECK_PAUSES: [Duration; 2] = [Duration::from_micros(50), Duration::from_m
 ///
 /// If the driver is dropped earlier, for example because its runtime ends, the client is closed. Requests then fail, and held locks are
 /// reported as lost. The drop blocks until the server has confirmed the releases in progress. The drop gives up after 1 s without a reply,
-/// and after 5 s in any case. Both times double if the client has used locks with [replicas](crate::LockOptions::replicas), because these
+/// and after 5 s in any case. Both limits double if the client has used locks with [replicas](crate::LockOptions::replicas), because these
 /// locks have a separate connection.
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
 pub struct Driver {
@@ -98,7 +98,7 @@ struct SubTask {
     task_waker: Waker,
 }
 
-/// Wakes the larger task, and records that this part of it was woken.
+/// Wakes the larger task, and records that the [`SubTask`] was woken.
 struct FlaggingWaker {
     is_woken: AtomicBool,
     task_waker: Mutex<Waker>,
@@ -108,7 +108,7 @@ impl SubTask {
     fn new(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> SubTask {
         let task_waker = Waker::noop().clone();
         let wake_flag = Arc::new(FlaggingWaker {
-            // Start with `true`, because nothing can wake this part before its first poll.
+            // Start with `true`, because nothing can wake the subtask before its first poll.
             is_woken: AtomicBool::new(true),
             task_waker: Mutex::new(task_waker.clone()),
         });
@@ -249,7 +249,7 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
             if state.machine.leases().holds_any() {
                 due = due.min(now + CLOCK_CHECK_INTERVAL);
             }
-            // If the timer is already set to an earlier time, keep it. It then fires too early, but this only causes one additional check,
+            // If the timer is already set to an earlier time, leave the timer unchanged. Firing too early costs only one additional check,
             // and most deadlines are cancelled anyway.
             if due < state.timer_due || state.timer_due <= now {
                 state.timer_due = due;
@@ -260,7 +260,7 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
             if state.timer_due == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
-            // The timer has fired, so the next deadline must set it again.
+            // The timer has fired. Mark it as not set, so that the next round sets it again.
             state.timer_due = Tick::MAX;
         }
         cx.waker().wake_by_ref();

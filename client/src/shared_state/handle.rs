@@ -62,7 +62,8 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
         })
     }
 
-    /// Returns the secret for a request. While requests are collected for one write, one system call provides several secrets.
+    /// Returns the random secret for the token of a request. While requests are collected for one write, one system call provides several
+    /// secrets.
     fn new_secret(&self, state: &mut ClientState<M>) -> Result<[u8; 16], Error> {
         if let Some(secret) = state.spare_secrets.pop() {
             return Ok(secret);

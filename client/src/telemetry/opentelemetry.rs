@@ -9,7 +9,7 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 /// Writes [metrics](crate::telemetry#metrics) to an OpenTelemetry meter.
 ///
 /// Your program must use the same version of OpenTelemetry as this crate. With another version, the meter has another type, and the program
-/// does not compile. If this observer used the global meter instead, such a program would compile, but would not export these metrics.
+/// does not compile. The error is intended: if the observer used the global meter, a version mismatch would silently lose the metrics.
 ///
 /// ```
 /// # use tenure_client as tenure;

@@ -12,9 +12,9 @@ use crate::runtime::Stream;
 
 /// An open TLS connection. Its inner stream is the stream of the runtime, which transports the encrypted data.
 ///
-/// If the inner stream does not accept all data, this stream keeps the remaining encrypted data in a buffer. The client counts this data as
-/// written. Until the buffer is empty, [`Stream::is_flushed`] returns `false`, and this stream accepts no more data. So the buffer never
-/// contains the data of more than one write, which is at most 64 KiB.
+/// If the inner stream does not accept all data, this stream keeps the remaining encrypted data in a buffer. The client counts the buffered
+/// data as written. Until the buffer is empty, [`Stream::is_flushed`] returns `false`, and this stream accepts no more data. So the buffer
+/// never contains the data of more than one write, which is at most 64 KiB.
 ///
 /// The client closes the connection without the closing message of TLS. The server does not need this message, because it ignores
 /// incomplete commands.
@@ -115,8 +115,8 @@ impl<S: Stream> TlsStream<S> {
         }
     }
 
-    /// Reads all data that is available. Afterwards, the caller waits for new data in the inner stream, so it would not notice data that is
-    /// left in a buffer of this stream. If an error occurs after some data was read, the next read returns the error.
+    /// Reads all data that is available. No data should stay in the TLS buffer, because only new data in the inner stream wakes the caller.
+    /// If an error occurs after some data was read, the next read returns the error.
     fn fill_buffer(
         &mut self,
         bytes: &mut [u8],
@@ -229,8 +229,7 @@ type MaybeContext<'a, 'b> = Option<&'a mut Context<'b>>;
 struct StreamReader<'a, 'b, S> {
     stream: &'a mut S,
     cx: MaybeContext<'a, 'b>,
-    /// Whether the inner stream had no data. The error `WouldBlock` does not prove this, because the inner stream can also return it for
-    /// another reason.
+    /// Whether the inner stream had no data. This flag is needed because the inner stream can also return `WouldBlock` for other reasons.
     pending: bool,
 }
 

@@ -21,7 +21,7 @@ impl<'a> UrlQuery<'a> {
     /// contains a list of the allowed names. For the URL of a server, it also contains a second list: the names that need TLS.
     ///
     /// The error message contains the name of an unknown parameter only if the name is a plain word and has a value. Otherwise the message
-    /// contains the position of the parameter, because its text could be a part of a password.
+    /// contains the position of the parameter, because the name could be a part of a password.
     pub(super) fn parse(text: &'a str, known: &[&str]) -> Result<UrlQuery<'a>, Error> {
         let mut query = UrlQuery(Vec::new());
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
@@ -109,7 +109,7 @@ impl<'a> UrlQuery<'a> {
     }
 }
 
-/// Parses a whole number with a unit of time. `Config::redis` checks the range.
+/// Parses a whole number with a unit of time. `Config::redis_config` checks the range.
 fn parse_duration(name: &str, value: &str) -> Result<Duration, Error> {
     let units = [("ms", 1), ("s", 1_000), ("m", 60_000)];
     let duration = units.iter().find_map(|(unit, ms)| {
