@@ -460,7 +460,7 @@ mod tests {
             else {
                 continue;
             };
-            // Check only lines with `--`, because the other lines show options without a complete command.
+            // Check only lines with the separator `--`, because the other lines show options without a complete command.
             if words[program_at..].contains(&"--") && !line.contains("--help") {
                 let parsed = parse(&words[program_at + 2..]);
                 assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());

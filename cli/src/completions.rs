@@ -24,8 +24,8 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<u8, ExitError> {
     Ok(exit::SUCCESS)
 }
 
-/// Adds completions for the command that `tenure run` starts, as if the user typed this command alone. The script from `clap_complete` does
-/// not contain these completions.
+/// Adds completions for the command that `tenure run` starts. The shell then completes this command as it would without `tenure run`. The
+/// script from `clap_complete` does not contain these completions.
 fn add_command_completions(shell: Shell, script: String) -> String {
     match shell {
         Shell::Bash => script + include_str!("completions/command.bash"),

@@ -86,7 +86,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
 /// The exit status if a check fails.
 const FAILED: u8 = 1;
 
-/// Returns the only result for a store that cannot be reached: a failed check.
+/// Returns the failed check `reach` for a store that cannot be reached.
 fn failed_connection(error: &Error) -> Check {
     if let Some((message, advice)) = message_and_advice(error) {
         return Check::fail("reach", message, advice);
@@ -102,8 +102,7 @@ fn failed_connection(error: &Error) -> Check {
     Check::fail("reach", error.to_string(), advice)
 }
 
-/// If a file or a database has caused the error, returns the message and the advice that the text of the error contains. Returns `None` for
-/// other errors.
+/// Splits the text of an error from a file or a database into the message and the advice. Returns `None` for other errors.
 fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
     let (Error::Unavailable(reason)
     | Error::Denied(reason)

@@ -89,8 +89,8 @@ impl Ending {
 
 /// Ends this process with the signal, because parent processes such as systemd distinguish a signal from an exit status.
 ///
-/// Does nothing in the first process of a container, because this process cannot end itself with a signal. Also does nothing for KILL,
-/// because the parent would assume that another process has killed `tenure`.
+/// Does nothing in the first process of a container, because a process with ID 1 cannot end itself with a signal. Also does nothing for
+/// KILL, because the parent would assume that another process has killed `tenure`.
 fn die_of_signal(signal: i32) {
     if getpid().is_init() || signal == SIGKILL {
         return;
@@ -126,7 +126,7 @@ impl From<Error> for ExitError {
         let (status, reason) = match &error {
             Error::TimedOut { .. } => (REFUSED, "refused"),
             Error::Denied(_) => (DENIED, "denied"),
-            // An invalid option or URL causes these errors. The settings of the server cause all other `Misconfigured` errors.
+            // `Config` and `Input` mean an invalid option or URL. All other reasons come from the settings of the server.
             Error::Misconfigured(Reason::Config(_) | Reason::Input(_)) => (USAGE, "usage"),
             Error::Misconfigured(_)
             | Error::Unavailable(_)

@@ -61,7 +61,7 @@ fn run_subcommand() -> Ending {
             Subcommand::Man(args) => report_result(man::man(&args)),
         },
         Err(error) => {
-            // If this text cannot be printed, a message about the problem could probably not be printed either. So ignore the result.
+            // Ignore a failure to print: there is no other way to report it.
             let _ = error.print();
             if error.kind() == ErrorKind::DisplayHelp && StoreArgs::has_store_option(&arguments) {
                 let _ = print::print(&format!(

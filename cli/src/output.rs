@@ -16,7 +16,7 @@ pub(crate) struct LineWriter {
 /// What the thread of a [`LineWriter`] has to do.
 enum WriterCommand {
     Write(String),
-    /// Sends a result after all earlier lines are written: the first error, or `Ok` if there was none.
+    /// Reports the first write error, or `Ok`, after all earlier lines are written.
     ReportResult(Sender<Result<(), io::Error>>),
 }
 

@@ -72,8 +72,8 @@ fn json_line(value: &Value) -> String {
     let mut line = String::new();
     for c in value.to_string().chars() {
         match c.is_control() {
-            // In JSON on one line, control characters occur only in strings. All of them are below U+0100, so an escape sequence with four
-            // digits is enough.
+            // In JSON on one line, control characters occur only in strings. All control characters are below U+0100, so an escape sequence
+            // with four digits is enough.
             true => drop(write!(line, "\\u{:04x}", u32::from(c))),
             false => line.push(c),
         }

@@ -51,14 +51,14 @@ enum RunEvent {
     Lost(OsString, Lost),
     /// The result of the release.
     Released(Result<Released, Error>),
-    /// The work of [`do_final_work`] is done.
+    /// The thread of [`do_final_work`] has finished.
     FinalWorkDone,
 }
 
 /// The result of [`do_final_work`].
 #[derive(Default)]
 struct FinalWorkResult {
-    /// The result of the release, if the work has released a lock.
+    /// The result of the release. `None` if there was no release, or if the release did not finish in time.
     released: Option<Result<Released, Error>>,
     /// The signal that has interrupted the work, or `None` if no signal has interrupted it.
     interrupted_by: Option<i32>,
@@ -75,13 +75,13 @@ struct RunResult {
 
 /// How long to wait until messages and events are written. A slow program that reads them must not delay `tenure` for longer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum time in which `tenure` releases its locks or withdraws its request before it exits. If this takes longer, `tenure` exits
-/// anyway, and the lock stays taken until its lease expires.
+/// How long `tenure` waits at its end until its locks are released or its request is withdrawn. After this time, `tenure` exits anyway, and
+/// the lock stays taken until its lease expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait until the client is closed, if the client has nothing to release or to withdraw.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for the final work after a signal. It is not zero, because the same signal can have ended the command, and `tenure` must
-/// then still release the lock.
+/// Replaces the timeout of [`do_final_work`] if a signal arrives. The value is not zero, because `tenure` must still release the lock if
+/// one signal reaches both the command and `tenure`.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &RunArgs) -> Ending {
@@ -179,8 +179,8 @@ fn run_once(
     }
 }
 
-/// Runs `work` on a separate thread, and waits until the work is done or the timeout ends. A signal shortens the timeout to
-/// [`RELEASE_TIMEOUT_AFTER_SIGNAL`].
+/// Runs the last step of a run, such as closing the client, on a separate thread. Waits until the work is done or the timeout ends. A
+/// signal shortens the timeout to [`RELEASE_TIMEOUT_AFTER_SIGNAL`].
 fn do_final_work(
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
@@ -208,7 +208,7 @@ fn do_final_work(
                 result.interrupted_by = None;
                 break;
             }
-            // If the store has granted the lock in the meantime, the event contains this lock. Dropping the event releases the lock.
+            // Ignore all other events. A late `RequestFinished` can contain a granted lock, and dropping the event releases the lock.
             Ok(_) => {}
             Err(_) => break,
         }
@@ -229,7 +229,7 @@ fn lock_options(args: &RunArgs) -> LockOptions {
     if let Some(count) = args.max_waiters {
         options = options.max_waiters(count);
     }
-    // `tenure lead` always passes a fencing token, which the command can use to number the periods in which it leads.
+    // `tenure lead` always passes a fencing token, so that each new leader has a higher number than the previous one.
     if args.fenced || args.is_lead {
         options = options.fenced();
     }

@@ -51,7 +51,7 @@ impl SelectedStore {
             .transpose()
     }
 
-    /// For help texts, describes the store that `tenure` uses if the option `--store` is not set. Does not open the store.
+    /// Describes the store that `tenure` uses without `--store`. Help texts show this description. Does not open the store.
     pub(crate) fn describe_in_use() -> String {
         let description =
             SelectedStore::find_configured(&StoreArgs { store: None }).map(|store| match store {
@@ -163,8 +163,8 @@ fn check_open_file_limit() -> Result<(), ExitError> {
     }
 }
 
-/// Adds the host name and the process ID to the label, and shortens a label that is too long. The default label of the client also contains
-/// the host name and the process ID.
+/// Adds the host name and the process ID to the label, and shortens a label that is too long. Like the default label, the result identifies
+/// the process.
 fn full_label(label: &str) -> String {
     // `%` and every byte that is not printable ASCII are escaped as three bytes.
     let escaped_length = |c: char| match c {

@@ -172,7 +172,7 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
     Ok(())
 }
 
-/// Returns the error if it is temporary, such as a lost connection. Fails if the error is permanent, such as missing permissions.
+/// Returns `Ok(error)` for a temporary error, such as a lost connection, and `Err` for a permanent one, such as missing permissions.
 fn check_temporary(error: Error) -> Result<Error, ExitError> {
     match error.is_retryable() {
         true => Ok(error),

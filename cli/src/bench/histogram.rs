@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::format_ms;
 
-/// Counts durations in buckets. The range between two powers of two (in nanoseconds) has eight buckets, so a percentile is at most one
-/// eighth too high.
+/// Counts durations in buckets. The range between two powers of two (in nanoseconds) has eight buckets, so a reported percentile is at most
+/// 12.5 % above the exact value.
 #[derive(Clone, Debug)]
 pub(super) struct Histogram {
     buckets: Vec<u64>,
@@ -49,8 +49,7 @@ impl Histogram {
         self.count
     }
 
-    /// Returns a percentile. For a share of 0.9, nine out of ten recorded durations are not longer than the result. Returns zero if nothing
-    /// was recorded.
+    /// Returns a percentile. For example, a `share` of 0.9 gives the 90th percentile. Returns zero if nothing was recorded.
     pub(super) fn percentile(&self, share: f64) -> Duration {
         let wanted_count = (self.count as f64 * share).ceil() as u64;
         let mut seen_count = 0;

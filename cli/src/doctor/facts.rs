@@ -10,8 +10,7 @@ use crate::output::format_duration;
 
 /// If the clocks of the server and of this machine differ by more than this time, the check reports a warning.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
-/// The check reports a warning if fewer bytes than this are free on the disk. A file with locks is small, but its journal can grow for a
-/// while.
+/// The check warns if the free disk space is below this limit. A file with locks is small, but its journal can grow for a while.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
 

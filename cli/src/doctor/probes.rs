@@ -44,7 +44,7 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Measures how long the store takes to reply to `inspect`. Also measures replies that contain an error.
+    /// Measures how long the store takes to reply to `inspect`. An error reply also counts as a round trip.
     ///
     /// Returns `None` if a database refuses the request. After a refusal, the client pauses before it connects again, so the measured times
     /// would be too long.
@@ -126,8 +126,8 @@ impl<'a> Probe<'a> {
             check_optional_feature("inspect", "+getrange +pttl", || {
                 self.locks.inspect(name).map(|_| true)
             }),
-            // For each lock name with fencing tokens, the server keeps a counter for a day. This check always uses the same name, so that
-            // only one counter remains.
+            // The server keeps a fence counter for each lock name for a day. Use a fixed name here, so that repeated runs leave only one
+            // counter behind.
             check_optional_feature("fences", "+eval +evalsha +get +time +set", || {
                 let request = self.locks.lock(NAME_PREFIX).lease(LEASE).fenced();
                 release(request.wait(LEASE).acquire()?)

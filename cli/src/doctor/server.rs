@@ -20,7 +20,7 @@ pub(super) struct CheckedStore {
     is_tls: bool,
 }
 
-/// Collects what the client reports about its connection. The call that causes a report can return shortly before the report arrives.
+/// Collects what the client reports about its connection. A report can arrive shortly after a call such as `connect` has returned.
 #[derive(Default)]
 pub(super) struct ConnectionReports {
     reported: Mutex<Reported>,
@@ -56,8 +56,8 @@ impl CheckedStore {
 
     /// Runs all checks.
     pub(super) fn run_checks(&self) -> Vec<Check> {
-        // The client reports the server version only for Redis and Valkey. Do not wait for this report if the store is a file or a
-        // database, which has no endpoint.
+        // The client reports the server version only for Redis and Valkey. For a file or a database, `endpoint()` is `None`, and there is
+        // no report to wait for.
         let server = match self.config.endpoint() {
             Some(_) => self.reports.server(),
             None => ServerInfo::default(),

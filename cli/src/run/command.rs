@@ -18,7 +18,7 @@ use crate::text::readable;
 /// A change in the state of a child process.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ProcessChange {
-    /// The process has ended in this way.
+    /// The process has exited, or has died of a signal.
     Ended(Pid, Ending),
     /// This signal has stopped the process.
     Stopped(Pid, i32),
@@ -46,7 +46,7 @@ pub(super) fn spawn(
         .env_remove("TENURE_STORE_FILE");
     match lock.fence() {
         Some(fence) => command.env("TENURE_FENCE", fence.to_string()),
-        // Remove the variable, because it can contain the fencing token of another lock, under which `tenure` itself was started.
+        // Remove the variable, so that the command does not inherit the fencing token of an outer `tenure run`.
         None => command.env_remove("TENURE_FENCE"),
     };
     match lock.token() {
@@ -123,7 +123,7 @@ fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> ExitError 
             format!("{program}: {error}; a script must start with a line such as #!/bin/sh"),
         ),
         _ if error.kind() == ErrorKind::NotFound => {
-            // If the user has forgotten the lock name, the parser has used the command as the name. So the message also shows the name.
+            // Also show the lock name. If the user has left it out, the first word of the command has become the lock name.
             let name = readable(args.name.as_bytes());
             let text = format!("command `{program}` was not found (the lock is `{name}`)");
             ExitError::new(NOT_FOUND, "not-found", text)

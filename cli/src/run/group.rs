@@ -39,7 +39,7 @@ impl Group {
         let Group::Whole(group) = self else {
             return None;
         };
-        // If /proc belongs to another PID namespace, the same processes have different IDs there, so it cannot be used.
+        // If /proc belongs to another PID namespace, its process IDs do not match ours, so do not use it.
         let own_pid = fs::read_link("/proc/self").ok()?;
         if own_pid.to_str() != Some(&getpid().to_string()) {
             return None;

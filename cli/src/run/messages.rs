@@ -56,7 +56,7 @@ impl Messages {
 
     pub(super) fn flush(&self) {
         if let Some(writer) = &self.writer {
-            // If the messages cannot be written, a message about the problem could not be written either. So ignore the error.
+            // Ignore a failure to write to standard error: there is no other way to report it.
             let _ = writer.flush(FLUSH_TIMEOUT);
         }
     }

@@ -69,7 +69,7 @@ impl Refusal {
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
-        // If the store names no holder now, show the holder that it named when it refused the lock.
+        // If `find_holder` has found no holder, show the holder from the refusal.
         let inspection = reply.flatten();
         let holder_info =
             inspection.map_or_else(|| holder.into(), |inspection| HolderInfo::from(&inspection));
@@ -78,7 +78,7 @@ impl Refusal {
         let is_stale = args.stale_after.is_some_and(|limit| held_for > limit);
         let name = readable(name.as_bytes());
         let advice = match self {
-            // The lock would still be taken after the recommended wait, so do not recommend it.
+            // Do not recommend `--wait`, because the rest of the minimum hold time is longer than `RECOMMENDED_WAIT`.
             Refusal::HeldByOther(_)
                 if holder_info.released_early && holder_info.remaining > Some(RECOMMENDED_WAIT) =>
             {

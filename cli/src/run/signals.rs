@@ -26,8 +26,8 @@ pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
         .filter(|signal| !ignored.contains(signal));
     let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT]).collect();
     let mut signals = Signals::new(&handled)?;
-    // If the parent process has blocked signals, they are also blocked in `tenure`. Unblock them, because `tenure` would otherwise not
-    // notice the end of the command.
+    // `tenure` inherits blocked signals from its parent. Unblock the signals that it handles: without SIGCHLD, `tenure` would not notice
+    // the end of the command.
     let to_unblock = handled
         .into_iter()
         .filter_map(|signal| NixSignal::try_from(signal).ok());

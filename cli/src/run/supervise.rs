@@ -65,7 +65,7 @@ struct RunningCommand<'a> {
     was_asked_to_end: bool,
     /// Why the store cannot be reached, or why a renewal failed. `None` while the store works.
     store_problem: Option<String>,
-    /// Whether `tenure` has stopped the command and has not resumed the command yet.
+    /// Whether `tenure` has suspended the command with STOP and has not resumed it yet.
     is_suspended: bool,
     /// When to send KILL. If this is set, `tenure` also waits until the other processes of the group have ended.
     kill_at: Option<Instant>,
@@ -77,11 +77,11 @@ struct RunningCommand<'a> {
 const GROUP_POLL_PAUSE: Duration = Duration::from_millis(5);
 /// The maximum time from TERM to KILL if the system does not show whether the processes have ended.
 const GRACE_WITHOUT_PROC: Duration = Duration::from_secs(1);
-/// After KILL, how long to wait until the processes have ended. A process that hangs in the kernel can exist for longer, but its program
-/// does not continue.
+/// After KILL, how long to wait until the processes have ended. A process that hangs in the kernel can exist for longer, but it runs no
+/// more code of its own.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// If a lock is lost, `tenure` sends KILL at the latest when only this much of the stop window is left. If the window is shorter than 4 s,
-/// `tenure` reserves a quarter of the window instead. On a busy machine, processes need this time to end.
+/// The time that killed processes get to end on a busy machine. After a lock is lost, `tenure` sends KILL at least 1 s before the stop
+/// window ends. If the window is shorter than 4 s, `tenure` reserves a quarter of the window instead.
 const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
 
 impl Supervisor<'_> {
@@ -129,7 +129,7 @@ impl Supervisor<'_> {
         ) {
             terminal.hand_over(group);
         }
-        // If a signal has arrived before the start of the command, it ends `tenure`. Later signals are forwarded to the command.
+        // If a signal has already arrived, end `tenure` and do not start the command. Later signals are forwarded to the command.
         for event in self.inbox.try_iter() {
             match event {
                 RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP) => {}
@@ -360,7 +360,7 @@ impl RunningCommand<'_> {
                     let ending = self.ending_for_tenure(ending);
                     self.command_ending = Some(ending);
                     // If the command has died of a signal from `tenure` or from a key such as Ctrl-C, the other processes of the group must
-                    // end as well. Those that ignored the signal are still running.
+                    // end as well. Some of them may have ignored the signal.
                     let ended_on_request = match ending {
                         Ending::Signal(signal) => self.sent_signals.contains(&signal),
                         Ending::KeyboardSignal(_) => true,
@@ -451,8 +451,7 @@ impl RunningCommand<'_> {
             self.kill_at = Some(Instant::now());
             return self.kill_if_due();
         }
-        // With --foreground, `tenure` and the command are in the same group, so the command has already received an INT or QUIT that comes
-        // from the terminal.
+        // With --foreground, `tenure` and the command are in the same group. So the terminal has already sent its INT or QUIT to both.
         let already_received = self.supervisor.args.foreground
             && matches!(signal, SIGINT | SIGQUIT)
             && self.terminal.as_ref().is_some_and(Terminal::is_ours);
@@ -518,7 +517,7 @@ impl RunningCommand<'_> {
             return self.send_signal(Signal::CONT);
         }
         if !can_be_resumed() {
-            // No shell can resume the command. So if the terminal has stopped the command, resume it at once.
+            // No shell can resume the command. So after TSTP, TTIN or TTOU, resume the command at once.
             if is_stopped_by_terminal {
                 self.send_signal(Signal::CONT);
             }

@@ -30,8 +30,8 @@ impl Terminal {
 
     /// Returns whether standard input and standard output are both a terminal. If they are, the command probably needs the terminal.
     ///
-    /// In a pipeline, another program such as a pager can need the terminal, so the command receives the terminal only when it first tries
-    /// to use it.
+    /// In a pipeline, another program such as a pager may need the terminal. So in a pipeline, `tenure` hands the terminal over only when
+    /// the command tries to use it.
     pub(super) fn has_terminal_input_and_output() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }

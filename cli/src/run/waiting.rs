@@ -1,4 +1,4 @@
-//! Acquires the locks. While `tenure` waits, handles signals and reports who holds the lock.
+//! Acquires the locks. During the wait, this module handles signals and reports who holds the lock.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -22,7 +22,7 @@ use crate::text::readable;
 
 /// How the wait for the locks ended.
 pub(super) enum WaitResult {
-    /// All locks were acquired: the main lock of the run, and the locks of `--also`.
+    /// All locks were acquired: the lock `NAME`, and the locks of `--also`.
     Granted(Lock, Vec<Lock>),
     /// Another client holds the lock with this name.
     Refused(OsString, Refusal),
@@ -96,8 +96,8 @@ fn acquire_one(
         .map_err(|error| start_failure(&error))?;
     // Dropping `holder_queries` stops the thread that asks the store who holds the lock.
     let mut holder_queries = None;
-    // Ask who holds the lock only if messages are shown, or if this process runs under a lock. If it waits for the same lock, the lock
-    // never becomes free.
+    // Ask who holds the lock only if messages are shown, or if this process runs under a lock. In the second case, the reply shows whether
+    // this process waits for its own lock, which would never become free.
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
     let could_wait_for_itself =
         inherited_locks::runs_under_any_lock() && args.wait_limit() != WaitLimit::NoWait;
@@ -105,8 +105,8 @@ fn acquire_one(
         (shows_messages || could_wait_for_itself).then(|| Instant::now() + MESSAGE_DELAY);
     let mut last_holder = None;
     let (mut store_problem, mut reason_not_granted) = (None, None);
-    // If the wait has a limit, an error message at its end describes a problem with the store. A wait without a limit can last forever, so
-    // report such a problem at once.
+    // A problem with the store is normally reported when the wait times out. `--wait forever` never times out, so report the problem at
+    // once.
     let reports_store_problem = shows_messages || args.wait_limit() == WaitLimit::Forever;
     let readable_name = readable(name.as_bytes());
     loop {
@@ -210,11 +210,12 @@ fn start_holder_queries(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free, but the store has not granted it, perhaps because the store refuses all writes. Request a test
-                        // lock, because the error for this request contains the reason.
+                        // The lock is free, but its name is too long for the suffix, so no test lock can be requested.
                         None if name.len() + TEST_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }
+                        // The lock is free, but the store has not granted it, perhaps because the store refuses all writes. Try to acquire
+                        // a test lock: if that fails too, the error says why.
                         None => {
                             let test_lock_name = [name.as_bytes(), TEST_LOCK_SUFFIX].concat();
                             let test_lock = locks.lock(test_lock_name).lease(TEST_LOCK_LEASE);

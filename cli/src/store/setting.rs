@@ -51,7 +51,8 @@ pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, StoreSour
     }
     let folder = match non_empty_variable("TENURE_CONFIG_DIR")? {
         None => PathBuf::from(MACHINE_SETTINGS_FOLDER),
-        // The path is probably misspelt, so report an error instead of ignoring the settings.
+        // The folder in `TENURE_CONFIG_DIR` does not exist, so its path is probably misspelt. Report an error instead of ignoring the
+        // settings.
         Some(folder) if !Path::new(&folder).is_dir() => {
             let folder = readable(folder.as_bytes());
             let text = format!(
