@@ -13,11 +13,13 @@ create table if not exists tenure_queue (
   came_us bigint not null, alive_us bigint not null, lease_us bigint not null,
   primary key (name, token)) engine=innodb;";
 
-/// Acquires the lock `a` if it is free, and selects its token.
+/// Acquires the lock `a` if it is free.
 const EARLIER_ACQUIRE: &str = "\
 update tenure_locks set token = 'old', until_us = 1 << 60
-  where name = 'lock:a' and slot = 0 and until_us <= timestampdiff(microsecond, '1970-01-01', utc_timestamp(6));
-select cast(token as char) from tenure_locks where name = 'lock:a' and slot = 0";
+  where name = 'lock:a' and slot = 0 and until_us <= timestampdiff(microsecond, '1970-01-01', utc_timestamp(6))";
+
+const EARLIER_READ: &str =
+    "select cast(token as char) from tenure_locks where name = 'lock:a' and slot = 0";
 
 const EARLIER_JOIN: &str = "insert into tenure_queue (name, token, came_us, alive_us, lease_us) values ('lock:b', 'old', 1, 1, 1)";
 
@@ -30,9 +32,11 @@ fn earlier_version_and_readers_exclude_each_other_whichever_has_created_the_tabl
             let locks = server.connect();
             let reader = || locks.lock("a").shared().try_acquire().unwrap().acquired();
             let lock = reader().unwrap();
-            assert_eq!(server.sql(EARLIER_ACQUIRE), ["*"]);
+            server.sql(EARLIER_ACQUIRE);
+            assert_eq!(server.sql(EARLIER_READ), ["*"]);
             lock.release().unwrap();
-            assert_eq!(server.sql(EARLIER_ACQUIRE), ["old"]);
+            server.sql(EARLIER_ACQUIRE);
+            assert_eq!(server.sql(EARLIER_READ), ["old"]);
             assert!(reader().is_none());
             server.sql(EARLIER_JOIN);
             assert_eq!(
