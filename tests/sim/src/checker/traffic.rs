@@ -54,6 +54,8 @@ pub(super) struct Write {
     pub(super) at: Tick,
     pub(super) token: Vec<u8>,
     pub(super) succeeded: bool,
+    /// The server has refused the write for lack of memory. If this was the second of two executions, the client cannot know of the first.
+    lacked_memory: bool,
     /// The required number of replicas has confirmed the write.
     pub(super) confirmed: bool,
 }
@@ -134,20 +136,12 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
     if last_write.get(&command.connection) != Some(&(ms, command.stamp)) {
         last_write.remove(&command.connection);
     }
-    if parsed.wrote(reply)
-        && let Some(writes) = ledger.traffic.writes.get_mut(&ms)
-    {
-        let write = writes
-            .iter_mut()
-            .rev()
-            .find(|write| write.stamp == command.stamp);
-        if let Some(write) = write {
+    let mut writes = ledger.traffic.writes.get_mut(&ms).into_iter().flatten();
+    if let Some(write) = writes.rfind(|write| write.stamp == command.stamp) {
+        write.lacked_memory = matches!(reply, ServerReply::Error(text) if text.starts_with("OOM"));
+        if parsed.wrote(reply) {
             write.succeeded = true;
-            let last_write = (ms, command.stamp);
-            ledger
-                .traffic
-                .last_write
-                .insert(command.connection, last_write);
+            last_write.insert(command.connection, (ms, command.stamp));
         }
     }
 }
@@ -344,6 +338,7 @@ fn check_write(
         at: command.at,
         token: token.to_vec(),
         succeeded: false,
+        lacked_memory: false,
         confirmed: false,
     };
     ledger.traffic.writes.entry(ms).or_default().push(write);
@@ -467,7 +462,7 @@ fn token_left_on_server(ledger: &Ledger, ms: u64, now: Tick) -> Option<(u64, Vec
         && !ledger.traffic.tokens[&write.token].cleared
         && !ledger.promoted_since(write.at)
         && !ledger.broken_since(&request.key, request.client, write.at);
-    is_on_server.then(|| (ms, write.token.clone()))
+    (is_on_server && !write.lacked_memory).then(|| (ms, write.token.clone()))
 }
 
 /// S3: a command may only compare the key with a token that the same client has sent.
