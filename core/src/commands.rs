@@ -15,8 +15,8 @@
 //! another form. Until the connection ends, [`Capabilities`] records what the server supports. So a proxy that reports the wrong kind of
 //! server costs only one additional round trip.
 //!
-//! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. A native command could
-//! be refused, and the process could end before the client sends the script instead.
+//! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. Trying `DELEX` or
+//! `DELIFEQ` first would be risky: if the server refuses the command, the process may exit before it can send the script.
 //!
 //! If a lease requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write.
 //!
@@ -69,7 +69,7 @@ pub enum CommandForm {
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
     ReadType,
-    /// `GET` of the helper key that records a forced release, and `GET key`. Checks whether the request still holds the lock.
+    /// Two `GET` commands: one for the note of a forced release, and one for the lock's key. Checks whether the lock is still held.
     ReadRemovalAndToken,
     /// `GET key`. Subscribes the holder of a lock to changes of its key.
     ReadAndSubscribe,
@@ -99,7 +99,7 @@ pub struct Capabilities {
 enum Tracking {
     #[default]
     Off,
-    /// `CLIENT TRACKING` was sent. The client does not wait for the reply, because it arrives before the replies to all later commands.
+    /// `CLIENT TRACKING` was sent, but has no reply yet. The client can already send further commands, because the server replies in order.
     Requested,
     On,
 }
@@ -286,8 +286,7 @@ impl CommandForm {
         )
     }
 
-    /// Returns what the client already knew about the key before it sent this form. The client uses this knowledge as the result if the
-    /// server does not reply.
+    /// Returns the result to use if the server does not answer this form. The result is based on the earlier replies of the same operation.
     fn known_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadRemoval(KeyLoss::Gone) if kind == OpKind::Clear => {

@@ -24,8 +24,8 @@ pub const MAX_LABEL_LENGTH: usize = 128;
 /// The default reply timeout of every operation except renewals: 5 s.
 pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The default for the longest delay between two attempts of a waiter: 10 s. The delay matters only if a notification is lost, because a
-/// waiter makes an attempt as soon as a notification arrives.
+/// By default, a waiter makes an attempt at least every 10 s. This interval matters only if a notification is lost, because each
+/// notification causes an attempt at once.
 pub const DEFAULT_MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The default waiter lease: a waiter of a fair lock keeps its place in the queue for 5 s after each attempt.
@@ -105,11 +105,11 @@ impl LeaseConfig {
         self
     }
 
-    /// Sets how long the client tries to renew the lease before it reports the lock as lost. The time is counted from the moment at which
-    /// the last confirmed renewal was sent.
+    /// Sets how long the client tries to renew the lease before it reports the lock as lost. The time starts when the last confirmed
+    /// renewal was sent.
     ///
-    /// After this report, no other client can acquire the lock before the validity ends. The time between the report and the end of the
-    /// validity is called the stop window. The work must stop within this window.
+    /// When the client gives up, the lease is still valid for a while, so no other client can acquire the lock yet. This remaining time is
+    /// called the stop window. The work must stop within this window.
     pub const fn give_up_after(mut self, after: Duration) -> LeaseConfig {
         self.give_up_after = Some(after);
         self
@@ -241,7 +241,7 @@ impl Timing {
         Duration::from_micros(self.lease)
     }
 
-    /// Returns the length of the lease for the server: in whole milliseconds, rounded up.
+    /// Returns the lease length that is sent to the server: whole milliseconds, rounded up.
     pub const fn lease_ms(&self) -> u64 {
         self.lease.div_ceil(1000)
     }
@@ -287,8 +287,8 @@ const fn none_if_never(time: u64) -> Option<Duration> {
 
 /// How many clients can hold a lock at the same time.
 ///
-/// Clients can request the same lock with different limits. The lowest limit of all holders counts, so a client with a limit of 3 is never
-/// one of 4 holders.
+/// Clients can request the same lock with different limits. The lowest limit among the holders applies. For example, while a client with a
+/// limit of 3 holds the lock, there are at most 3 holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Sharing {
     /// Only one client. The lock is exclusive.

@@ -4,8 +4,8 @@
 //! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::transmitted`].
 //! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
-//! The `now` that you pass to `transmit` becomes the sending time of the requests. So read the clock before you call `transmit`, and not
-//! after the write. If the transport accepts no byte of a request, the request gets its sending time from a later call of `transmit`.
+//! The connection records the `now` that you pass to `transmit` as the time at which the requests were sent. So read the clock before you
+//! call `transmit`. If the transport accepts no byte of a request, a later call of `transmit` records a new time for that request.
 //!
 //! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If you continued to use the connection,
 //! later replies could be assigned to the wrong requests. [`Connection::end`] reports for each unanswered request whether the server may
@@ -131,7 +131,7 @@ pub struct Response<'a, T> {
 pub struct UnansweredRequest<T> {
     /// The tag of the request.
     pub tag: T,
-    /// Whether the server may have executed the request, because its first byte was sent.
+    /// Whether the server may have executed the request. This is possible once the first byte was sent.
     pub maybe_executed: bool,
 }
 
@@ -154,8 +154,8 @@ pub struct Connection<T> {
     info: ServerInfo,
     scanner: Scanner,
     received: Buffer,
-    /// The number of bytes that remain of a string that is too long. The connection discards them, except for the last few, which it
-    /// overwrites with an encoded empty string.
+    /// How many bytes of an oversized string are still to be skipped. The connection overwrites the end of the string with
+    /// `ENCODED_EMPTY_STRING`.
     bytes_to_skip: usize,
     /// The requests without a complete reply. Requests that the connection itself has made, for example in the handshake, have no tag.
     requests: Requests<Option<T>>,
@@ -238,8 +238,7 @@ impl<T: Copy> Connection<T> {
         self.send_own_request(&words.map(Arg::from));
     }
 
-    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if the first byte of the request
-    /// was sent.
+    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
     pub fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
         self.requests
             .remove_unsent(|tag| tag.as_ref().is_some_and(&is_match))
@@ -517,7 +516,7 @@ fn unexpected_reply(
 ) -> ConnectionFault {
     match error {
         Some(_) if expects_reply => ConnectionFault::UnexpectedReply,
-        // Before a server closes a connection that it refuses, it sends an error with the reason.
+        // A server that refuses a connection sends an error with the reason, and then closes the connection.
         Some(text) if phase != ConnectionPhase::Ready && !text.starts_with(TOO_MANY_CLIENTS) => {
             ConnectionFault::Handshake(ServerError::of(text))
         }
@@ -563,8 +562,8 @@ fn long_string_len(bytes: &[u8], limit: usize) -> usize {
     }
 }
 
-/// Returns the text of an error reply. A server can repeat the arguments of a command in its error, so the text can contain the password.
-/// In this case, the result ends before the password.
+/// Returns the text of an error reply, cut off before the password. The text can contain the password, because a server can repeat the
+/// arguments of a command in its error.
 fn without_password(config: &ConnectionConfig, error: Option<&[u8]>) -> Vec<u8> {
     let text = error.unwrap_or_default();
     let password = config.password.as_deref().unwrap_or_default().as_bytes();

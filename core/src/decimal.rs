@@ -33,7 +33,7 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
 #[inline(always)]
 pub(crate) fn short_digits(number: u32) -> (u64, usize) {
     let digits = eight_digits(number);
-    // Bit 56 belongs to the last digit. It is set here, so that the number 0 has one digit and not none.
+    // Setting bit 56 keeps the last digit from counting as a leading zero. Otherwise, the number 0 would have no digits.
     let leading_zeros = (digits | 1 << 56).trailing_zeros() / 8;
     (
         (digits | ASCII_ZEROS) >> (8 * leading_zeros),
@@ -49,8 +49,8 @@ fn write_first_group(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
     len
 }
 
-/// Writes a number below 10^8 as eight digits, with leading zeros, after the first `len` digits of `out`. Returns how many digits `out`
-/// then contains.
+/// Appends a number below 10^8 to the `len` digits in `out`. The number is padded to eight digits with leading zeros. Returns the new
+/// length.
 #[inline(always)]
 fn write_next_group(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usize {
     if let Some(target) = out.get_mut(len..len + 8) {

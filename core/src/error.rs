@@ -62,7 +62,8 @@ impl ServerError {
     /// assert_eq!(ServerError::of(old), ServerError::OutOfMemory);
     /// ```
     pub fn of(text: &[u8]) -> ServerError {
-        // Before Redis 7, the error of a command in a script begins with a text about the script. The error code follows after `: -`.
+        // If a command fails inside a script, Redis before version 7 describes the script first. The command's error code follows after `:
+        // -`.
         let is_from_script = text.starts_with(b"ERR Error running script");
         let separator = is_from_script.then(|| text.windows(3).rposition(|part| part == b": -"));
         let error = separator
@@ -158,8 +159,8 @@ pub enum StoreFault {
 pub enum UnsuitableServer {
     /// When its memory is full, the server deletes keys, including the keys of locks.
     Evicts,
-    /// This user has no permission to find out whether the server deletes keys when its memory is full. Only a client with the setting
-    /// [`refuse_eviction`](crate::redis::RedisConfig::refuse_eviction) refuses such a server.
+    /// The user has no permission to read the server's eviction policy. The client refuses such a server only if
+    /// [`refuse_eviction`](crate::redis::RedisConfig::refuse_eviction) is set.
     EvictionUnknown,
     /// The server is a node of a cluster, and refuses keys that belong to other nodes. Clusters are not supported yet.
     Cluster,

@@ -11,8 +11,8 @@
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! The store can delete the counter at the time that [`kept_until_ms`] returns. By then, the clock has passed the last fence. A new fence
-//! is never lower than the current time, so it is higher than the last fence even without the counter.
+//! The store can delete the counter at the time that [`kept_until_ms`] returns. A new fence is never lower than the current time in
+//! microseconds. When the counter is deleted, the current time is already higher than the last fence, so fences keep growing.
 //!
 //! ```
 //! use tenure_core::fence::{DAY, FenceFault, new_fence};
@@ -35,7 +35,7 @@
 /// `counter` or a `floor` that is more than one day ahead of the clock.
 pub const DAY: u64 = 86_400_000_000;
 
-/// The highest fence. Doubles, which are the numbers of JSON and Lua, can represent every integer up to this one exactly.
+/// The highest fence. JSON and Lua use 64-bit floating-point numbers, which represent all integers up to this value exactly.
 pub const MAX_FENCE: u64 = (1 << 53) - 1;
 
 /// The reason why the store could not create a fence. Without a fence, the store does not grant the lock.
@@ -55,8 +55,8 @@ pub enum FenceFault {
 /// The fence is higher than `counter`, which is the last fence of this lock, and higher than `floor`. It is never lower than `now_us`.
 ///
 /// # Errors
-/// Returns [`FenceFault::FenceAboveTooHigh`] if `floor` is more than a day ahead of the clock, or not lower than [`MAX_FENCE`]. Returns
-/// [`FenceFault::CounterTooHigh`] if `counter` is too high in the same way, or if the clock itself is past [`MAX_FENCE`].
+/// Returns [`FenceFault::FenceAboveTooHigh`] if `floor` is more than a day ahead of `now_us`, or is at least [`MAX_FENCE`]. Returns
+/// [`FenceFault::CounterTooHigh`] if `counter` breaks one of these two limits, or if `now_us` exceeds [`MAX_FENCE`].
 pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, FenceFault> {
     let counter = counter.unwrap_or(0);
     let max_previous = now_us.saturating_add(DAY).min(MAX_FENCE - 1);
@@ -71,8 +71,8 @@ pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, F
 
 /// Returns the time at which the store can delete a counter with this fence: Unix time in milliseconds, by the store's clock.
 ///
-/// This time depends only on the fence, not on the current time. So when the store deletes the counter, the store's clock is past the
-/// fence, even if somebody has set the clock in the meantime.
+/// A fence is also a time in microseconds, and the result is one day after that time. So the counter stays until the store's clock shows a
+/// later time than the fence, even if somebody sets the clock back.
 pub const fn kept_until_ms(fence: u64) -> u64 {
     fence.div_ceil(1_000) + DAY / 1_000
 }

@@ -11,8 +11,8 @@ use crate::record::{Bytes, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
-/// When the store has this many records, it removes unneeded records for the first time. After that, it removes unneeded records whenever
-/// the number of records has doubled.
+/// The number of records at which the store first removes unneeded records. The store repeats the removal whenever the number of records
+/// has doubled.
 const MIN_SWEEP_LEN: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.

@@ -111,7 +111,8 @@ impl Names {
         Ok(())
     }
 
-    /// Returns the name of the lock with this key. `None` for a helper key, and for any other key that no lock can have.
+    /// Returns the name of the lock with this key. Returns `None` if the key cannot be the key of a lock, for example if it is a helper
+    /// key.
     ///
     /// ```
     /// use tenure_core::names::Names;
@@ -154,8 +155,8 @@ impl Names {
         })
     }
 
-    /// Returns a helper key of `key`. The helper key has the same prefix and the same hash slot as `key`. If names are escaped, no lock can
-    /// have the same key as a helper key.
+    /// Returns a helper key of `key`. The helper key has the same prefix and the same hash slot as `key`. If names are escaped, a helper
+    /// key never collides with the key of a lock.
     pub fn helper_key(&self, key: &[u8], suffix: &str) -> Vec<u8> {
         self.helper_parts(key, suffix).concat()
     }
@@ -198,7 +199,7 @@ pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
     pattern
 }
 
-/// Stands for the token in the note of a forced release that removed all holders of a shared lock.
+/// If a forced release removes all holders of a shared lock, its note contains this value instead of a token.
 pub const ALL_HOLDERS: &[u8] = b"*";
 
 /// Returns the label of the client that removed this token by force. Returns `None` if the note is about another token. The note has the

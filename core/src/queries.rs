@@ -167,8 +167,8 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// Creates an empty table. A query fails if it has no result after `timeout`. For a list, the timeout starts again with each page,
-    /// unless the connection was lost since the query started.
+    /// Creates an empty table. A query fails if it has no result after `timeout`. Each page of a list query restarts the timeout, but only
+    /// until the query first loses its connection.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -189,7 +189,7 @@ impl Queries {
         self.pending.is_empty()
     }
 
-    /// Returns `false` only if [`poll_step`](Queries::poll_step) would return `None`.
+    /// Returns whether [`poll_step`](Queries::poll_step) may have a query. If the result is `false`, there is certainly none.
     pub(crate) fn has_ready_queries(&self) -> bool {
         !self.ready_queries.is_empty()
     }
@@ -238,8 +238,8 @@ impl Queries {
 
     /// Drops a query whose result is no longer needed. `unsent` is `true` if none of the bytes of its current step was sent.
     ///
-    /// If the query is a removal that the store can still execute, it stays in the table until the reply arrives. The holder and the
-    /// waiters in this process are then notified.
+    /// A removal that the store may still execute stays in the table until its reply arrives. The client needs the reply to notify the
+    /// lock's holder and waiters in this process.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
         let may_be_executed = self.may_be_executed(id, unsent);
         match self.pending.get_mut(&id) {
@@ -269,17 +269,17 @@ impl Queries {
 
     // ---- inputs ----
 
-    /// Handles the token of the next key of a [`QueryStep::Read`]. It is enough to pass the first 256 bytes of the token. Pass `None` if
-    /// the value of the key is not a string, because then it is not a lock.
+    /// Handles the next key's token during a [`QueryStep::Read`]. The first 256 bytes of the token are enough. Pass `None` if the key's
+    /// value is not a string.
     pub fn handle_token(&mut self, id: QueryId, token: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.key_info = Some(LockInfo::of(token));
         }
     }
 
-    /// Handles the tokens of all holders of the next key. There are no tokens if the key is free. Call this instead of
-    /// [`handle_token`](Queries::handle_token), or after it if several clients hold the lock. The result lists the holders in the order of
-    /// their requests.
+    /// Handles the tokens of all holders of the next key. Pass no tokens if the key is free. You can call this instead of
+    /// [`handle_token`](Queries::handle_token). For a shared lock, you can also call it after `handle_token`. The result lists the holders
+    /// in the order of their requests.
     pub fn handle_tokens<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
         let mut tokens: Vec<&[u8]> = tokens.collect();
         tokens.sort_by_key(|token| Token::parse(token).and_then(|token| token.requested_at_ms));
@@ -301,7 +301,7 @@ impl Queries {
         }
     }
 
-    /// Call this last for each key, with the TTL of the key. It completes the information about this key.
+    /// Handles the TTL of the current key. This must be the last call for each key.
     pub fn handle_ttl(&mut self, now: Tick, id: QueryId, ttl: Ttl) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
@@ -432,7 +432,7 @@ impl Queries {
 
     // ---- helpers ----
 
-    /// Whether the query is a removal that was sent but has no reply, so that the store has perhaps executed it.
+    /// Whether the query is a removal that was sent but has no reply yet. The store may have executed such a removal.
     fn may_be_executed(&self, id: QueryId, unsent: bool) -> bool {
         self.pending.get(&id).is_some_and(|pending| {
             pending.is_sent && !unsent && matches!(pending.progress, Progress::Remove { .. })
@@ -450,8 +450,8 @@ impl Queries {
         if let Some(list_result) = list.take_if_complete() {
             return self.finish(id, Ok(Answer::Listed(list_result)));
         }
-        // Each step extends the deadline of a list query. After the connection was lost and the query has started again, no step extends
-        // the deadline any more, so that the query cannot run forever.
+        // Each step extends the deadline, unless a lost connection has restarted the query. The exception keeps the query from running
+        // forever.
         if list.restarts == 0 {
             self.deadlines.remove(&(pending.deadline, id));
             pending.deadline = pending.deadline.max(now + self.timeout);

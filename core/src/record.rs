@@ -18,8 +18,8 @@ use crate::store::{
 };
 use crate::time::micros;
 
-/// The shortest and the longest time, in microseconds, for which the note of a forced release is kept. The note is kept for the rest of the
-/// lease, but for at least one minute and at most 30 days.
+/// The minimum (one minute) and maximum (30 days) lifetime of a forced release's note, in microseconds. Within these limits, the note is
+/// kept until the removed lease would have ended.
 const NOTE_LIFETIME_LIMITS_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
 /// The largest number of waiters that one command adds to the holders of a shared lock.
@@ -49,7 +49,7 @@ pub struct Record {
 pub struct HolderEntry {
     /// The token of the holder.
     pub token: Bytes,
-    /// The time at which the lease ends. `u64::MAX` for a token of another program that never expires.
+    /// The time at which the lease ends. `u64::MAX` if another program wrote the token without an expiry time.
     pub until: u64,
     /// How many clients can hold the lock at the same time, as requested by this holder.
     pub sharing: Sharing,
@@ -62,7 +62,7 @@ pub struct QueueEntry {
     pub token: Bytes,
     /// The time at which the waiter joined the queue. The waiter with the earliest time gets the lock first.
     pub joined_at: u64,
-    /// The waiter loses its place in the queue at this time if it makes no other attempt before.
+    /// The time at which the waiter loses its place in the queue, unless it makes another attempt.
     pub until: u64,
     /// How long the lock stays reserved for the waiter when its turn comes.
     pub lease: Duration,
@@ -155,8 +155,8 @@ impl Record {
         self.holders.iter().filter(move |holder| holder.until > now)
     }
 
-    /// Whether the record can be deleted. The last fence is needed only until the store's clock has passed it, because a new fence is never
-    /// lower than the current time.
+    /// Whether the record can be deleted. A new fence is never lower than the current time in microseconds. So the last fence is needed
+    /// only until the current time exceeds it.
     pub fn can_be_deleted(&self, now: u64) -> bool {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
@@ -173,8 +173,8 @@ impl Record {
         Reply::Granted { fence }
     }
 
-    /// Grants the lock if there is room and no other waiter came first, or if the lock is reserved for this request. Otherwise the request
-    /// joins the queue, unless it makes only one attempt or the queue is full.
+    /// Grants the lock in two cases: the lock is reserved for the request, or the lock has room and no earlier waiter. Otherwise the
+    /// request joins the queue, unless it makes only one attempt or the queue is full.
     fn acquire_in_order(
         &mut self,
         now: u64,
@@ -349,7 +349,7 @@ impl Record {
         self.holders = vec![HolderEntry {
             token: waiter.token,
             until: now + micros(waiter.lease),
-            // Nobody can share the lock before this waiter has taken it over.
+            // The reservation is exclusive. Other clients can share the lock only after the waiter has acquired it.
             sharing: Sharing::Exclusive,
         }];
     }
@@ -402,7 +402,7 @@ impl Record {
     /// Returns the state of the lock for a request whose token was not found.
     fn state_without_own(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
-            // Other clients share the lock, but this request does not hold it any more.
+            // The request's token is not among the holders of the shared lock, so report the token as gone.
             true => KeyState {
                 force_release_note: self.note(now),
                 ..KeyState::new(KeyHolder::Nobody)
@@ -424,8 +424,8 @@ impl Record {
             }
             Some(entry) => KeyHolder::Token(Cow::Owned(entry.token.to_vec())),
         };
-        // The remaining time is reported only for an exclusive lock. A shared lock can become available before or after one of its leases
-        // ends.
+        // The remaining time is reported only for an exclusive lock. For a shared lock, one holder's lease does not show when a place
+        // becomes free.
         let exclusive_holder = entry.filter(|entry| !entry.sharing.is_shared());
         let expiring_holder = exclusive_holder.filter(|entry| entry.until < u64::MAX);
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));

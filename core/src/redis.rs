@@ -110,9 +110,9 @@ pub enum Output<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {
-    /// Not connected. The next attempt to connect starts at this time, or later if no connection is needed.
+    /// Not connected. Contains the earliest time for the next attempt to connect.
     Down(Tick),
-    /// Connecting, or in the handshake. The attempt fails at this time.
+    /// Connecting, or in the handshake. Contains the time at which the attempt times out.
     Opening(Tick),
     Up,
 }
@@ -121,7 +121,7 @@ enum ConnectionState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resubscribe {
     No,
-    /// Send the command again after the server has executed the next write of a lease.
+    /// Send `CLIENT TRACKING` again after the next successful write to a lock.
     AfterNextWrite,
     Now,
 }
@@ -141,13 +141,13 @@ pub struct RedisClient {
     state: ConnectionState,
     connection_events: VecDeque<ConnectionEvent>,
     must_disconnect: bool,
-    /// The number of failed connections since the server last executed a write of a lease.
+    /// The number of failed connections since the last successful write to a lock.
     failed_connections: u32,
     /// Why the connection has to end, and the text to report. The client first processes all received bytes, and then ends the connection.
     pending_fault: Option<(ConnectionFault, Vec<u8>)>,
     resubscribe: Resubscribe,
     partial_reply: PartialReply,
-    /// The longest time for which the server can wait for replicas before it replies to one of the pending commands.
+    /// The longest time by which waiting for replicas can delay a pending reply.
     longest_replica_wait: Duration,
     /// The last reported reason why the server sends no notifications. `None` if no reason was reported, or if a notification has arrived
     /// since then.
@@ -380,8 +380,7 @@ impl RedisClient {
                 return Output::Connect;
             }
             ConnectionState::Up => {
-                // The client encodes operations as late as possible, because until then it can easily drop an operation that is no longer
-                // needed.
+                // Encode operations as late as possible, because an operation that is not encoded yet is easy to cancel.
                 while self.wants_to_send() && self.connection.unsent_len() < MAX_UNSENT_BYTES {
                     self.encode_next_request(now);
                 }
@@ -545,7 +544,7 @@ impl RedisClient {
         }
     }
 
-    /// Removes an operation that is no longer needed from the transmit buffer, unless its first byte was sent.
+    /// Removes a cancelled operation from the transmit buffer, unless sending has already begun.
     #[cold]
     fn withdraw(&mut self, now: Tick, op: &Op) {
         let is_same = |exchange: &Exchange| exchange.op.id == op.id && exchange.op.seq == op.seq;
@@ -626,8 +625,8 @@ impl RedisClient {
         self.state = ConnectionState::Down(now + self.reconnect_delay());
     }
 
-    /// Returns a random delay before the next attempt to connect. Its upper bound doubles with every failure. The bound never exceeds a
-    /// quarter of the shortest reply timeout of the locks that are held.
+    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. While locks are held, the
+    /// delay is at most a quarter of their shortest reply timeout.
     fn reconnect_delay(&mut self) -> Duration {
         let max_delay = MAX_FIRST_RECONNECT_DELAY * (1 << self.failed_connections.min(7));
         let max_delay = max_delay

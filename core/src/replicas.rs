@@ -96,8 +96,8 @@ impl Replicas {
 }
 
 impl ReplicasFault {
-    /// Parses an error reply to `WAIT` or `WAITAOF`. Returns `None` for an error that may be temporary. For example, a server that has just
-    /// become a replica returns such an error.
+    /// Parses an error reply to `WAIT` or `WAITAOF`. Returns `None` if the error may be temporary, for example if the server has just
+    /// become a replica.
     #[cfg(feature = "alloc")]
     pub(crate) fn of(text: &[u8]) -> Option<ReplicasFault> {
         if text.starts_with(b"NOPERM") {

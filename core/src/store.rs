@@ -52,12 +52,11 @@ pub struct Command<'a> {
     pub tokens: Tokens<'a>,
     /// The TTL for the token that the store writes.
     pub ttl: Duration,
-    /// If set, the store also creates a [fence](crate::fence) above this number when it grants the lock, in the same atomic step. All
-    /// holders of a shared lock have the same fence.
+    /// If set, the grant atomically creates a [fence](crate::fence) above this number. All holders of a shared lock have the same fence.
     pub fence: Option<u64>,
     /// How many clients can hold the lock at the same time.
     pub sharing: Sharing,
-    /// The earlier attempts of the same request that got no reply. The store removes their tokens. This is empty for an exclusive lock.
+    /// The request's earlier unanswered attempts, whose tokens the store removes. Empty for an exclusive lock.
     pub unanswered_attempts: &'a [u32],
     /// What to do with the key.
     pub action: Action<'a>,
@@ -91,7 +90,8 @@ pub enum Action<'a> {
         /// The attempts whose tokens the store removes. The attempts of the held lock come first, followed by the other unanswered
         /// attempts.
         attempts: &'a [u32],
-        /// How many of the first `attempts` belong to the held lock. If the key has one of their tokens, the lock was still held.
+        /// How many entries at the start of `attempts` belong to the held lock. If the key has the token of such an attempt, the lock was
+        /// still held.
         holding_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -103,15 +103,15 @@ pub enum Action<'a> {
 pub enum AfterRelease<'a> {
     /// Deletes the key.
     Delete,
-    /// If the lock was held until now, writes [`Tokens::placeholder`] with this TTL. If the key has the token of an attempt that got no
-    /// reply, deletes the key.
+    /// If the lock is still held, replaces its token with [`Tokens::placeholder`], which expires after this duration. If the key has the
+    /// token of an unanswered attempt instead, deletes the key.
     KeepTaken(Duration),
     /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. The request that releases the lock leaves the
     /// queue.
     HandOver {
         /// The [`Waiter::lease`] of the request that releases the lock.
         waiter_lease: Duration,
-        /// The next request of the same process for this lock. It joins the queue, or keeps its place if it is already in the queue.
+        /// The next waiter in the releasing process. This waiter joins the store's queue, or keeps its place if it is already queued.
         next_request: Option<(Tokens<'a>, Waiter)>,
     },
 }
@@ -162,9 +162,9 @@ pub enum Reply<'a> {
     Refused(KeyState<'a>),
     /// The key is taken, and the request could not join the queue, because the queue is full.
     QueueFull(KeyState<'a>),
-    /// The lock is released: the key has none of the tokens in the command any more.
+    /// The lock is released: the key no longer has any of the command's tokens.
     Released {
-        /// Whether the lock was held until now: the key had the token of one of the first `holding_count` attempts of [`Action::Release`].
+        /// Whether the lock was still held when the store executed the release. See `holding_count` in [`Action::Release`].
         was_held: bool,
         /// The note of a force release: see [`KeyState::force_release_note`].
         force_release_note: Option<Cow<'a, [u8]>>,
@@ -196,8 +196,7 @@ pub struct KeyState<'a> {
     pub remaining: Option<Duration>,
     /// Whether the store sends a notification for the next change of the key.
     pub will_notify: bool,
-    /// The note of a force release, if there is one. It consists of the label of the client that released the lock, a dot, and the removed
-    /// token.
+    /// The note of a forced release, if there is one. Its form is `LABEL.TOKEN`: the label of the releasing client, and the removed token.
     pub force_release_note: Option<Cow<'a, [u8]>>,
 }
 
@@ -208,8 +207,8 @@ pub enum KeyHolder<'a> {
     Nobody,
     /// The key has this token.
     Token(Cow<'a, [u8]>),
-    /// The key has a token that the lease table already knows. `Some(attempt)` is a token of this request. `None` is another token, which
-    /// the store has reported as [`ReplyPart::KeyHolder`].
+    /// The key has a token that the lease table already knows. With `Some(attempt)`, the request itself wrote the token in that attempt.
+    /// With `None`, the token belongs to someone else, and the store has reported it as [`ReplyPart::KeyHolder`].
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SeveralRequests,

@@ -52,7 +52,7 @@ impl Tick {
         self.0.get() - 1
     }
 
-    /// Returns the time from `earlier` to this tick, or zero if `earlier` is later.
+    /// Returns `self` minus `earlier`, or zero if the result would be negative.
     pub const fn saturating_since(self, earlier: Tick) -> Duration {
         Duration::from_micros(self.0.get().saturating_sub(earlier.0.get()))
     }
@@ -83,7 +83,7 @@ impl fmt::Debug for Tick {
 
 /// Returns the whole microseconds of a duration, at most `u64::MAX`.
 pub(crate) const fn micros(span: Duration) -> u64 {
-    // This form helps the compiler: if the duration was made with `Duration::from_micros`, it can remove both conversions.
+    // For a duration from `Duration::from_micros`, this `match` lets the compiler optimize away the conversion to `Duration` and back.
     match span.as_micros() {
         micros if micros > u64::MAX as u128 => u64::MAX,
         micros => micros as u64,

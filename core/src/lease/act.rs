@@ -33,9 +33,9 @@ impl Lease {
                 ..
             } if matches!(self.state, State::Acquiring | State::Adopting) => {
                 self.confirmed_attempt = seen_attempt;
-                // The token of `seen_attempt` is on the server, so remember it for the clean-up. The lease now replaces the token. If a
-                // proxy sends every command twice, each replacement is refused too and leads here again. The limit on remembered attempts
-                // stops that loop.
+                // The token of `seen_attempt` is on the server, so remember the attempt for the clean-up. The next operation replaces that
+                // token. If a proxy sends every command twice, the server refuses each second copy, and this branch runs again. The loop
+                // ends when `remember_attempt` reaches its limit.
                 match self.remember_attempt(seen_attempt) {
                     true => Input::FoundOwnToken,
                     false => Input::FinalFailure,
@@ -46,8 +46,8 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
-                // With token rotation, a clone of this process may have written the token in the key. The clean-up must not delete the
-                // clone's token, so a holder with rotation does not remember the attempt.
+                // With token rotation, the token in the key may belong to a clone of this process. The clean-up must not delete the clone's
+                // token, so a holder with rotation does not add `seen_attempt` to the list.
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
                 {
@@ -74,8 +74,8 @@ impl Lease {
                 self.attempts_on_server.remove(self.confirmed_attempt);
                 Input::FoundOwnToken
             }
-            // An earlier clean-up may have removed the token and got no reply. In that case, a missing token does not mean that the lock
-            // was lost.
+            // An earlier clean-up whose reply was lost may have removed the token. Then a missing token does not mean that the lock was
+            // lost.
             Outcome::Cleared { was_held } if was_held || self.attempts_on_server.may_be_cleared => {
                 Input::TokenRemoved
             }
@@ -95,8 +95,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                // A server without free memory cannot add this request to the queue. But the request may already be queued: when a process
-                // releases a fair lock, the release also queues the next waiter of that process.
+                // The server is out of memory, so the attempt has not added the request to the queue. The request may still be there,
+                // because releasing a fair lock also queues the next waiter of the same process.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
                     self.remember_queue_place();
                 }
@@ -196,7 +196,7 @@ impl Lease {
         }
     }
 
-    /// Remembers an attempt whose token may be on the server. Returns `false` if there are too many of them, so that the request has to
+    /// Remembers an attempt whose token may be on the server. Returns `false` if there are too many such attempts. The request must then
     /// end.
     fn remember_attempt(&mut self, attempt: u32) -> bool {
         let can_continue =
@@ -314,8 +314,8 @@ impl Lease {
             }
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
-                // After a permanent error, the clean-up would be repeated forever. `handle_connection_down` sets `all_tokens_expired_at`,
-                // the time at which the clean-ups stop.
+                // After a permanent error, every retry of the clean-up fails too. To limit the retries, `handle_connection_down` sets their
+                // deadline, `all_tokens_expired_at`.
                 self.handle_connection_down(now);
             }
             Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),

@@ -1,10 +1,10 @@
 //! The attempts of a request whose tokens may still be on the server.
 
-/// The highest number of attempts without a reply. If one more attempt gets no reply, the request ends.
+/// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
 const MAX_UNANSWERED: usize = 6;
 
-/// The length of the list. It has room for `MAX_UNANSWERED` attempts, for the attempt that exceeds this limit, and for one attempt whose
-/// token was seen on the server.
+/// The capacity of `AttemptsOnServer`. One of the two extra entries is for the attempt that exceeds `MAX_UNANSWERED`. The other is for an
+/// attempt whose token was seen on the server.
 const CAPACITY: usize = MAX_UNANSWERED + 2;
 
 /// A short list of the attempts whose tokens may be on the server. The *attempts of the held lock* come first. These are the last confirmed
@@ -16,7 +16,7 @@ pub struct AttemptsOnServer {
     held_lock_attempt_count: u8,
     /// Whether the request may have a place in the queue of a fair lock.
     pub(super) may_be_in_queue: bool,
-    /// Whether an unconfirmed clean-up may have removed the tokens. The next clean-up then finds no token.
+    /// Whether a clean-up may already have removed the tokens, although the server has not confirmed the removal.
     pub(super) may_be_cleared: bool,
 }
 
@@ -54,12 +54,12 @@ impl AttemptsOnServer {
         }
     }
 
-    /// Adds the attempt of the held lock that was confirmed last.
+    /// Adds the last confirmed attempt of the held lock.
     pub(super) fn push_confirmed(&mut self, attempt: u32) {
         self.insert(0, attempt);
     }
 
-    /// Adds a renewal of the held lock that got no reply.
+    /// Adds an unanswered renewal of the held lock.
     pub(super) fn push_unanswered_renewal(&mut self, attempt: u32) {
         self.insert(usize::from(self.held_lock_attempt_count), attempt);
     }

@@ -1,4 +1,4 @@
-//! The compact form of a held lock. It saves memory while there is nothing to do for the lock between two renewals.
+//! The compact form of a held lock. It saves memory while the lock is idle between two renewals.
 
 use core::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::time::{Tick, micros};
 pub(crate) struct CompactHold {
     validity_start: Tick,
     next_action_at: Option<Tick>,
-    /// The time before which the lease does not read the key, in microseconds after `validity_start`.
+    /// The earliest time for the next read of the key, in microseconds after `validity_start`.
     read_pause_us: u32,
     seq: u32,
     attempt: u32,
@@ -37,7 +37,7 @@ impl Lease {
             || hold.key_loss.is_some()
             || self.last_failure.is_some()
             || self.all_tokens_expired_at.is_some();
-        // Few locks use these options. If the compact form had fields for them, it would be larger for every lock.
+        // The compact form has no fields for rarely used options, because such fields would make it larger for every lock.
         let timing = &self.settings.timing;
         let has_rare_options = self.rotates()
             || self.is_fair()

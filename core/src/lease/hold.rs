@@ -14,10 +14,11 @@ pub(super) struct Hold {
     pub(super) validity_start: Tick,
     /// The time at which the grant was reported. `None` if the caller never got the lock.
     pub(super) granted_at: Option<Tick>,
-    /// What has happened to the key, if it no longer has the token of this lock. Sometimes the first part of a reply already shows this,
-    /// before the lease gets the outcome of the operation.
+    /// Whether the key was deleted or overwritten. `None` if no loss is known. The first part of a reply can set this field before the
+    /// operation has an outcome.
     pub(super) key_loss: Option<KeyLoss>,
-    /// The time at which the lease stops waiting for a reply. It then reports a release as unconfirmed, or a loss without its details.
+    /// The deadline for the reply that confirms a release or explains a loss. At the deadline, the lease reports the release or the loss
+    /// without waiting any longer.
     pub(super) report_due_at: Option<Tick>,
 }
 
@@ -59,14 +60,14 @@ impl Lease {
         }
     }
 
-    /// Returns the latest time at which a renewal can be sent. If a renewal was sent after this time, the lock would be valid for longer
-    /// than [`max_hold`](crate::config::LeaseConfig::max_hold).
+    /// Returns the latest time at which a renewal can be sent. A later renewal would keep the lock valid beyond
+    /// [`max_hold`](crate::config::LeaseConfig::max_hold).
     fn renewals_allowed_until(&self) -> Option<Tick> {
         let max_end = self.hold()?.granted_at? + self.timing().max_hold()?;
         Some(max_end - self.timing().validity())
     }
 
-    /// Returns whether the lock would be valid for longer than `max_hold` if a renewal was sent now.
+    /// Returns whether a renewal sent at `now` would keep the lock valid beyond `max_hold`.
     pub(super) fn exceeds_max_hold(&self, now: Tick) -> bool {
         self.renewals_allowed_until()
             .is_some_and(|latest| now > latest)
@@ -84,8 +85,8 @@ impl Lease {
     /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
     /// left, or if the lock was never granted.
     ///
-    /// If the holder releases the lock at `now`, the lock stays taken for the returned time. But if the key has the token of an attempt
-    /// that is not in [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock), the release deletes the key at once.
+    /// If the holder releases the lock at `now`, the lock stays taken for the returned time. This applies only to the tokens of
+    /// [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock). The release deletes the request's other tokens at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_on_server.of_held_lock().is_empty())
@@ -104,8 +105,8 @@ impl Lease {
     /// Handles the first part of a reply, which shows that the key was deleted or has another token. From now on, the lock does not count
     /// as held.
     ///
-    /// The loss is reported when the outcome of the operation arrives, and at the latest after the reply timeout for renewals. If the
-    /// validity has already ended, this call changes nothing, because the key is then expected to expire.
+    /// The lease reports the loss when the rest of the reply arrives, or when the reply timeout for renewals ends. If the validity has
+    /// already ended, this call does nothing, because the key may simply have expired.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
@@ -131,8 +132,7 @@ impl Lease {
         self.last_failure = None;
         self.watch.handle_key_written(hold.validity_start);
         let interval = self.timing().renew_every();
-        // Each renewal happens a little earlier than necessary, by a random time. So locks that were acquired together are not always
-        // renewed together.
+        // Shorten the interval by a random amount, so that locks that were acquired together are not always renewed together.
         self.next_action_at = interval.map(|interval| {
             hold.validity_start + interval - self.rng.duration_up_to(interval / 10)
         });
@@ -167,7 +167,7 @@ impl Lease {
             // Another client may hold the lock by now, but no reply has shown its token. `last_failure` marks the holder as unknown.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.is_unchecked_after_reconnect() {
-            // Renewals without a reply can no longer write their tokens, because the token that they would replace is gone.
+            // Forget the unanswered renewals. Each of them succeeds only if the key still has the holder's token, and that token is gone.
             self.attempts_on_server.remove_attempts_of_held_lock();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));

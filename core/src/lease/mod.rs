@@ -79,7 +79,7 @@ pub(crate) struct LeaseSettings {
     timing: Timing,
     /// The reply timeout of every operation except renewals, in milliseconds.
     reply_timeout_ms: u32,
-    /// The longest delay between two attempts while the store sends notifications, in milliseconds.
+    /// The longest delay between two attempts of a waiter that gets notifications, in milliseconds.
     max_poll_interval_ms: u32,
     /// How long the request keeps its place in the queue after an attempt, in milliseconds. `None` if the lock is not fair.
     waiter_lease_ms: Option<NonZeroU32>,
@@ -112,7 +112,7 @@ pub struct Lease {
     /// The time by which all tokens of this lease will have expired on the server. It is set when the connection is lost, and cleared when
     /// the driver takes the next operation that writes a token.
     all_tokens_expired_at: Option<Tick>,
-    /// The failure that kept the request from learning who holds the lock. `None` if a holder was seen.
+    /// The reason why the holder of the lock is unknown. `None` if a reply has shown the holder.
     last_failure: Option<Failure>,
     current_op: CurrentOp,
     cancelled_op: Option<LeaseOp>,
@@ -176,8 +176,7 @@ impl Lease {
         self
     }
 
-    /// Sets the longest delay between two attempts while the store sends notifications about the key. Default:
-    /// [`DEFAULT_MAX_POLL_INTERVAL`], 10 s.
+    /// Sets the longest delay between two attempts of a waiter that gets notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`], 10 s.
     pub fn with_max_poll_interval(mut self, limit: Duration) -> Lease {
         self.settings.max_poll_interval_ms = millis(limit.max(waiting::MAX_BACKOFF));
         self
@@ -194,8 +193,8 @@ impl Lease {
         self
     }
 
-    /// Makes the lock fair, like [`with_fair`](Lease::with_fair), for a request that already waits. The waiter keeps its place for
-    /// [`DEFAULT_WAITER_LEASE`], 5 s.
+    /// Turns a request that is already waiting into a [fair](Lease::with_fair) request. After each attempt, the waiter keeps its place in
+    /// the queue for [`DEFAULT_WAITER_LEASE`], 5 s.
     pub fn make_fair(&mut self) {
         self.settings.waiter_lease_ms = NonZeroU32::new(millis(DEFAULT_WAITER_LEASE));
         self.remember_queue_place();
@@ -220,7 +219,7 @@ impl Lease {
         Some(Duration::from_millis(ms))
     }
 
-    /// Returns whether the request makes only one attempt, and the lock has not been granted.
+    /// Returns `true` if the request is limited to one attempt and has not been granted yet.
     pub fn is_single_try(&self) -> bool {
         self.waiting().is_some_and(Waiting::is_single_try)
     }
@@ -241,7 +240,7 @@ impl Lease {
 
     /// Returns whether the lock is held at `now`. Read the clock just before this call.
     ///
-    /// The result is `false` from the moment at which the holder releases the lock, or at which the lock is reported as lost.
+    /// Returns `false` once the lock has been released or reported as lost.
     pub fn holds_at(&self, now: Tick) -> bool {
         self.valid_until().is_some_and(|end| now < end)
     }
@@ -267,8 +266,8 @@ impl Lease {
         self.attempt
     }
 
-    /// Returns the failure that kept the request from learning who holds the lock. Returns `None` if a holder was seen, or if this lease
-    /// holds the lock.
+    /// Returns the reason why the holder of the lock is unknown. Returns `None` if a reply has shown the holder, or if this lease holds the
+    /// lock.
     pub fn last_failure(&self) -> Option<Failure> {
         self.last_failure
     }
@@ -294,8 +293,8 @@ impl Lease {
         }
     }
 
-    /// Returns the time limit for an attempt to connect that begins at `now`. This is half of the time until the lock counts as lost, but
-    /// at least the reply timeout for renewals.
+    /// Returns the timeout for a connection attempt that begins at `now`. The timeout is half of the time that remains until the lock
+    /// counts as lost. It is never shorter than the reply timeout for renewals.
     pub fn max_connect_time(&self, now: Tick) -> Duration {
         let half_of_time_left = self.give_up_at().unwrap_or(Tick::MAX).saturating_since(now) / 2;
         half_of_time_left.max(self.timing().reply_timeout())
@@ -386,15 +385,15 @@ impl Lease {
 
     // ---- requests ----
 
-    /// Allows the request to make attempts, because it is now the first request of this process for its lock.
+    /// Allows the request to make attempts. Call this when the request reaches the front of the local queue.
     pub fn start_attempts(&mut self, now: Tick) {
         self.forget_holder();
         self.remember_queue_place();
         self.apply(Input::BecameFirst, now);
     }
 
-    /// Stops the attempts, because another request of this process for the same lock was granted first. The attempts continue after the
-    /// next call of [`start_attempts`](Lease::start_attempts).
+    /// Pauses the attempts until the next call of [`start_attempts`](Lease::start_attempts). Call this when another request in the same
+    /// process has acquired the lock.
     pub fn pause_attempts(&mut self, now: Tick) {
         self.apply(Input::Overtaken, now);
     }
@@ -435,8 +434,8 @@ impl Lease {
 
     /// Ends the request or the hold, because the caller has dropped the future or the guard.
     ///
-    /// If the lock was granted, or may have been granted, it is released. If the lock was lost, the client does not delete its token before
-    /// this call, because the work may still be running.
+    /// If the lock was granted, or may have been granted, it is released. The token of a lost lock is also deleted only now, because the
+    /// holder's work may continue until the guard is dropped.
     pub fn drop_guard(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
@@ -470,7 +469,7 @@ impl Lease {
         self.apply(input, now);
     }
 
-    /// Handles a [cancelled](Lease::poll_cancelled) operation of which no byte was sent.
+    /// Handles an operation that was [cancelled](Lease::poll_cancelled) before its first byte was sent.
     pub fn handle_unsent(&mut self, now: Tick, kind: OpKind) {
         if let OpKind::Acquire { attempt }
         | OpKind::Adopt { attempt, .. }
@@ -486,8 +485,8 @@ impl Lease {
     /// Handles the loss of the connection. For operations that were sent, also call [`handle_outcome`](Lease::handle_outcome).
     pub fn handle_connection_down(&mut self, now: Tick) {
         let (lease, validity) = (self.timing().lease(), self.timing().validity());
-        // A waiter of a fair lock keeps its place for one waiter lease. If another client then hands the lock over to this waiter, the key
-        // lasts for one more waiter lease.
+        // The token of a fair waiter can stay on the server for twice `waiter_lease`: first in the queue, and then in the key if the lock
+        // is handed over to the waiter.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
         // The margin is added because the client's clock may run faster than the server's. The millisecond is added because the server
@@ -500,8 +499,8 @@ impl Lease {
 
     /// Handles a failed attempt to connect. This ends the request if it makes only one attempt, or if the failure is not temporary.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
-        // The failure affects only a request that needs a connection to continue. It does not end a held lock or a clean-up. An operation
-        // that was sent gets its own outcome.
+        // The failure affects only a request that is waiting for a connection. It does not end a held lock or a clean-up. If an operation
+        // was already sent, the driver reports its failure through `handle_outcome`.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
             State::Adopting | State::Confirming => self.has_op(),

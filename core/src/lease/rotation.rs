@@ -24,8 +24,8 @@ impl Lease {
         self
     }
 
-    /// Returns the attempts of the held lock. The key has the token of one of them. The attempt that was confirmed last comes first. The
-    /// rotations without a reply follow, the oldest first.
+    /// Returns the attempts whose tokens prove that the lock is still held. The last confirmed attempt comes first. The unanswered
+    /// rotations follow, from oldest to newest.
     pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
         let unanswered_renewals = self.attempts_on_server.of_held_lock().iter().copied();
         core::iter::once(self.confirmed_attempt)
@@ -42,7 +42,7 @@ impl Lease {
         matches!(self.current_op, CurrentOp::Due(OpKind::Rotate { .. }))
     }
 
-    /// Turns the next rotation into a renewal with the same token, because there are no random bytes for a new one.
+    /// Turns the next rotation into a renewal that keeps the current token. Call this if no random bytes are available for a new token.
     pub fn renew_without_rotation(&mut self) {
         if self.is_rotation_due() {
             self.current_op = CurrentOp::Due(OpKind::Renew {
@@ -95,7 +95,8 @@ impl Lease {
             }
             OpKind::Rotate { attempt, .. } => {
                 self.confirmed_attempt = attempt;
-                // Earlier rotations without a reply can no longer succeed, because the token that they would replace is gone for good.
+                // Forget the earlier unanswered rotations. They can no longer succeed, because they expect an old token that the key will
+                // never have again.
                 self.attempts_on_server.remove_attempts_of_held_lock();
             }
             OpKind::Renew { .. } if self.rotation == Rotation::Paused => {

@@ -1,16 +1,15 @@
 //! The transition table of a lease.
 //!
-//! [`RULES`] lists what a lease does on each input in each state. If no rule lists an input for a state, the lease ignores the input,
-//! because it can only come from a late or repeated call. A test generates the section about states in `docs/architecture.md` from these
-//! rules.
+//! [`RULES`] lists what a lease does on each input in each state. An input without a matching rule can only come from a late or repeated
+//! call, so the lease ignores it. A test uses the rules to generate the state diagram in `docs/architecture.md`.
 
 /// The states of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum State {
-    /// Another request of this process for the same lock comes first, so this request sends nothing.
+    /// The request waits behind another request in the local queue, and sends nothing.
     Queued,
-    /// The request is the first of this process for its lock. The driver has to send its next attempt.
+    /// The request is at the front of the local queue. The driver has to send the next attempt.
     Ready,
     /// An attempt was sent.
     Acquiring,
@@ -47,26 +46,27 @@ impl State {
 
 /// What can happen to a lease. In each state, an input leads to exactly one next state.
 ///
-/// `FinalRefusal` and `FinalFailure` end a request. Either the request makes only one attempt, or waiting does not help.
+/// `FinalRefusal` and `FinalFailure` end a request. They occur if the request is limited to one attempt, or if another attempt would not
+/// help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Input {
-    /// The request is now the first of this process for its lock.
+    /// The request has reached the front of the local queue.
     BecameFirst,
-    /// Another request of this process for the same lock was granted first.
+    /// Another request in the same process has acquired the lock.
     Overtaken,
     /// The driver has taken the operation and will send it.
     OperationTaken,
     /// The lock was granted, or its lease was renewed.
     Granted,
-    /// The lock was granted, but the reply took so long that less than half of the validity is left. The lease is then renewed once before
-    /// the caller gets the lock. The reply to this renewal counts as late only if less than a quarter of the validity is left.
+    /// The lock was granted, but less than half of the validity was left when the reply arrived. The lease is then renewed once before the
+    /// caller gets the lock. That renewal also results in `GrantedLate` if less than a quarter of the validity is left.
     GrantedLate,
     /// The operation was refused: the key does not exist, or has the token of another client.
     Refused,
     /// The operation was refused, and the request ends because it makes only one attempt.
     FinalRefusal,
-    /// The key has a token of this request. It is the token of the held lock, or of an attempt or a renewal whose reply was lost.
+    /// The key has a token that this request wrote: either the last confirmed token, or the token of an operation whose reply was lost.
     FoundOwnToken,
     /// The clean-up has removed the token of the held lock.
     TokenRemoved,
@@ -140,7 +140,7 @@ pub enum Act {
     ReportTimedOut,
     /// Reports why the request failed.
     ReportFailed,
-    /// Reports that replies take too long for the lease.
+    /// Reports that the server replies too slowly for such a short lease.
     ReportSlowReplies,
     /// Reports that the client was closed.
     ReportClosed,
@@ -193,7 +193,7 @@ macro_rules! rules {
 
 /// All transitions.
 pub const RULES: &[Rule] = rules! {
-    // A request without an operation on its way to the server.
+    // A request that is not waiting for a reply.
     Queued: BecameFirst => MakeAttempt, Ready;
     Ready: OperationTaken => Nothing, Acquiring;
     Ready Backoff: Overtaken => Nothing, Queued;
@@ -250,7 +250,7 @@ pub const RULES: &[Rule] = rules! {
     Ending: TokenRemoved TokenNotFound NothingLeft => Nothing, Done;
 };
 
-/// For each state and input: the position in [`RULES`] plus one, or zero if the input is ignored.
+/// Maps a state and an input to the position of their rule in [`RULES`], counted from 1. Zero means that the input is ignored.
 static RULE_POSITIONS: [[u8; INPUT_COUNT]; STATE_COUNT] = build_table();
 
 /// Returns the rule for this state and input, or `None` if the input is ignored.

@@ -30,7 +30,7 @@ pub enum OpKind {
     Adopt {
         /// The attempt whose token is written.
         attempt: u32,
-        /// The earlier attempt whose token the key has.
+        /// The earlier attempt whose token is expected in the key.
         old: u32,
     },
     /// Renews a held lock with a new token: replaces the token of attempt `old` with the token of `attempt`, and starts a new lease. See
@@ -38,21 +38,21 @@ pub enum OpKind {
     Rotate {
         /// The attempt whose token is written.
         attempt: u32,
-        /// The attempt whose token the key has.
+        /// The attempt whose token is expected in the key.
         old: u32,
     },
     /// Starts a new lease if the key still has the token of `attempt`.
     Renew {
-        /// The attempt whose token the key has.
+        /// The attempt whose token is expected in the key.
         attempt: u32,
     },
-    /// Reads whether the key still has the token of `attempt`.
+    /// Checks whether the key still has the token of `attempt`.
     Check {
-        /// The attempt whose token the key has.
+        /// The attempt whose token is expected in the key.
         attempt: u32,
     },
-    /// Deletes the key if it has the token of one of the [written attempts](super::Lease::attempts_on_server). The store compares the key
-    /// with their tokens, in the order of the attempts.
+    /// Deletes the key if it has the token of an attempt in [`attempts_on_server`](super::Lease::attempts_on_server). The store checks the
+    /// attempts in the order of that list.
     Clear,
 }
 
@@ -64,9 +64,9 @@ pub enum Outcome {
         /// The time at which the first byte of the command was sent. Read the clock before sending.
         sent_at: Tick,
     },
-    /// The key has another token.
+    /// The key has an unexpected token.
     Refused {
-        /// The attempt whose token the key has, if that token belongs to this request.
+        /// The attempt that wrote the token in the key. `None` if the token belongs to another request.
         own_attempt: Option<u32>,
         /// The time until the lease of the holder expires, if this is known.
         remaining: Option<Duration>,
@@ -93,7 +93,7 @@ pub enum Outcome {
     },
     /// The store has not replied, and no reply will arrive.
     NoReply {
-        /// Whether the operation may have been executed, because at least a part of it was sent.
+        /// Whether the store may have executed the operation. This is possible once the first byte was sent.
         maybe_executed: bool,
         /// The reason.
         failure: Failure,
@@ -126,7 +126,7 @@ pub enum LeaseEvent {
     },
     /// Another client holds the lock.
     HeldByOther {
-        /// The time until the lease of that client expires, if this is known.
+        /// The time until the holder's lease expires, if known.
         remaining: Option<Duration>,
     },
     /// The wait has timed out, and another client still holds the lock.
@@ -177,8 +177,7 @@ pub enum KeyLoss {
 pub enum Cause {
     /// No renewal was confirmed in time.
     Expired {
-        /// The time between the loss and the moment at which this process noticed it. If this time is long, the process was probably
-        /// paused.
+        /// How long after the loss this process noticed it. A long delay usually means that the process was paused.
         late_by: Duration,
     },
     /// The lock was held for [`max_hold`](crate::config::LeaseConfig::max_hold).

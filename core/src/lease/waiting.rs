@@ -13,10 +13,10 @@ const FIRST_BACKOFF_LIMIT: Duration = Duration::from_millis(20);
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// The shortest delay between two attempts.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
-/// The shortest time between the last attempt and the end of the wait. The reply has to arrive in this time.
+/// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
 const MIN_TIME_AFTER_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// The time within which the next waiter expects a reply after this process has released the lock. If the reply is overdue when the wait
-/// ends, the request reports an error instead of a timeout.
+/// After this process releases a lock, its next waiter expects a reply from the server within this time. If the reply is overdue when the
+/// wait ends, the waiter reports an error instead of a timeout.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
@@ -35,9 +35,9 @@ enum TimeLimit {
 pub(super) struct Waiting {
     time_limit: TimeLimit,
     pub(super) holder: KnownHolder,
-    /// The last time at which this process held the lock. `None` if it never held the lock, or if another holder was seen after that.
+    /// The last time at which this process held the lock. `None` if the process never held the lock, or has seen another holder since.
     pub(super) last_held_at: Option<Tick>,
-    /// How long the last command and its reply took, in microseconds, at most `u32::MAX`.
+    /// The round-trip time of the last command, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
     /// How many attempts have failed. `None` once the request has made its last scheduled attempt. From then on, the request makes another
     /// attempt only if the key changes.
@@ -94,8 +94,8 @@ impl Waiting {
         }
     }
 
-    /// Returns the time for the last attempt, which is as late as possible, but leaves enough time for the reply. Returns `Tick::MAX` if
-    /// the wait has no limit.
+    /// Returns the time for the last attempt: just early enough for the reply to arrive before the wait ends. Returns `Tick::MAX` if the
+    /// wait has no limit.
     fn last_attempt_at(&self) -> Tick {
         match self.time_limit {
             TimeLimit::SingleTry(_) | TimeLimit::NoLimit => Tick::MAX,
@@ -118,8 +118,8 @@ impl Lease {
         }
     }
 
-    /// Copies what another request of this process knows about the lock. This determines whether the wait ends with a timeout or with an
-    /// error.
+    /// Records what another request in the same process knows about the holder. When the wait ends, the request reports a timeout if the
+    /// holder is known, and an error otherwise.
     ///
     /// `failure` is the reason why the holder is unknown, or `None` if a holder was seen. `released_at` is the time at which this process
     /// released the lock, if it was the holder.
@@ -130,7 +130,7 @@ impl Lease {
         }
     }
 
-    /// Sets how long the last command and its reply took. The request uses this time to make its last attempt early enough for the reply.
+    /// Records the round-trip time of the last command. The longer the round trip, the earlier the request makes its last attempt.
     pub fn handle_round_trip(&mut self, trip: Duration) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             wait.round_trip_us = u32::try_from(micros(trip)).unwrap_or(u32::MAX);

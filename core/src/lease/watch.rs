@@ -20,14 +20,14 @@ pub(super) struct Watch {
     /// The last notification. It is removed when the next outcome of an operation arrives.
     pub(super) notification: Option<Notification>,
     pub(super) key_read: KeyRead,
-    /// Before this time, a notification does not cause a read of the key. The first notification after a grant is an exception.
+    /// The earliest time for the next read of the key. Only the first notification after a grant can cause an earlier read.
     pub(super) no_read_before: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification came before the key was read. The client's own write may be the cause: before the store writes to an expired key,
-    /// it deletes the key and sends a notification.
+    /// The notification came before the client had read the key. The client's own write can cause such a notification: if the key has
+    /// expired, the store first deletes it and reports the deletion.
     Unexpected,
     /// The notification came after the key was read.
     Expected,
@@ -92,7 +92,7 @@ impl Lease {
         self.watch.notification.take() == Some(Notification::Expected)
     }
 
-    /// Returns whether the store has failed to send a notification. Returns `true` only once for each notification that was not sent.
+    /// Returns whether the store has failed to send a notification. Each missed notification is reported only once.
     pub fn take_missed_notification(&mut self) -> bool {
         let is_missed = |notification: &mut Notification| *notification == Notification::Missed;
         self.watch.notification.take_if(is_missed).is_some()
@@ -106,9 +106,9 @@ impl Lease {
 
     /// Handles a notification that the key has probably changed. A waiter tries to acquire the lock, and a holder reads the key.
     ///
-    /// If the client already waits for the outcome of an operation, it sends no other operation. The store executes the pending operation
-    /// after the change, so its outcome shows the change. There is one exception: after a write that waits for replicas, the client reads
-    /// the key.
+    /// If an operation is already under way, the client sends nothing more. The store executes that operation after the change, so the
+    /// outcome shows the new state of the key. The exception is a write that waits for replicas: after such a write, the client reads the
+    /// key.
     pub fn handle_changed(&mut self, now: Tick) {
         self.check_expiry(now);
         self.forget_holder();
@@ -133,9 +133,9 @@ impl Lease {
         self.apply(Input::KeyChanged, now);
     }
 
-    /// Makes the waiter subscribe again with a new attempt. Call this when this process writes the key and the table will ignore the reply.
-    /// Such a write ends the subscription without a notification. An attempt that is already under way is not enough, because the store may
-    /// execute it before the write.
+    /// Makes the waiter subscribe to the key again, with a new attempt. When a process writes a key, the store silently ends the process's
+    /// subscription to that key. Call this if the lease table will ignore the reply to such a write. An attempt that is already under way
+    /// is not enough, because the store may execute it before the write.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::Adopting => self.watch.schedule_read(now),
@@ -144,8 +144,8 @@ impl Lease {
         }
     }
 
-    /// Call this when a command of this process, such as `SCAN`, may have deleted unknown expired keys. A waiter makes a new attempt,
-    /// unless it knows when the holder's lease ends.
+    /// Call this after a command such as `SCAN`, which can delete expired keys without reporting them. A waiter makes a new attempt, unless
+    /// it knows when the holder's lease ends.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self
             .waiting()
@@ -155,8 +155,8 @@ impl Lease {
         }
     }
 
-    /// Handles a new connection. A holder renews its lease. If its settings allow no further renewal, it reads the key instead. A waiter
-    /// tries to acquire the lock.
+    /// Handles a new connection. A holder renews its lease, or reads the key if the settings allow no further renewal. A waiter tries to
+    /// acquire the lock.
     pub fn handle_connection_up(&mut self, now: Tick) {
         self.check_expiry(now);
         if matches!(self.last_failure, Some(Failure::Connection(_))) {

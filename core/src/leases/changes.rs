@@ -6,11 +6,11 @@ use super::{LeaseId, LeaseTable};
 use crate::lease::{Lease, Outcome};
 use crate::time::Tick;
 
-/// The limit for notifications in a row about unchanged keys. If it is reached, the server's table of tracked keys is probably full.
+/// After this many consecutive notifications about unchanged keys, the client assumes that the server's table of tracked keys is full.
 const MAX_NEEDLESS_NOTIFICATIONS: u32 = 100;
-/// The longest time between two notifications that are counted as "in a row".
+/// Two notifications count as consecutive if the time between them is shorter than this.
 const MAX_NEEDLESS_GAP: Duration = Duration::from_secs(1);
-/// The tolerance for comparing two expiry times of a key. A smaller difference means that the lease was not renewed in between.
+/// The tolerance for comparing two expiry times of a key. Within the tolerance, the client assumes that the lease was not renewed.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
 impl LeaseTable {
@@ -39,17 +39,17 @@ impl LeaseTable {
         }
     }
 
-    /// Counts a notification that came although the key had not changed. The store has to remember which client has read which key, but its
-    /// memory for this is limited. When this memory is full, the store forgets a key and sends a notification about it. When the client
-    /// reads that key again, the store has to forget another key, and so on.
+    /// Counts the notification if the key has not changed. Such notifications occur because the store can track only a limited number of
+    /// keys. At the limit, the store stops tracking one key and sends a notification about it. When the client reads that key again, the
+    /// store has to stop tracking another key, and so on.
     #[cold]
     fn count_needless_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         if self
             .last_flush
             .is_some_and(|at| now < at + MAX_NEEDLESS_GAP)
         {
-            // The store has just reported that all keys were deleted. If this happened in another database on the same server, the keys of
-            // the locks have not changed. So this notification is not counted.
+            // Do not count a notification right after a flush. The server also reports flushes of its other databases, which leave the
+            // locks unchanged.
             return;
         }
         let is_needless = match outcome {
@@ -94,7 +94,7 @@ impl LeaseTable {
         self.update_all(now, Lease::handle_changed);
     }
 
-    /// Handles a command of this process, such as `SCAN`, that may have deleted unknown expired keys. See [`Lease::handle_maybe_expired`].
+    /// Call this after a command such as `SCAN`, which can delete expired keys without reporting them. See [`Lease::handle_maybe_expired`].
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         for index in self.refused_waiters.clone() {
             self.update_lease(now, self.id(index), Lease::handle_maybe_expired);
@@ -106,14 +106,12 @@ impl LeaseTable {
         self.update_lease(now, id, Lease::handle_changed);
     }
 
-    /// Returns whether a waiter found its lock free although the store had not sent the expected notification. Returns `true` only once,
-    /// until another notification is missed.
+    /// Returns whether a waiter found its lock free without having received the expected notification. Each call resets the flag.
     pub fn take_missed_notification(&mut self) -> bool {
         core::mem::take(&mut self.missed_notification)
     }
 
-    /// Returns whether the store keeps sending notifications although nothing has changed. If so, the table starts to count from zero
-    /// again.
+    /// Returns whether the store keeps sending notifications about unchanged keys. If so, resets the count of these notifications.
     pub fn take_needless_notifications(&mut self) -> bool {
         let are_too_many = self.needless_notifications >= MAX_NEEDLESS_NOTIFICATIONS;
         if are_too_many {

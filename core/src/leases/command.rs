@@ -81,9 +81,8 @@ impl LeaseTable {
             .min(self.reply_timeout)
     }
 
-    /// Makes the request fair, so that it gets a place in the queue of the store. Call this if the request is for an exclusive lock, but
-    /// several clients share the lock at the moment. Outside the queue, the request could wait forever while new clients keep joining the
-    /// holders.
+    /// Makes the request fair, so that it joins the store's queue. Call this when an exclusive request finds that other clients share the
+    /// lock. Without a place in the queue, the request could wait forever while new holders keep arriving.
     pub(crate) fn make_fair(&mut self, id: LeaseId) {
         let requested_at = self.now;
         if let Some(slot) = self.slot_mut(id) {
@@ -98,8 +97,8 @@ impl LeaseTable {
         self.lease(op.id).is_some_and(|lease| lease.awaits(op.seq))
     }
 
-    /// Returns whether the store has to look for a forced release if the operation does not find its token. The store then reports which
-    /// client released the lock.
+    /// Returns whether the store has to check for a forced release when the expected token is missing. After a forced release, the store
+    /// reports which client released the lock.
     pub fn wants_removal_report(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
@@ -186,7 +185,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the outcome of an operation that was refused because of the key's token, or that only reads the key.
+    /// Converts the key state in a refusal into an outcome. The store also replies with a refusal to every read.
     fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_removal(op.id, force_release_note);
@@ -247,15 +246,14 @@ impl LeaseTable {
         let waiter_lease = slot.lease.waiter_lease();
         match waiter_lease {
             _ if op.keep_taken => {
-                // The minimum hold time can have ended since `poll_op`. Even then, the store needs a time above zero.
+                // The minimum hold time may have ended since `poll_op`, but the store needs a TTL above zero.
                 let min_hold_left = slot.lease.min_hold_left(self.now).unwrap_or_default();
                 AfterRelease::KeepTaken(min_hold_left.max(Duration::from_millis(1)))
             }
             Some(waiter_lease) => AfterRelease::HandOver {
                 waiter_lease,
                 next_request: self.next_waiter(slot).and_then(|next| {
-                    // If the next waiter has no reply to its last attempt yet, perhaps it already holds the lock. Then it must not get a
-                    // place in the queue as well.
+                    // Do not queue the next waiter while its attempt is under way. The store may already have granted it the lock.
                     let is_under_way = matches!(
                         next.lease.state(),
                         State::Acquiring | State::Adopting | State::Confirming
@@ -271,7 +269,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the first request in the local queue for the same lock, if it is another request and still waits.
+    /// Returns the request at the front of the local queue. Returns `None` if that request is `slot` itself or is not waiting.
     fn next_waiter(&self, slot: &Slot) -> Option<&Slot> {
         let front_index = self.queues.front_index(&self.slots, &slot.key)?;
         let first_request = &self.slots[front_index as usize];
@@ -335,7 +333,7 @@ impl LeaseTable {
 }
 
 impl Slot {
-    /// Returns the data of this request for the queue of a fair lock.
+    /// Returns the request as a `Waiter` for the queue of a fair lock.
     fn waiter(&self, now: Tick) -> Option<Waiter> {
         Some(Waiter {
             lease: self.lease.waiter_lease()?,

@@ -18,13 +18,12 @@ pub struct LockEvent {
     pub kind: EventKind,
 }
 
-/// What has happened to a request or a lock. [`LeaseEvent`](crate::lease::LeaseEvent) explains which event is the last one for a request,
-/// and which one for a lock.
+/// What has happened to a request or a lock. [`LeaseEvent`](crate::lease::LeaseEvent) explains the order of the events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
     /// The lock was acquired.
     Acquired {
-        /// The lock is lost at this time if its lease is not renewed before.
+        /// The time at which the lock is lost unless its lease is renewed.
         valid_until: Tick,
         /// The fencing token, if one was requested.
         fence: Option<u64>,
@@ -37,7 +36,7 @@ pub enum EventKind {
     Failed(ErrorReport),
     /// The lease was renewed.
     Renewed {
-        /// The lock is lost at this time if its lease is not renewed again before.
+        /// The time at which the lock is lost unless its lease is renewed again.
         valid_until: Tick,
     },
     /// A renewal failed. The lock is still held. The client repeats the renewal until it succeeds or the lock is lost.

@@ -71,7 +71,7 @@ impl KeyIndex {
         self.len -= 1;
     }
 
-    /// Replaces a lease in the table with another one that has the same key.
+    /// Replaces the lease `old` with the lease `new`. Both must have the same key.
     pub(super) fn replace(&mut self, old: u32, new: u32) {
         self.ensure_entry(new);
         self.entries[new as usize] = self.entries[old as usize];
@@ -95,7 +95,7 @@ impl KeyIndex {
         self.entries[lease as usize] = IndexEntry { hash, next };
     }
 
-    /// Returns the field that points to this lease: the start of its bucket, or `next` of the previous lease in the bucket.
+    /// Returns the link that points to `lease`: either an element of `buckets`, or the `next` field of the previous lease.
     fn pointer_to(&mut self, lease: u32) -> &mut u32 {
         let bucket = self.bucket(self.entries[lease as usize].hash);
         let mut previous = self.buckets[bucket];

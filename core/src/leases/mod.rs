@@ -69,14 +69,14 @@ use queue::QueuePlace;
 use rotation::RotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
-/// What is known about the lock from the last refusal or error. The next request in the local queue gets a copy when it becomes the first.
+/// What the last refusal or error has shown about the lock. A request inherits this data when it reaches the front of the local queue.
 #[derive(Clone, Debug, Default)]
 struct LastSeen {
     holder: Holder,
     error_text: Option<Box<str>>,
     /// The client that released the lock by force.
     force_released_by: Option<Box<str>>,
-    /// The last 16 bytes of the token that the key had. They are different for every attempt.
+    /// The last 16 bytes of the holder's token. They are enough to tell two tokens apart.
     token_suffix: [u8; 16],
     /// Whether the last two attempts saw the same token.
     is_token_unchanged: bool,
@@ -89,8 +89,8 @@ struct LastSeen {
 struct LeaseExtras {
     /// The number that the fencing token must exceed, if a fencing token was requested.
     ///
-    /// The floor stays the same after a grant that came too late for the caller. All holders of a shared lock have the same fencing token,
-    /// so the next grant must be able to return that fencing token again.
+    /// A grant does not raise this number. If a grant arrives too late, the request tries again. For a shared lock, the new attempt must be
+    /// able to get the same fencing token, because all holders share it.
     fence_floor: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
@@ -157,7 +157,7 @@ pub struct LeaseTable {
     rotating_count: usize,
     now: Tick,
     closed: bool,
-    /// How long a request that makes only one attempt waits for the reply. This includes the time to connect.
+    /// The timeout of a request that makes only one attempt. It includes the time to connect.
     single_try_timeout: Duration,
     reply_timeout: Duration,
     max_poll_interval: Duration,
@@ -165,11 +165,11 @@ pub struct LeaseTable {
     missed_notification: bool,
     /// How many notifications in a row came although the key had not changed.
     needless_notifications: u32,
-    /// The time of the last notification that was checked for `needless_notifications`.
+    /// The time at which `needless_notifications` was last updated.
     last_needless_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     last_flush: Option<Tick>,
-    /// The settings of the last lease that was converted to its compact form. Leases with the same settings share their memory.
+    /// The settings of the most recently compacted lease. Leases with equal settings share this copy.
     cached_settings: Option<Arc<LeaseSettings>>,
 }
 
@@ -204,7 +204,7 @@ impl LeaseTable {
         }
     }
 
-    /// Sets the timeouts for opening a connection and for a reply to any operation except renewals. Default: 5 s each.
+    /// Sets the connect timeout and the reply timeout. Default: 5 s each. Renewals have their own reply timeout.
     pub fn with_timeouts(
         mut self,
         connect_timeout: Duration,
@@ -215,7 +215,7 @@ impl LeaseTable {
         self
     }
 
-    /// Sets the longest delay between two attempts of a waiter while the store sends notifications. Default: 10 s.
+    /// Sets the longest delay between two attempts of a waiter that gets notifications. Default: 10 s.
     pub fn with_max_poll_interval(mut self, limit: Duration) -> LeaseTable {
         self.max_poll_interval = limit;
         self
@@ -279,8 +279,8 @@ impl LeaseTable {
         !self.refused_waiters.is_empty()
     }
 
-    /// Returns the time limit for an attempt to connect that begins at `now`. This is the shortest [`Lease::max_connect_time`] of all held
-    /// locks. It leaves time for a second attempt to connect.
+    /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. The
+    /// timeout leaves time for a second attempt before a lock is lost.
     pub fn max_connect_time(&self, now: Tick) -> Duration {
         self.shortest_of_held(|lease| lease.max_connect_time(now))
     }
@@ -302,7 +302,7 @@ impl LeaseTable {
         times.min().unwrap_or(Duration::MAX)
     }
 
-    /// Returns `false` only if [`poll_op`](LeaseTable::poll_op) would return `None`.
+    /// Returns whether [`poll_op`](LeaseTable::poll_op) may have an operation. If the result is `false`, there is certainly none.
     pub(crate) fn wants_operations(&self) -> bool {
         !self.op_queue.is_empty()
     }
@@ -374,14 +374,14 @@ impl LeaseTable {
         self.wake(now, waiter);
     }
 
-    /// If this operation has perhaps freed the lock, returns the waiter of this process that has to try again. The table has to wake this
-    /// waiter, because the store does not notify a process of its own writes.
+    /// Returns the local waiter that has to try again after `outcome`, for example because the lock may now be free. The table has to wake
+    /// the waiter, because the store does not notify a process of the process's own writes.
     fn waiter_to_wake(&self, id: LeaseId, outcome: Outcome) -> Option<u32> {
         let slot = self.slot(id)?;
         let may_be_free = match outcome {
             Outcome::Cleared { .. } => true,
             Outcome::Refused { .. } => slot.lease.is_fair(),
-            // A write ends the subscription of this process to the key, so the waiter has to subscribe again.
+            // The grant has written the key, which ends this process's subscription. So the waiter has to subscribe again.
             Outcome::Granted { .. } => slot.sharing().is_shared(),
             Outcome::Failed { maybe_executed, .. } => maybe_executed && slot.sharing().is_shared(),
             _ => false,
@@ -392,7 +392,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the first request in the local queue for the same lock, if it is another request and still waits.
+    /// Returns the request at the front of the local queue. Returns `None` if that request is `id` itself or is not waiting.
     fn other_waiter(&self, id: LeaseId) -> Option<u32> {
         let front_index = self.queues.front_index(&self.slots, &self.slot(id)?.key)?;
         let waits = self.slots[front_index as usize].lease.is_waiting();
@@ -415,7 +415,7 @@ impl LeaseTable {
         }
     }
 
-    /// Handles a [cancelled](LeaseTable::poll_cancelled) operation of which no byte was sent.
+    /// Handles an operation that was [cancelled](LeaseTable::poll_cancelled) before its first byte was sent.
     pub fn handle_unsent(&mut self, now: Tick, op: Op) {
         self.update_lease(now, op.id, |lease, now| lease.handle_unsent(now, op.kind));
     }
@@ -482,7 +482,7 @@ impl LeaseTable {
 
     // ---- helpers ----
 
-    /// Moves the clock of the table to `now`, and returns its time. The clock never goes back.
+    /// Advances the table's clock to `now`, unless the clock is already later. Returns the resulting time.
     fn advance_clock(&mut self, now: Tick) -> Tick {
         self.now = self.now.max(now);
         self.now
@@ -506,7 +506,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns a mutable reference to what this lease last saw of its lock.
+    /// Returns a mutable reference to the `LastSeen` of a lease.
     fn last_seen(&mut self, id: LeaseId) -> Option<&mut LastSeen> {
         let slot = self.slot_mut(id)?;
         Some(slot.last_seen.get_or_insert_default())
@@ -533,8 +533,7 @@ impl LeaseTable {
     }
 }
 
-/// Makes room for one more element. The list grows by an eighth of its size, not to twice its size, because large tables use most of the
-/// memory of a process.
+/// Makes room for one more element. To save memory in large tables, the list grows by an eighth instead of doubling.
 fn make_room<T>(list: &mut Vec<T>) {
     if list.len() == list.capacity() {
         list.reserve_exact(list.len() / 8 + 8);

@@ -10,7 +10,7 @@ pub(super) struct QueuePlace {
     pub(super) is_queued: bool,
     pub(super) is_front: bool,
     pub(super) next: u32,
-    /// In the first lease of a queue, this is the last lease. In every other lease, this is the previous lease.
+    /// The previous lease in the queue. The first lease has no previous one, so it stores the last lease here.
     last_or_previous: u32,
 }
 
@@ -78,7 +78,7 @@ impl KeyIndex {
         }
     }
 
-    /// Removes a lease from its queue. If this was the first lease, returns the lease that is now the first.
+    /// Removes a lease from its queue. If the lease was at the front, returns its successor.
     pub(super) fn remove_from_queue(&mut self, slots: &mut [Slot], index: u32) -> Option<u32> {
         let place = slots[index as usize].place;
         let mut new_front = None;

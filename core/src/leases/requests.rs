@@ -111,8 +111,9 @@ impl LeaseTable {
 
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        // A renewal of the shared lock may be under way, and its write ends the subscription of this process. Normally, the outcome of the
-        // renewal wakes the waiter, which subscribes again. The table ignores the outcomes of an abandoned lease, so wake the waiter here.
+        // A renewal of the shared lock may be under way. A renewal writes the key, which ends this process's subscription, so a local
+        // waiter has to subscribe again. Normally, the renewal's outcome wakes the waiter. But the table ignores the outcomes of an
+        // abandoned lease, so wake the waiter here.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
         let waiter = shared_slot.and_then(|slot| self.queues.front_index(&self.slots, &slot.key));
         self.update_lease(now, id, Lease::abandon);
@@ -121,8 +122,7 @@ impl LeaseTable {
         }
     }
 
-    /// Ends a lease because the caller has dropped its future or guard. The lock is released. Events of this lease that the driver has not
-    /// taken are deleted.
+    /// Ends a lease and releases its lock, because the caller has dropped the future or the guard. Discards the lease's pending events.
     pub fn drop_guard(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::drop_guard);
         self.events.retain(|event| event.id != id);

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::{LeaseTable, Slot};
 use crate::lease::{Lease, OpKind};
 
-/// The random bytes of the tokens that renewals of this lease have written.
+/// The random bytes for the rotated tokens of one lease.
 #[derive(Clone, Default)]
 pub(super) struct RotationSecrets {
     /// The random bytes of the next token.
@@ -35,9 +35,8 @@ impl LeaseTable {
     /// that no copy of this process has the same bytes. If the system cannot provide random bytes, pass `None`. The leases are then renewed
     /// without new tokens.
     ///
-    /// If you never call this, the new tokens are made from the secret of the request. Copies of a process then write the same tokens, so
-    /// one copy can renew or release the lock of the other copy. If the reply to a renewal was lost, one copy even mistakes the other's
-    /// token for its own, so the cloning goes unnoticed.
+    /// If you never call this, the new tokens are made from the secret of the request. Two clones of a process then write the same tokens,
+    /// so each clone can renew or release the other's lock. After a lost reply to a renewal, rotation can even fail to detect the clone.
     ///
     /// ```
     /// # use core::time::Duration;

@@ -297,8 +297,8 @@ fn s12_clock_going_back_does_not_end_a_cleanup_early() {
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
     grant_all(&mut leases, START);
     leases.handle_timeout(START + MS * 500);
-    // The clock seems to go back: this call has an earlier time than the previous call. The table must use the later time to compute when
-    // all keys have expired.
+    // This call passes an earlier time than the previous call. The table must still compute the expiry of the keys from the later of the
+    // two times.
     leases.handle_connection_down(START + MS * 100);
     leases.release(START + MS * 500, id);
     leases.handle_timeout(START + MS * 1_450);

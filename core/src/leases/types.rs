@@ -62,9 +62,9 @@ pub struct Options {
     /// If set, the lock is granted in the order of the requests. The value is how long a waiter keeps its place in the queue after each
     /// attempt.
     pub fair_waiter_lease: Option<Duration>,
-    /// The maximum length of the queue after this request has joined. If the queue would be longer, the request fails with
+    /// The maximum number of waiters in the queue, including the new request. If the queue is full, the request fails with
     /// [`Failure::QueueFull`](crate::error::Failure::QueueFull). This option requires [`fair_waiter_lease`](Options::fair_waiter_lease).
-    /// The store counts each process as one waiter. In addition, each process applies this limit to its own requests.
+    /// The store counts each process as one waiter. Each process also applies the limit to its local queue.
     pub max_waiters: Option<u32>,
     /// If set, [replicas](crate::replicas) have to confirm every write.
     pub replicas: Option<Replicas>,

@@ -168,7 +168,7 @@ impl LeaseTable {
         let slot = &mut self.slots[to as usize];
         slot.lease
             .handle_known_holder(failure, is_held_here.then_some(now));
-        // If `from` has no error text, `to` keeps its own. `to` may have got its text from a reply that is not complete yet.
+        // If `from` has no error text, keep the text of `to`, which may belong to a reply that is still arriving.
         let own_text = slot
             .last_seen
             .take()
@@ -184,15 +184,15 @@ impl LeaseTable {
         let slot = &self.slots[index as usize];
         let (place, was_held) = (slot.place, slot.state.is_held());
         match slot.lease.state() {
-            // A shared lock can have several holders, so the next request in the queue does not wait until this one releases the lock.
+            // A holder of a shared lock leaves the local queue, so that the next request can try to acquire the lock too.
             state if state.is_held() && slot.sharing().is_shared() => match place.is_queued {
                 true => self.promote_next(now, index),
                 false => None,
             },
-            // A lease moves to the front only when it has just been granted. If an earlier holder has lost the lock but has not noticed it
-            // yet, it must not move to the front again.
+            // Only a newly granted lease moves to the front. A former holder that has not noticed its loss yet must stay behind the new
+            // holder.
             state if state.is_held() && !place.is_front && !was_held => {
-                // This request got the lock before the first request in the queue. The holder has to be the first in the queue.
+                // The lease at `index` has overtaken the front of the queue. Move it there, because the holder always comes first.
                 self.queues.move_to_front(&mut self.slots, index);
                 let former_front = self.slots[index as usize].place.next;
                 (former_front != NO_LEASE).then(|| {
@@ -214,10 +214,10 @@ impl LeaseTable {
         }
     }
 
-    /// Removes a lease from the local queue. If it was the first, the next request can make attempts. Returns that request.
+    /// Removes a lease from the local queue. If the lease was at the front, starts the attempts of its successor and returns the successor.
     fn promote_next(&mut self, now: Tick, index: u32) -> Option<u32> {
         let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
-        // If the next request times out before it gets a reply, it has to report the holder. So it has to know the holder now.
+        // Tell the promoted request who holds the lock, so that it can report the holder even if it times out before its first reply.
         self.copy_last_seen(now, index, promoted);
         self.slots[promoted as usize].lease.start_attempts(now);
         Some(promoted)

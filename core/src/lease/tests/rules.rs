@@ -288,7 +288,7 @@ fn s6_no_cleanup_is_sent_for_an_attempt_that_has_expired() {
     let op = next_op(&mut lease);
     lease.handle_outcome(START, op.seq, no_reply(true));
     lease.handle_connection_down(START);
-    // The client was disconnected for longer than one lease and one safety margin, so the key has expired.
+    // The client was disconnected for longer than the lease plus the safety margin, so the key has expired.
     lease.drop_guard(START + MS * 1_102);
     assert_eq!(lease.state(), State::Done);
 }
@@ -341,7 +341,8 @@ fn s8_unconfirmed_release_is_reported_once_and_continues() {
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
 }
 
-/// The command that reads the cause of the loss can be stuck in the transmit buffer. Its reply timeout starts only when it is sent.
+/// After a loss, the client sends a command to find the cause. If that command is stuck in the transmit buffer, its reply timeout never
+/// starts.
 #[test]
 fn s8_known_loss_is_reported_even_if_its_details_do_not_arrive() {
     let mut lease = held_lease();
@@ -500,8 +501,7 @@ fn s9_late_refusal_is_followed_by_one_last_attempt() {
         will_notify: false,
     };
     lease.handle_outcome(refused_at, first_op.seq, refused);
-    // The time for the last attempt has already passed, so the lease makes it as soon as possible. But a new deadline is always later than
-    // the current time.
+    // The last attempt is overdue. The lease schedules it just after `refused_at`, because a new deadline must be in the future.
     let last_attempt_at = lease.deadline().at(refused_at).unwrap();
     assert!(last_attempt_at > refused_at && last_attempt_at < START + MS * 97);
     lease.handle_timeout(last_attempt_at);
@@ -551,7 +551,7 @@ fn s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
         let expires_at = now + MS * 10;
         now = lease.deadline().at(now).unwrap();
         assert!(now <= expires_at + MS * 4);
-        // The server rounds the remaining time of a lease down, so the request waits a little longer than that time.
+        // The server rounds the holder's remaining time down, so the request waits a little longer than the server has reported.
         attempts_after_expiry += u32::from(now >= expires_at + MS * 2);
         lease.handle_timeout(now);
     }
