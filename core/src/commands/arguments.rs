@@ -1,4 +1,4 @@
-//! The arguments of the commands that are sent to Redis and Valkey for an operation.
+//! Builds the arguments of an operation's commands for Redis and Valkey.
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -19,7 +19,7 @@ const CLIENT_CACHING: [Arg<'_>; 3] = [
 ];
 
 impl Exchange {
-    /// Calls `on_command` with the arguments of each command. Send the commands in the same order. Pass the arguments to
+    /// Calls `on_command` with the arguments of each command. Send the commands in the order of these calls. Pass the arguments to
     /// [`encode`](crate::resp::encode), or convert them for another client library.
     ///
     /// Returns the number of commands. The server sends one reply to each command.
@@ -119,8 +119,7 @@ impl Exchange {
     }
 }
 
-/// Calls `on_command` with the arguments of the command that runs the script. Call this only for scripts that need helper keys or several
-/// tokens.
+/// Passes the arguments of `EVAL` or `EVALSHA` to `on_command`. Use this function only for scripts that need helper keys or several tokens.
 #[inline(never)] // Inlining would slow down the simple commands.
 fn script_arguments(
     script: [Arg<'_>; 2],

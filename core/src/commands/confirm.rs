@@ -18,7 +18,7 @@ pub(super) fn wait_command(replicas: Replicas, mut on_command: impl FnMut(&[Arg<
 
 /// Returns a failure if too few replicas have confirmed the write, and `None` if enough replicas have confirmed it.
 ///
-/// The reply covers only writes on the same connection. If the client has written nothing on this connection, the server replies
+/// The reply to `WAIT` covers only writes on the same connection. If the client has written nothing on this connection, the server replies
 /// immediately, and the reply proves nothing.
 pub(super) fn parse_confirmation(replicas: Replicas, reply: &Value<'_>) -> Option<Failure> {
     let number_at = |at: usize| reply.as_items()?.iter().nth(at)?.as_int();
@@ -60,7 +60,7 @@ mod tests {
         }
         assert_eq!(failure_of(false, Value::Int(1)), unconfirmed(1));
         assert_eq!(failure_of(false, Value::Int(-1)), unconfirmed(0));
-        // A reply of another type confirms nothing.
+        // A reply of an unexpected type confirms nothing.
         for invalid in [
             Value::Null,
             Value::Simple(b"OK"),

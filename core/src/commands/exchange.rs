@@ -63,15 +63,15 @@ pub struct Exchange {
     pub op: Op,
     /// The form in which the operation is sent.
     pub form: CommandForm,
-    /// Whether to subscribe to changes of the key. If the operation reads the key, its last read also subscribes. If the operation writes
-    /// the key, the client subscribes with an additional `GET` after the write.
+    /// Whether to subscribe to changes of the key. If the operation reads the key, the last read command creates the subscription. If the
+    /// operation writes the key, the client subscribes with an additional `GET` after the write.
     pub subscribes: bool,
     /// How many replicas have to confirm the write. `WAIT` or `WAITAOF` then follows the write. `None` if the operation needs no
     /// confirmation.
     pub replicas: Option<Replicas>,
 }
 
-/// The earlier replies to an exchange that consists of several commands.
+/// The replies received so far for an exchange that consists of several commands.
 #[derive(Clone, Debug, Default)]
 pub struct PartialReply {
     /// The result of the operation, and the time at which the operation was sent. `None` if the result is not known yet. Replies to
@@ -109,8 +109,8 @@ impl Exchange {
             subscribes: false,
             replicas: None,
         };
-        // Only waiting requests subscribe together with their operation. A holder subscribes later with a separate read, because a client's
-        // own write to a key ends its subscription.
+        // Only a waiter subscribes as part of its operation. A holder writes the key whenever it renews the lock, and writing a key ends
+        // the writer's subscription. So a holder subscribes afterwards, with a separate read.
         let is_waiting_request = op.waits && (exchange.joins_queue() || form.reads_ttl());
         exchange.subscribes = capabilities.is_tracking()
             && (is_waiting_request || form == CommandForm::ReadAndSubscribe);
@@ -118,14 +118,15 @@ impl Exchange {
         exchange
     }
 
-    /// Returns the number of replies to additional commands. These are `CLIENT CACHING YES`, the `GET` after a write, and `WAIT`.
+    /// Returns the number of replies to additional commands. The additional commands are `CLIENT CACHING YES`, the `GET` after a write, and
+    /// `WAIT`.
     pub fn extra_replies(&self) -> u8 {
         u8::from(self.subscribes) * (1 + u8::from(self.writes()))
             + u8::from(self.replicas.is_some())
     }
 
-    /// Handles a reply. `reply.tag` is the exchange to which the reply belongs. If this returns another exchange, send it next: the
-    /// operation is not complete yet.
+    /// Handles a reply. `reply.tag` is the exchange to which the reply belongs. If the operation needs another exchange, this method
+    /// returns that exchange. Send it next.
     ///
     /// `partial` stores the earlier replies to the same exchange. Use one [`PartialReply`] for each connection.
     #[must_use = "the operation is not complete before the returned exchange was sent"]
@@ -138,7 +139,7 @@ impl Exchange {
         partial: &mut PartialReply,
     ) -> Option<Exchange> {
         let exchange = &reply.tag;
-        // Most exchanges consist of one command, which succeeds. Their reply need not be combined with other replies.
+        // Fast path: most exchanges consist of one successful command, so there are no replies to combine.
         if exchange.extra_replies() == 0 {
             if let Some(grant) = exchange.parse_grant(&reply.value, leases, capabilities) {
                 exchange.subscribe_later(leases, capabilities);
@@ -150,7 +151,7 @@ impl Exchange {
         if reply.remaining_replies == 0 {
             partial.details = ReplyDetails::default();
         }
-        // If the lease no longer needs the operation, the client sends nothing more for it.
+        // If the lease no longer needs the operation, the client does not send the next form.
         let form = next_form.filter(|_| leases.awaits(&exchange.op))?;
         let fair = leases.lease(exchange.op.id).is_some_and(Lease::is_fair);
         Some(Exchange::with_form(
@@ -166,8 +167,8 @@ impl Exchange {
     /// Ends an exchange that will get no further reply, because the connection has ended. `maybe_executed` is `false` only if no byte of
     /// the exchange was sent.
     ///
-    /// Call this once for each unanswered exchange, in the order in which the exchanges were sent. Only the first of them can have earlier
-    /// replies in `partial`. Afterwards, call [`LeaseTable::handle_connection_down`].
+    /// Call this once for each unanswered exchange, in the order in which the exchanges were sent. Any replies stored in `partial` belong
+    /// to the oldest exchange. Afterwards, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
         now: Tick,
@@ -201,7 +202,7 @@ impl Exchange {
         leases.handle_reply(now, &op, sent_at, known_reply.unwrap_or(unanswered));
     }
 
-    /// Whether the operation writes a token or a TTL if it succeeds. A release does not count as a write.
+    /// Whether the operation, when successful, writes a token or a TTL. A release does not count as a write.
     fn writes(&self) -> bool {
         let is_write = matches!(
             self.form,
@@ -221,7 +222,7 @@ impl Exchange {
         self.op.fair || self.op.keep_taken
     }
 
-    /// Returns the first two arguments of the command that runs the script for the operation.
+    /// Returns the start of the operation's script command: `EVAL` and the text, or `EVALSHA` and the hash.
     #[inline]
     pub(super) fn script(&self) -> [Arg<'static>; 2] {
         Script::of(&self.op).first_args(match self.form {
@@ -242,7 +243,8 @@ impl Exchange {
     ) -> Option<CommandForm> {
         let (op, value) = (self.op, &reply.value);
         let confirmation_replies = u8::from(self.replicas.is_some());
-        // This is the reply to `CLIENT CACHING YES`. Only the replies to the subscribing read and to `WAIT` come later.
+        // This is the reply to `CLIENT CACHING YES`. The remaining replies belong to the read that subscribes and to `WAIT`, if it was
+        // sent.
         if self.subscribes && reply.remaining_replies == 1 + confirmation_replies {
             match value.error().map(ServerError::of) {
                 None => {}
@@ -319,7 +321,7 @@ impl Exchange {
         }
     }
 
-    /// Returns what the reply says about the operation, or `None` if a later reply decides.
+    /// Returns what the reply says about the operation, or `None` if the result depends on a later reply.
     fn parse_reply(
         &self,
         reply: &Response<'_, Exchange>,
@@ -387,12 +389,12 @@ impl Exchange {
             {
                 refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind)))
             }
-            // The key no longer has the token. Read the key again, together with the record of a forced release.
+            // The key no longer has this request's token. Read the key again, together with the record of a forced release.
             (CommandForm::ReadAndSubscribe, _) => {
                 ReplyMeaning::Resend(CommandForm::ReadRemovalAndToken)
             }
-            // Subscribe only if the key still has the token. A subscription to a missing key would stay on the server until a client writes
-            // the key.
+            // Subscribe only if the key still has this request's token. A subscription to a missing key would stay on the server until a
+            // client writes the key.
             (CommandForm::ReadRemovalAndToken, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
@@ -401,7 +403,7 @@ impl Exchange {
                     false => refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind))),
                 }
             }
-            // The script cannot use a key of this type, so find out the type.
+            // The reply 0 means that the key has a type that the script cannot use. Read the type next.
             (CommandForm::Script(_), Value::Int(0)) if is_acquire => {
                 ReplyMeaning::Resend(CommandForm::ReadType)
             }
@@ -445,7 +447,7 @@ impl Exchange {
     }
 
     /// Handles a reply to a command that releases the lock. The client sends either one script for all tokens, or one command for each
-    /// token. In the second case, the tokens of the held lock come first.
+    /// token. With separate commands, it first sends the tokens that may hold the lock.
     fn parse_release(
         &self,
         reply: &Response<'_, Exchange>,
@@ -474,13 +476,13 @@ impl Exchange {
         match details.error {
             _ if reply.remaining_replies > 0 => None,
             None => Some(released_reply(details.was_held)),
-            // Remember whether the lock was released before the error. The next attempt to release finds no key, so it cannot find out
+            // Remember whether an earlier command released the lock before the error. A retry would find no key, so it could not tell
             // whether this request held the lock.
             Some(error) => Some(capabilities.handle_error(form, &op, error, details.was_held)),
         }
     }
 
-    /// Handles the reply to `PTTL`. Adds the remaining time of the holder's lease to the earlier result, and returns this result.
+    /// Handles the reply to `PTTL`. Returns the result of the earlier replies, completed with the remaining time of the holder's lease.
     fn handle_ttl(
         &self,
         earlier_reply: Option<(ReplyMeaning, Tick)>,
@@ -542,7 +544,7 @@ impl Exchange {
         }
         let mut outcome = None;
         if let ReplyMeaning::Reply(store::Reply::Refused(key_state)) = meaning {
-            // A change matters only if the lock was released, or handed over to this request, before the subscription began.
+            // The key may have changed before the subscription began. Only two changes matter: a release, and a hand-over to this request.
             let is_own_token = token.is_some_and(|token| {
                 tokens.waiter_token().as_bytes() == token || tokens.attempt_of(token).is_some()
             });
@@ -557,8 +559,8 @@ impl Exchange {
             });
         }
         if self.replicas.is_some() {
-            // The `GET` has seen every change that was notified so far, so forget those notifications. A notification that arrives during
-            // `WAIT` reports a later change.
+            // Forget the notifications received so far, because the reply to `GET` already reflects those changes. A notification that
+            // arrives during `WAIT` reports a newer change.
             leases.clear_notification(now, self.op.id, outcome);
         }
     }
@@ -590,8 +592,8 @@ impl Exchange {
         expected_token.is_some_and(|expected_token| expected_token.as_bytes() == token)
     }
 
-    /// Passes the token of the key to the lease table immediately, because the receive buffer contains these bytes only until the next
-    /// read. The result says whether the token belongs to this request.
+    /// Passes the holder's token to the lease table. This must happen now, because the next read overwrites the token in the receive
+    /// buffer. The result says whether the token belongs to the request of this operation.
     fn report_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
         let tokens = leases.tokens(self.op.id);
         let own_attempt = tokens.and_then(|tokens| tokens.attempt_of(token));
@@ -601,8 +603,8 @@ impl Exchange {
         KeyHolder::KnownToken(own_attempt)
     }
 
-    /// Returns the result for a reply that says only that the expected token is missing. If an earlier rotation got no reply, assumes that
-    /// the key has the token from that rotation.
+    /// Interprets a reply that reports a token mismatch but does not show the key's current token. If an earlier token rotation got no
+    /// reply, assumes that the key has the token from that rotation.
     fn handle_missing_token(&self, leases: &LeaseTable) -> ReplyMeaning {
         let rotated_attempt = leases
             .lease(self.op.id)
@@ -649,7 +651,7 @@ impl Exchange {
         let mut is_free = false;
         if let store::Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
-            // If another request holds the lock, find out next when its lease ends.
+            // If another request holds the lock, the next step reads when the holder's lease ends.
             let requests_lock = matches!(op.kind, OpKind::Acquire { .. } | OpKind::Adopt { .. });
             if key_state.holder == KeyHolder::KnownToken(None)
                 && requests_lock
@@ -672,10 +674,10 @@ impl Exchange {
             self.subscribe_later(leases, capabilities);
         }
         let may_have_changed = match &reply {
-            // The lock was released before the subscription began, so no notification will follow. Treat this as a change.
+            // The lock was released before the subscription began, so no notification will follow. Act as if a notification had arrived.
             store::Reply::Refused(_) if is_free => self.subscribes,
             store::Reply::Granted { .. } | store::Reply::Refused(_) => {
-                // It is possible that the key was changed during `WAIT`, after the client had read it.
+                // The key may have changed during `WAIT`, after the client read the key.
                 let was_notified =
                     self.subscribes && self.replicas.is_some() && leases.is_notified(op.id);
                 was_notified || details.has_changed

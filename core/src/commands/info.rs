@@ -1,4 +1,4 @@
-//! Reads what a server reports about itself: facts for the people who run the server, and settings that endanger locks.
+//! Reads what a server reports about itself: facts for operators, and settings that endanger locks.
 
 use alloc::boxed::Box;
 use core::fmt;
@@ -12,7 +12,7 @@ use crate::resp::{Arg, Value};
 /// would delay the reading of the server's clock.
 const STORE_INFO_SECTIONS: [&str; 4] = ["server", "memory", "persistence", "replication"];
 
-/// A section of `INFO` that shows a [`Risk`].
+/// A section of `INFO` that can reveal a [`Risk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InfoSection {
     /// The memory limit, and what the server does when its memory is full.
@@ -21,7 +21,7 @@ pub enum InfoSection {
     Persistence,
 }
 
-/// A setting of the server that endangers locks. Locks still work until the memory is full or the server restarts.
+/// A setting of the server that endangers locks. With such a setting, locks work only until the memory is full or the server restarts.
 ///
 /// ```
 /// use tenure_core::commands::{InfoSection, Risk};
@@ -82,7 +82,7 @@ impl InfoSection {
     }
 }
 
-/// Calls `on_command` with the arguments of each command that reads facts about the server.
+/// Builds the commands that read facts about the server, and passes the arguments of each to `on_command`.
 pub(super) fn store_info_commands(mut on_command: impl FnMut(&[Arg<'_>])) {
     on_command(&["TIME".into()]);
     for section in STORE_INFO_SECTIONS {

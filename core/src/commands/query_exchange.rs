@@ -13,12 +13,12 @@ use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
 use crate::resp::{Arg, Value};
 use crate::time::Tick;
 
-/// The index of the last byte that the client reads of a token. Without a limit, the reply could be very large if another program has
-/// stored its data under the key.
+/// The client reads a token only up to this byte index. Without a limit, the reply could be very large if another program has stored its
+/// data under the key.
 const LAST_TOKEN_BYTE: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
-/// The index of the last digit that the client reads of the fence counter.
+/// The client reads the fence counter only up to this byte index.
 const LAST_COUNTER_DIGIT: u64 = 19;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
@@ -64,8 +64,8 @@ impl QueryExchange {
         QueryExchange { id, script_form }
     }
 
-    /// Calls `on_command` for each command, with the arguments of the command. Send the commands in the order in which `on_command`
-    /// receives them. Returns the number of commands, or 0 if the query has ended.
+    /// Calls `on_command` with the arguments of each command. Send the commands in the order in which `on_command` receives them. Returns
+    /// the number of commands, or 0 if the query has ended.
     pub fn commands(self, queries: &Queries, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {
         let mut command_count = 0;
         let mut on_command = |args: &[Arg<'_>]| {
@@ -146,8 +146,8 @@ impl QueryExchange {
         command_count
     }
 
-    /// Tells `leases` about the keys that the server may have deleted because of this query. The server does not notify the client of its
-    /// own changes. Call this before [`handle_reply`](QueryExchange::handle_reply).
+    /// Tells `leases` about the keys that the server may have deleted because of this query. A client gets no notifications for changes
+    /// that it causes itself. Call this method before [`handle_reply`](QueryExchange::handle_reply).
     ///
     /// A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a command accesses
     /// it.
@@ -167,7 +167,8 @@ impl QueryExchange {
                     leases.handle_changed(now, key);
                 }
             }
-            // It is unknown which keys were deleted: `SCAN` does not return expired keys, and a cancelled query no longer has its keys.
+            // The client cannot tell which expired keys the server has deleted. `SCAN` does not return them, and the client forgets the
+            // keys of a cancelled query.
             (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
                 leases.handle_maybe_expired(now);
             }
@@ -184,7 +185,7 @@ impl QueryExchange {
     ) {
         let (QueryExchange { id, script_form }, value) = (reply.tag, &reply.value);
         let error = value.error().map(ServerError::of);
-        // If the reply is an error or has an unexpected type, the query fails with this failure.
+        // The failure to report if the reply is an error or has an unexpected type.
         let failure = Failure::Server(error.unwrap_or(ServerError::Other));
         let text = value.error().unwrap_or_default();
         match queries.step(id) {

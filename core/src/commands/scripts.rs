@@ -34,8 +34,8 @@ pub enum ScriptForm {
 
 impl KnownScripts {
     /// Returns how to send a script. Until the server has executed the script once on this connection, the client sends the full text and
-    /// not the hash. If the client sent the hash first, the last release of a process could fail with `NOSCRIPT`, and the process could end
-    /// before it sends the text.
+    /// not the hash. An unknown hash fails with `NOSCRIPT` and needs a retry. A process that exits right after a release might never send
+    /// that retry.
     pub(super) fn how_to_send(self, script: &Script) -> ScriptForm {
         match self.0 & script.cache_bit {
             0 => ScriptForm::Text,
@@ -43,7 +43,7 @@ impl KnownScripts {
         }
     }
 
-    /// Remembers what the reply to a script shows: whether the server has the script in its cache.
+    /// Uses the reply to a script to record whether the server has cached the script.
     pub(super) fn handle_reply(&mut self, script: &Script, error: Option<ServerError>) {
         match error {
             None => self.0 |= script.cache_bit,
@@ -81,8 +81,8 @@ impl Script {
 
 /// Returns whether a script may have written something before it failed with this error.
 ///
-/// If a server cannot accept writes, for example because its memory is full, the script fails before it has written anything. After the
-/// first write, the server no longer checks its memory, its role, its replicas and its disk.
+/// If a server cannot accept writes, for example because its memory is full, the script fails before it has written anything. The server
+/// checks its memory, role, replicas and disk only at the script's first write.
 pub(super) fn may_have_written(error: ServerError) -> bool {
     matches!(
         error,
@@ -98,8 +98,8 @@ if type(v)=='table' then if v.err and string.find(v.err,'WRONGTYPE',1,true) then
     };
 }
 
-/// Computes the next fence, stores it in the Lua variable `n`, and writes it to the counter. If this is not possible, the script returns an
-/// error code (see [`ACQUIRE_FENCED`]). `now` is the time of the server in microseconds.
+/// Computes the next fence, stores it in the Lua variable `n`, and writes it to the counter. If no fence can be created, the script returns
+/// an error code (see [`ACQUIRE_FENCED`]). `now` is the time of the server in microseconds.
 macro_rules! create_fence {
     ($counter:literal, $floor:literal) => {
         concat!(
@@ -132,7 +132,7 @@ v,set=false,true end "
 }
 
 /// Defines the Lua function `count`, which reads the state of a shared lock. The function sets `held` to the number of holders, `most` to
-/// their lowest limit, and `common` to their fence. `ms` is the time of the server in milliseconds.
+/// the lowest holder limit that any holder requested, and `common` to the shared fence. `ms` is the time of the server in milliseconds.
 ///
 /// The key of a shared lock is a sorted set. A member with a positive score is the token of a holder, and its score is the time at which
 /// the lease ends. A member with a negative score is either the fence, with the prefix `f`, or a limit on the number of holders. The score
@@ -151,8 +151,8 @@ if held==0 then redis.call('DEL',KEYS[1]) set,most,common=false,1/0,nil end end 
 /// Defines two Lua functions. `add` adds a holder to a shared lock. `admit` takes waiters from the queue and adds them as holders, at most
 /// 100 at once.
 ///
-/// An admitted waiter holds the lock with the token from its queue entry, at first for the length of its waiter lease. The queue entry of a
-/// waiter for a shared lock ends with its limit, or with `*` for no limit.
+/// An admitted waiter holds the lock with the token from its queue entry. Its first lease as a holder is as long as its waiter lease. For a
+/// shared lock, a queue entry ends with the requested holder limit, or with `*` for no limit.
 macro_rules! add_holders {
     () => {
         "local function add(token,last,limit) \
@@ -175,8 +175,8 @@ redis.call('ZREM',q,m) redis.call('ZREM',a,m) end "
     };
 }
 
-/// Hands the lock over to the waiter `h[1]`, and removes the waiter from the queue. The key expires after the time of one waiter lease, so
-/// a waiter that no longer exists cannot keep the lock for long.
+/// Hands the lock over to the waiter `h[1]`, and removes the waiter from the queue. The key expires after one waiter lease, so a waiter
+/// that no longer exists cannot keep the lock for long.
 macro_rules! hand_over {
     () => {
         "local p,e=string.match(h[1],'^(%d+) (.+)$') \
@@ -197,8 +197,8 @@ redis.call('PEXPIREAT',q,last) redis.call('PEXPIREAT',a,last) "
 /// Computes the score `s` of the waiter `w`: the time at which it began to wait, by the clock of the server. A waiter that is already in
 /// the queue keeps its old score if the new one is higher. So a slow command does not move the waiter back in the queue.
 ///
-/// A lower score does replace the old one. This matters if the server's clock is set back: new waiters then get lower scores, and each
-/// older waiter regains its place with its next attempt.
+/// If the new score is lower, it replaces the old score. This matters if the server's clock is set back, because new waiters then get lower
+/// scores than older waiters. Each older waiter regains its place with its next attempt.
 macro_rules! compute_score {
     ($age:literal) => {
         concat!(
@@ -248,15 +248,15 @@ pub const CLEAR: Script = Script {
     cache_bit: 4,
 };
 
-/// Releases a lock by force, or deletes any other value under its key. If the key belongs to a lock, the script also writes a record of the
-/// release to the helper key. The record contains the label of the client that released the lock, and the removed token. If a shared lock
-/// is released for all holders, the record contains `*` instead of a token. The record is kept for the rest of the lease, but for at least
-/// a minute and at most 30 days.
+/// Releases a lock by force. The script deletes the key even if another program wrote it. If the key belongs to a lock, the script also
+/// writes a record of the release to the helper key. The record contains the releasing client's label and the removed token. If a shared
+/// lock is released for all holders, the record contains `*` instead of a token. The record is kept for the rest of the lease, but for at
+/// least a minute and at most 30 days.
 ///
 /// Arguments: the label, and optionally a token. With a token, the script releases the lock only for the holder with this token.
 ///
-/// Returns the removed token if the key belonged to a lock. Otherwise returns 0 if nothing was deleted, 1 for a string, and 2 for a value
-/// of another type.
+/// Returns the removed token if the key belonged to a lock. Otherwise returns 0 if nothing was deleted, 1 if a string was deleted, and 2 if
+/// a value of another type was deleted.
 ///
 /// The script deletes the key first and then writes the record. If the memory of the server is full, the deletion makes room for the
 /// record. If the user has no permission to write the record, the lock is still released.
@@ -280,7 +280,7 @@ redis.pcall('SET',KEYS[2],ARGV[1]..'.'..(note or v),'PX',string.format('%d',ttl)
 };
 
 /// Acquires a lock with a [fence](crate::fence::new_fence), or replaces the token of an earlier attempt that has acquired the lock. The
-/// helper key stores the last fence, which is a Unix time in microseconds. The helper key expires one day after this time.
+/// helper key stores the last fence, which is a Unix time in microseconds. The helper key expires one day after the time in the fence.
 ///
 /// Arguments: the token, the TTL in milliseconds, the number that the fence must exceed, and optionally the token of the earlier attempt.
 ///
@@ -309,10 +309,10 @@ local t=redis.call('TIME') local now=t[1]*1000000+t[2] ",
 /// was renewed. Otherwise returns the token of the exclusive holder, or false if no exclusive holder exists. The command can be repeated,
 /// because it also succeeds if the key already contains the new token.
 ///
-/// Arguments: the old token, the TTL in milliseconds, the new token, and the limit, or `*` for no limit.
+/// Arguments: the old token, the TTL in milliseconds, the new token, and the maximum number of holders (`*` for no limit).
 ///
-/// If the memory of a server is full, the server refuses a script whose first write needs memory. It does not check later writes. So the
-/// first write is always a `ZREM`, which needs no memory.
+/// If the memory of a server is full, the server refuses a script whose first write needs memory. It does not check later writes. So this
+/// script's first write is always a `ZREM`, which needs no memory.
 pub const RENEW_SHARED: Script = Script {
     text: "local v=redis.pcall('ZSCORE',KEYS[1],ARGV[1]) or redis.pcall('ZSCORE',KEYS[1],ARGV[3]) \
 if type(v)=='table' then if not (v.err and string.find(v.err,'WRONGTYPE',1,true)) then return v end \
@@ -328,12 +328,13 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 };
 
 /// Acquires a fair or a shared lock. The request gets the lock if the server has handed the lock over to it. It also gets the lock if the
-/// lock has room for another holder, and no other waiter came earlier. Otherwise the request joins the queue. If the lock is free, the
-/// script hands it over to the first waiter. If the same command for a shared lock is sent twice, it succeeds both times.
+/// lock has room for another holder, and no other waiter came earlier. Otherwise the request joins the queue. If the lock is free but
+/// another waiter is first, the script hands the lock over to that waiter. For a shared lock, a successful command also succeeds when it is
+/// repeated.
 ///
-/// The queue consists of two sorted sets with the same entries. The score in the first set is the time at which the waiter came. The score
-/// in the second set is the time at which its waiter lease ends. A waiter lease is the time for which a waiter keeps its place without a
-/// new attempt.
+/// The queue consists of two sorted sets with the same entries. The score in the first set is the time at which the waiter began to wait.
+/// The score in the second set is the time at which its waiter lease ends. A waiter lease is the time for which a waiter keeps its place
+/// without a new attempt.
 ///
 /// An entry has the form `lease token`, where `lease` is the waiter lease in milliseconds. The script writes `token` to the key when it
 /// hands the lock over to the waiter.
@@ -405,7 +406,8 @@ return {v,redis.call('PTTL',KEYS[1])}"
 };
 
 /// Releases a fair or a shared lock. If there is no other holder, the script hands the lock over to the first waiter, or deletes the key if
-/// nobody waits. If a shared lock has other holders, the next waiters for a shared lock join them, as far as the limits allow.
+/// nobody waits. If a shared lock has other holders, the script admits the next waiters that want to share the lock, up to the holder
+/// limit.
 ///
 /// Arguments:
 ///
@@ -447,7 +449,7 @@ if found then local h=redis.call('ZRANGE',q,0,0) if h[1] then ",
 };
 
 /// Releases a lock before its minimum hold time ends. A placeholder replaces the token, and keeps the lock taken until the minimum hold
-/// time ends. But if the key has the token of an attempt without a reply, no work was done under the lock, and the script deletes the key.
+/// time ends. If the token comes from an unanswered attempt, the script deletes the key instead, because the caller never got the lock.
 ///
 /// Arguments:
 ///
@@ -498,7 +500,7 @@ mod tests {
             assert_eq!(reads.len(), 3);
             assert!(reads.iter().max() < writes.first());
             assert!(script.text.rfind("return -") < writes.first().copied());
-            // The key is written only after the counter.
+            // The script writes the fence counter first, and then the key of the lock.
             let counter = format!("redis.call('SET',{counter}");
             assert!(script.text[writes[0]..].starts_with(&counter));
             assert!(script.text[writes[1]..].starts_with("redis.call('SET',KEYS[1]"));

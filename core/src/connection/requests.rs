@@ -15,8 +15,8 @@ pub(super) struct Requests<T> {
     queue: VecDeque<QueuedRequest<T>>,
     /// The number of requests in `queue` whose first byte was sent.
     started_count: usize,
-    /// The position at which the last started request ends. A request counts as started as soon as its first byte was sent. Positions count
-    /// the bytes since the connection was opened.
+    /// The position at which the last started request ends. A request is started once its first byte was sent. A position is a byte offset
+    /// in the connection's outgoing stream.
     started_end_position: u64,
     /// The bytes that the transport has not accepted yet.
     pub(super) unsent: Buffer,
@@ -91,8 +91,8 @@ impl<T: Copy> Requests<T> {
         });
     }
 
-    /// Returns the bytes to send. `now` becomes the sending time of each request whose first byte the transport accepts before the next
-    /// call.
+    /// Returns the bytes to send, and remembers `now`. When the transport accepts the first byte of a request, the remembered time becomes
+    /// the request's `sent_at`.
     pub(super) fn transmit(&mut self, now: Tick) -> &[u8] {
         self.offered_at = now;
         self.unsent.chunk()
@@ -184,7 +184,7 @@ impl<T: Copy> Requests<T> {
         if self.earliest_due.is_none_or(|at| now < at) {
             return false;
         }
-        // The stored time can belong to a request that has received its reply in the meantime. So compute the earliest time again.
+        // `earliest_due` can belong to a request that has received its reply in the meantime. So compute the earliest time again.
         let due_at = |entry: &QueuedRequest<T>| entry.sent_at + entry.timeout;
         self.earliest_due = self.queue.iter().take(self.started_count).map(due_at).min();
         self.earliest_due.is_some_and(|at| now >= at)

@@ -364,7 +364,8 @@ fn overdue_reply_is_found_among_requests_with_other_timeouts() {
     assert_eq!(connection.deadline().at(NOW), Some(NOW + ms(100)));
     assert!(!connection.is_overdue(NOW + ms(99)));
     assert!(connection.is_overdue_checked_twice(NOW + ms(100)));
-    // These replies answer the request with the earliest deadline. So the connection has to find the next deadline.
+    // These replies answer the request with the earliest deadline. So the connection has to recompute its deadline from the remaining
+    // requests.
     feed(&mut connection, b"+1\r\n+2\r\n");
     while let Ok(Some(_)) = connection.poll() {}
     assert!(!connection.is_overdue(NOW + ms(100)));

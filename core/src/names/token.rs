@@ -10,7 +10,7 @@ use crate::decimal;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TokenKind {
-    /// The lock is held.
+    /// The lock is held, and its holder has no fence.
     Unfenced,
     /// The lock is held, and its holder has a fence.
     Fenced,
@@ -44,9 +44,9 @@ const MAX_TOKEN_LEN: usize = 4 + 2 + 20 + 1 + MAX_LABEL_LENGTH + 1 + 32 + 1 + 10
 pub(super) const TOKEN_PREFIX: &[u8] = b"tn1:";
 const SECRET_DIGITS: usize = 32;
 
-/// The length of everything before the time: the prefix, the kind and a colon.
+/// The number of bytes before the timestamp in a token: the prefix, the kind and a colon.
 const LEN_BEFORE_TIME: usize = TOKEN_PREFIX.len() + 2;
-/// The maximum number of digits of the time.
+/// The maximum number of digits in a token's timestamp.
 const MAX_TIME_DIGITS: usize = 20;
 /// The maximum number of bytes that are written after the label: a dot, the secret, a dot, and the attempt.
 const MAX_LEN_AFTER_LABEL: usize = 1 + SECRET_DIGITS + 1 + decimal::BUFFER_LEN;
@@ -72,13 +72,13 @@ impl Eq for Token {}
 impl Token {
     /// Returns the token of `attempt`, for the request with this secret.
     ///
-    /// `label` comes from [`Names::label`](super::Names::label). `requested_at_ms` is the Unix time of the request. It is only shown to
-    /// people.
+    /// `label` comes from [`Names::label`](super::Names::label). `requested_at_ms` is the Unix time of the request. This time is for
+    /// display only.
     pub fn new(label: &str, requested_at_ms: u64, secret: &[u8; 16], attempt: u32) -> Token {
         Token::with_kind(TokenKind::Unfenced, label, requested_at_ms, secret, attempt)
     }
 
-    /// Returns a token of this kind. A label that is longer than [`Names`](super::Names) allows is cut.
+    /// Returns a token of this kind. Truncates `label` to the maximum length that [`Names`](super::Names) allows.
     ///
     /// ```
     /// use tenure_core::names::{TokenKind, Token};
@@ -125,7 +125,7 @@ impl Token {
         token
     }
 
-    /// Parses a token from a server. Returns `None` for a value of another program. Such a value can be secret, so do not show it.
+    /// Parses a token from a server. Returns `None` if another program wrote the value. Such a value can be secret, so do not show it.
     ///
     /// ```
     /// use tenure_core::names::Token;
@@ -170,7 +170,7 @@ impl Token {
         Token::label_of(self.as_bytes()).unwrap_or_default()
     }
 
-    /// Returns the label of a token from a server. Returns `None` for a value of another program. Such a value can be secret, so do not
+    /// Returns the label of a token from a server. Returns `None` if another program wrote the value. Such a value can be secret, so do not
     /// show it.
     pub fn label_of(token: &[u8]) -> Option<&str> {
         Token::parse(token).map(|parsed| parsed.label)
@@ -189,8 +189,8 @@ impl fmt::Debug for Token {
 pub struct ParsedToken<'a> {
     /// The kind of the token.
     pub kind: TokenKind,
-    /// The Unix time in milliseconds at which the lock was requested. This time is only shown to people. `None` if the token contains the
-    /// time 0, which means that the time is not known.
+    /// The Unix time in milliseconds at which the lock was requested. This time is for display only. `None` if the token contains the time
+    /// 0, which means that the time is not known.
     pub requested_at_ms: Option<u64>,
     /// The label of the client that wrote the token.
     pub label: &'a str,
@@ -204,7 +204,7 @@ fn hex(secret: &[u8; 16]) -> [u8; SECRET_DIGITS] {
     let mut digits = [0; SECRET_DIGITS];
     for (pair, byte) in digits.chunks_exact_mut(2).zip(secret) {
         let byte = u16::from(*byte);
-        // Computes both digits at once, each in its own byte.
+        // Computes the two hexadecimal digits of `byte` at once. Each digit uses one byte of the result.
         let half_bytes = (byte >> 4 | byte << 8) & 0x0f0f;
         let letter_flags = (half_bytes + 0x0606) >> 4 & 0x0101;
         let ascii = half_bytes + 0x3030 + letter_flags * u16::from(b'a' - b'9' - 1);

@@ -13,11 +13,11 @@ use crate::names::{Token, TokenKind, escape_text};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Answer {
-    /// The holder of the lock. `None` if it is free.
+    /// The holder of the lock. `None` if the lock is free.
     Inspected(Option<LockInfo>),
     /// The locks that are held.
     Listed(LockList),
-    /// What was known about the removed lock, except its fence and its TTL. `None` if there was nothing to remove.
+    /// Information about the removed lock, without its fence and its TTL. `None` if there was nothing to remove.
     Removed(Option<LockInfo>),
     /// What the store reports about itself.
     StoreInfo(StoreFacts),
@@ -29,7 +29,7 @@ pub enum Answer {
 pub struct LockInfo {
     /// The label of the holder, escaped. `None` if the key belongs to another program.
     pub label: Option<Box<str>>,
-    /// The Unix time in milliseconds at which the lock was requested, by the clock of the client. This time is only shown to people.
+    /// The Unix time in milliseconds at which the lock was requested, by the clock of the client. This time is for display only.
     pub requested_at_ms: Option<u64>,
     /// The time until the lease expires if the holder does not renew it. `None` if the key never expires, or if the time is not known.
     pub remaining: Option<Duration>,
@@ -37,7 +37,7 @@ pub struct LockInfo {
     pub fence: Option<u64>,
     /// Whether the lock was released, but stays taken until its minimum hold time ends.
     pub released_early: bool,
-    /// The labels of the other holders of a shared lock.
+    /// For a shared lock, the labels of all holders except the one in `label`.
     pub other_holders: Vec<Box<str>>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
@@ -49,7 +49,7 @@ pub struct LockInfo {
 pub enum Warning {
     /// The key never expires. If its holder is gone, the lock stays taken until it is released by force.
     NeverExpires,
-    /// The key has a value of another program. This value can be secret, so the client does not show it.
+    /// Another program wrote the key's value. This value can be secret, so the client does not show it.
     ForeignValue,
     /// The value of the key is not a string, so nobody can acquire the lock.
     NotAString,
@@ -69,7 +69,7 @@ pub struct LockList {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoreFacts {
-    /// The facts that the store reports, in the order in which it reports them. Each fact has a name and a value, which are escaped.
+    /// The facts as pairs of a name and a value, in the order in which the store reported them. Names and values are escaped.
     pub facts: Vec<(Box<str>, Box<str>)>,
     /// The clock of the store, as Unix time in microseconds.
     pub clock_us: Option<u64>,
@@ -89,7 +89,7 @@ impl StoreFacts {
         self.facts.extend(facts.take(free_places));
     }
 
-    /// Records that the store refused to report a group of facts, with the text of the error reply.
+    /// Records that the store refused to report the facts in `section`. `text` is the store's error reply.
     pub(crate) fn add_refusal(&mut self, section: &str, text: &[u8]) {
         let text = escape_text(text).into();
         self.refused.push((section.into(), text));
@@ -106,7 +106,8 @@ impl LockInfo {
             label: parsed.map(|parsed| parsed.label.into()),
             requested_at_ms: parsed.and_then(|parsed| parsed.requested_at_ms),
             remaining: None,
-            // The token shows that the holder has a fence, but not which one. [`LockInfo::set_fence`] replaces the zero with the fence.
+            // The token shows only that the holder has a fence. Zero is a temporary value until [`LockInfo::set_fence`] sets the real
+            // fence.
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
             released_early: kind == Some(TokenKind::Placeholder),
             other_holders: Vec::new(),

@@ -8,7 +8,7 @@ use super::{LockInfo, LockList, Query, QueryStep, StoreFacts};
 use crate::error::ConfigError;
 use crate::names::{Names, glob_pattern};
 
-/// The maximum number of keys that are read in one step. A step gets up to four replies for each key, and the number of its replies must
+/// The maximum number of keys that are read in one step. A step gets up to four replies for each key, and the total number of replies must
 /// fit into 8 bits.
 const MAX_BATCH_SIZE: usize = 60;
 /// The preferred number of keys in a page of a scan. A page of this size does not exceed the maximum length of a reply, even if all names
@@ -33,7 +33,7 @@ pub(super) enum Progress {
     StoreInfo(StoreFacts),
 }
 
-/// The state of a list.
+/// The state of a query that lists locks.
 #[derive(Clone, Debug)]
 pub(super) struct ListProgress {
     key_start: Vec<u8>,
@@ -48,7 +48,7 @@ pub(super) struct ListProgress {
     unread_keys: VecDeque<Vec<u8>>,
     /// The keys that the current step reads.
     batch: Vec<Vec<u8>>,
-    /// The names that were found, with what is known about their keys. `None` if the key was not read yet, or if it no longer exists.
+    /// The lock names found so far, each with its details. The details are `None` if the key was not read yet, or no longer exists.
     found_locks: BTreeMap<Vec<u8>, Option<LockInfo>>,
     /// The index of the next key in `batch`.
     next_key_index: usize,
@@ -143,7 +143,7 @@ impl ListProgress {
         let mut key_count = 0;
         for key in keys {
             key_count += 1;
-            // Skips keys that belong to no lock, and names that were already found, because a scan can return a key twice.
+            // Skips keys that belong to no lock. Also skips names that were already found, because a scan can return a key twice.
             let Some(name) = names.name_of(key) else {
                 continue;
             };
@@ -178,7 +178,7 @@ impl ListProgress {
         self.next_key_index = 0;
     }
 
-    /// Handles the information about the next key of the current step. Returns `true` if this was the last key of the step.
+    /// Records what the server reported about the next key in `batch`. Returns `true` if this was the last key in `batch`.
     pub(super) fn handle_key_info(&mut self, names: &Names, key_info: Option<LockInfo>) -> bool {
         let key = self.batch.get(self.next_key_index);
         if let Some(name) = key.and_then(|key| names.name_of(key)) {
@@ -192,13 +192,13 @@ impl ListProgress {
         true
     }
 
-    /// Returns the result of the list if all keys were read. Otherwise returns `None`.
+    /// Returns the list of locks if all keys were read. Otherwise returns `None`.
     pub(super) fn take_if_complete(&mut self) -> Option<LockList> {
         if !self.batch.is_empty() || self.cursor.is_some() {
             return None;
         }
         let found_locks = core::mem::take(&mut self.found_locks).into_iter();
-        // The result omits locks that were released in the meantime.
+        // The result omits locks that were released after the scan found them.
         let names = found_locks.filter_map(|(name, key_info)| {
             let name: Box<[u8]> = name.into_boxed_slice();
             Some((name, key_info?))

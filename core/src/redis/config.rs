@@ -6,7 +6,7 @@ use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT};
 use crate::connection::ConnectionConfig;
 use crate::names::Names;
 
-/// The maximum length of a message from the server. A page of a list of locks is shorter, even if all names have the maximum length.
+/// The maximum length of a message from the server. One page of listed locks fits, even if all lock names have the maximum length.
 const MAX_MESSAGE_LEN: usize = 256 * 1024;
 /// The default of [`RedisConfig::max_reconnect_delay`].
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -30,13 +30,13 @@ pub struct RedisConfig {
     /// Whether to subscribe to notifications of released and lost locks. Default: `true`. Without notifications, waiters poll, and a holder
     /// notices a loss only at its next renewal.
     pub notifications: bool,
-    /// The longest delay between two attempts of a waiter while the server sends notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
+    /// The longest delay between a waiter's attempts. Applies while the server sends notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
     pub max_poll_interval: Duration,
     /// Whether to check the server for settings that endanger locks, and to report them as
     /// [`ConnectionEvent::Risk`](super::ConnectionEvent::Risk). Default: `false`.
     pub check_server_settings: bool,
-    /// Whether to refuse servers that can evict locks when their memory is full, or whose eviction policy the client cannot read. Requests
-    /// then fail with [`ConnectionFault::UnsuitableServer`](crate::error::ConnectionFault::UnsuitableServer). Default: `false`.
+    /// Whether to refuse a server that can evict locks when its memory is full. A server with an unreadable eviction policy is refused too.
+    /// Requests then fail with [`ConnectionFault::UnsuitableServer`](crate::error::ConnectionFault::UnsuitableServer). Default: `false`.
     pub refuse_eviction: bool,
     /// Whether to connect only when a lease or a query needs the connection. The client then keeps the connection open. Default: `false`.
     pub connects_on_demand: bool,

@@ -11,7 +11,7 @@ use crate::leases::LeaseTable;
 use crate::resp::Value;
 use crate::time::Tick;
 
-/// An event of the connection. Write it to the log.
+/// A connection event that the caller should log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionEvent {
@@ -39,7 +39,7 @@ pub enum ConnectionEvent {
 pub enum NoNotifications {
     /// The server does not support RESP3.
     NoResp3,
-    /// The server refused `CLIENT TRACKING` with this text, which is escaped.
+    /// The server refused `CLIENT TRACKING`. Contains the escaped text of the error reply.
     Refused(Box<str>),
     /// The user has no permission for `CLIENT CACHING`, `GET` or `PTTL`.
     NoPermission,

@@ -1,4 +1,4 @@
-//! Sends queries on the same connection as the operations of the leases.
+//! Sends queries. Queries and lease operations share one connection.
 
 use super::RedisClient;
 use crate::commands::{Exchange, InfoSection, QueryExchange};
@@ -8,7 +8,7 @@ use crate::queries::{Query, QueryId};
 use crate::resp::encode_to;
 use crate::time::Tick;
 
-/// The purpose of a request on the connection. The connection returns the tag with each reply to the request.
+/// The purpose of a request on the connection. Each reply is returned together with the tag of its request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestTag {
     Lease(Exchange),
@@ -20,9 +20,9 @@ impl RedisClient {
     /// Starts a query. The result is always reported as an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// For a list, the timeout starts again with each page, unless the connection was lost since the query started.
+    /// A list query gets a new timeout for each page, but only until it first loses its connection.
     ///
-    /// If the connection ends, the client repeats queries that only read. If the server has perhaps executed a removal, the client does not
+    /// If the connection ends, the client repeats queries that only read. If the server may have executed a removal, the client does not
     /// repeat it. The removal then fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
     ///
     /// ```
@@ -48,7 +48,8 @@ impl RedisClient {
         Ok(id)
     }
 
-    /// Cancels a query, so that it has no result. A removal is still executed if its first byte was already sent.
+    /// Cancels a query. The client reports no result for it. If the client has begun to send a removal, the server still executes the
+    /// removal.
     pub fn cancel_query(&mut self, id: QueryId) {
         let unsent = withdraw(&mut self.connection, id);
         self.queries.cancel_query(id, unsent);

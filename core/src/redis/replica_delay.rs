@@ -6,8 +6,8 @@ use super::RedisClient;
 use crate::replicas::Replicas;
 
 impl RedisClient {
-    /// Returns how much longer than usual the reply to the next command can take. The server executes the commands of a connection one
-    /// after the other. So each unanswered command can add one wait for replicas.
+    /// Returns the extra time to allow for the reply to the next command. The server executes the commands of a connection one after the
+    /// other. So each unanswered command can add one wait for replicas.
     pub(super) fn replica_delay(&mut self, replicas: Option<Replicas>) -> Duration {
         let unanswered_count = self.connection.unanswered_count();
         if unanswered_count == 0 {

@@ -49,7 +49,7 @@ impl RedisClient {
 }
 
 impl ServerChecks {
-    /// Schedules the checks of a server that is in use. The client sends them when it has no other commands to send.
+    /// Schedules the checks for a server that the client already uses. The client sends the checks when it has no other commands to send.
     pub(super) fn schedule(&mut self, is_enabled: bool) {
         if is_enabled {
             self.pending_sections = Vec::from([InfoSection::Persistence, InfoSection::Memory]);
@@ -65,7 +65,7 @@ impl ServerChecks {
     /// Handles the reply to a check. If the client was waiting for this check before using the server, returns the server's [`ServerInfo`].
     ///
     /// # Errors
-    /// The reason why the server must not be used, and the text to report with this reason.
+    /// The reason to refuse the server, and a text for the error report.
     pub(super) fn handle_reply(
         &mut self,
         section: InfoSection,
@@ -91,8 +91,8 @@ impl ServerChecks {
     }
 }
 
-/// Returns why a server with this reply to `INFO memory` must not be used, and the text to report. Returns `None` if the client can use the
-/// server.
+/// Checks the reply to `INFO memory`. Returns the reason to refuse the server, and a text for the error report. Returns `None` if the
+/// client can use the server.
 fn reason_to_refuse(
     reply: &Value<'_>,
     risk: &Option<Option<Risk>>,

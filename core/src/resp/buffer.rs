@@ -6,8 +6,8 @@ use bytes::{Buf, BytesMut};
 
 /// A queue of bytes in contiguous memory. Read it through [`Buf`].
 ///
-/// The free memory after the bytes is always initialized, so a transport can read directly into it. With a plain [`BytesMut`], the caller
-/// would have to zero the memory before each read.
+/// The free memory after the queued bytes is always initialized, so a transport can read directly into it. With a plain [`BytesMut`], the
+/// caller would have to zero the memory before each read.
 ///
 /// ```
 /// use bytes::Buf;
@@ -33,7 +33,7 @@ impl Buffer {
         Buffer::default()
     }
 
-    /// Returns the free memory after the bytes in the queue. This memory has at least `least` bytes, and grows if necessary.
+    /// Returns the free memory after the bytes in the queue. The buffer grows if necessary, so that `least` or more bytes are free.
     #[inline]
     pub fn reserve_space(&mut self, least: usize) -> &mut [u8] {
         if self.memory.len() - self.end < least {
@@ -87,8 +87,8 @@ impl Buffer {
     #[cold]
     fn make_room(&mut self, least: usize) {
         let count = self.remaining();
-        // The queue moves to the start of the memory. If the free part at the start is shorter than the queue, the memory first grows to at
-        // least twice its size. So on average, the buffer moves each byte only a few times.
+        // Move the queued bytes to the start of the memory. If this would move more bytes than it frees, first grow the memory to at least
+        // twice its size. So on average, the buffer moves each byte only a few times.
         if count > self.start || self.memory.len() - count < least {
             let needed = self.end.saturating_add(least);
             self.memory.resize(needed.max(2 * self.memory.len()), 0);
@@ -141,8 +141,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The buffer returns the same bytes as a plain vector. Its memory stays in proportion to the largest number of bytes that the
-        /// queue has contained.
+        /// The buffer returns the same bytes as a plain vector. The buffer's memory use is proportional to its peak length.
         #[test]
         fn buffer_returns_bytes_unchanged_and_in_order(
             steps in prop::collection::vec((0_u8..4, 0_usize..60), 0..200),

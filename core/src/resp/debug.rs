@@ -8,7 +8,7 @@ use super::read::{Items, Value};
 
 /// The maximum number of values that are shown for a reply, including nested values.
 const MAX_VALUES: usize = 32;
-/// The maximum number of bytes that are shown of a text.
+/// The output shows at most this many bytes of a text.
 const MAX_BYTES: usize = 64;
 
 impl fmt::Debug for Value<'_> {

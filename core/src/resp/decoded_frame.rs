@@ -8,15 +8,15 @@ use redis_protocol::resp3::types::{BytesFrame as Resp3Frame, VerbatimStringForma
 
 use super::{MAX_DEPTH, Value, read};
 
-/// A frame of the crate `redis-protocol`: the `BytesFrame` of RESP2 or of RESP3. The codecs of that crate for `tokio` return these types.
-/// In the crate `fred`, the frame of RESP3 is called `Resp3Frame`.
+/// A frame of the crate `redis-protocol`: the `BytesFrame` of RESP2 or of RESP3. That crate's `tokio` codecs return these types. In the
+/// crate `fred`, the frame of RESP3 is called `Resp3Frame`.
 pub trait Frame: Sized {
     /// Returns the content of the frame. [`read_frame`] calls this.
     #[doc(hidden)]
     fn content(&self) -> FrameContent<'_, Self>;
 }
 
-/// A value without elements, or the type byte and the elements of an aggregate.
+/// The content of a frame: either a scalar value, or an aggregate with its type byte and elements.
 #[doc(hidden)]
 #[derive(Debug)]
 pub enum FrameContent<'a, F> {
@@ -79,15 +79,15 @@ fn write_value(value: Value<'_>, out: &mut Vec<u8>) {
         Value::BigNumber(digits) => write_line(b'(', digits, out),
         Value::BulkError(text) => write_payload(b'!', &[text], out),
         Value::Verbatim { format, text } => write_payload(b'=', &[&format, b":", text], out),
-        // Only null remains, because the callers never pass values with elements.
+        // The value must be null here, because the callers never pass aggregates.
         _ => write_line(b'_', b"", out),
     }
 }
 
 fn write_line(type_byte: u8, text: &[u8], out: &mut Vec<u8>) {
     out.push(type_byte);
-    // `redis-protocol` accepts a single CR or LF inside a line, but in the encoded reply, this byte would end the line. So a space replaces
-    // it.
+    // Replace each CR or LF with a space. `redis-protocol` accepts a single CR or LF inside a line, but our reader would treat it as the
+    // end of the line.
     let replace_line_end = |byte: &u8| match byte {
         b'\r' | b'\n' => b' ',
         other => *other,
@@ -135,8 +135,8 @@ impl Frame for Resp3Frame {
                 },
                 text: data,
             },
-            // These frames are never valid replies. They become the status `?`, which fits no command, so the client treats the outcome as
-            // unknown. Null would be dangerous here, because it can mean that a lock was granted.
+            // These frames are never valid replies. They become the status `?`, which no command expects, so the client treats the outcome
+            // as unknown. Null would be dangerous here, because it can mean that a lock was granted.
             Self::Hello { .. } | Self::ChunkedString(_) => Value::Simple(b"?"),
             Self::Array { data, .. } => {
                 return FrameContent::Aggregate(b'*', data.iter().collect());

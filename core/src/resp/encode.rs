@@ -29,7 +29,7 @@ use crate::decimal;
 pub enum Arg<'a> {
     /// A string.
     Bytes(&'a [u8]),
-    /// A string in several parts, for example a prefix and a name. The caller does not have to join them.
+    /// A string in several parts, for example a prefix and a name. The caller does not have to join the parts.
     Parts(&'a [&'a [u8]]),
     /// A number, which is sent in decimal.
     Int(u64),
@@ -41,7 +41,7 @@ pub enum Arg<'a> {
 #[derive(Clone, Copy)]
 pub struct ShortText {
     /// The encoded text, such as `$3\r\nSET\r\n`, padded with zeros. The last byte contains the encoded length. The type is an array of two
-    /// integers, because the compiler can compute these as constants.
+    /// integers, because the compiler can compute integers at compile time.
     encoded: [u64; 2],
 }
 
@@ -77,7 +77,7 @@ impl ShortText {
         (low | high << 64).to_le_bytes()
     }
 
-    /// Returns the length of the text itself.
+    /// Returns the length of the text before encoding.
     fn len(self) -> usize {
         self.encoded_len().saturating_sub(6)
     }
@@ -90,7 +90,7 @@ impl<'a> From<&'a [u8]> for Arg<'a> {
 }
 
 impl<'a> From<&'a str> for Arg<'a> {
-    #[inline(always)] // For a constant text, the compiler then does the encoding.
+    #[inline(always)] // Inlining lets the compiler encode a constant text.
     fn from(text: &'a str) -> Self {
         match ShortText::new(text.as_bytes()) {
             Some(short_text) => Self::ShortText(short_text),
@@ -148,7 +148,7 @@ impl Arg<'_> {
     fn len(&self) -> usize {
         match *self {
             Self::Bytes(bytes) => bytes.len(),
-            // Several parts can refer to the same memory, so their total length can exceed `usize`.
+            // Several parts can refer to the same memory, so their total length can exceed `usize::MAX`.
             Self::Parts(parts) => parts
                 .iter()
                 .fold(0, |sum, part| sum.saturating_add(part.len())),
@@ -230,7 +230,7 @@ fn grow_and_write(args: &[Arg<'_>], out: &mut super::Buffer) {
 
 /// Writes a command to the start of `out` and returns its length, or `None` if it does not fit.
 ///
-/// This can also change bytes after the command, because short arguments are copied in blocks of a fixed size.
+/// This function can also overwrite bytes of `out` after the command, because short arguments are copied in blocks of a fixed size.
 fn write_command(args: &[Arg<'_>], out: &mut [u8]) -> Option<usize> {
     let available = out.len();
     let mut out = put_header(out, b'*', args.len())?;
@@ -294,7 +294,7 @@ fn put_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
         if let Some(target) = out.first_chunk_mut::<12>() {
             let (digits, len) = decimal::short_digits(number as u32);
             target[..4].copy_from_slice(&[b'$', b'0' + len as u8, b'\r', b'\n']);
-            // There are at most six digits, so the CR LF after them fits into the same eight bytes.
+            // The number has at most six digits, so the digits and CR LF fit into one `u64`.
             let line_end = u64::from(u16::from_le_bytes(*b"\r\n")) << (8 * len);
             target[4..].copy_from_slice(&(digits | line_end).to_le_bytes());
             return out.get_mut(6 + len..);

@@ -39,7 +39,7 @@ impl core::error::Error for BufferTooSmall {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProtocolError {
-    /// A frame is longer than `Limits::frame`, or announces a length above it.
+    /// The actual or announced length of a frame exceeds `Limits::frame`.
     FrameTooLong {
         /// The limit in bytes.
         limit: usize,
@@ -69,7 +69,7 @@ pub enum ProtocolError {
     UnknownType(u8),
     /// A streamed string or aggregate of RESP3, which does not announce its length. No server sends such values.
     Streamed,
-    /// The first byte is that of a TLS record. The peer probably expects TLS.
+    /// The first byte looks like the start of a TLS record. The peer probably expects TLS.
     TlsPeer,
     /// The first byte is `H`, as in an HTTP response.
     HttpPeer,

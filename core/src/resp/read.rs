@@ -4,7 +4,7 @@ use super::{MAX_DEPTH, line};
 
 /// A value of a reply. It borrows from the received bytes.
 ///
-/// Replies of RESP2 and RESP3 become the same values. For example, each of the three kinds of null is [`Value::Null`].
+/// This type represents both RESP2 and RESP3 replies. For example, each of the three kinds of null is [`Value::Null`].
 ///
 /// ```
 /// use tenure_core::resp::{read, Value};
@@ -54,7 +54,7 @@ pub enum Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// Returns the bytes of any kind of string, or the digits of a big number. Returns `None` for all other values, also for errors.
+    /// Returns the bytes of any kind of string, or the digits of a big number. Returns `None` for all other values, including errors.
     pub fn as_bytes(&self) -> Option<&'a [u8]> {
         match *self {
             Self::Simple(bytes) | Self::Bulk(bytes) | Self::BigNumber(bytes) => Some(bytes),
@@ -103,7 +103,8 @@ impl<'a> Value<'a> {
 /// ```
 ///
 /// This function never panics, even for bytes that no scanner has checked. A value becomes [`Value::Null`] if it is invalid, incomplete, or
-/// nested deeper than [`MAX_DEPTH`]. An aggregate never has more elements than the frame has bytes, whatever count the frame announces.
+/// nested deeper than [`MAX_DEPTH`]. The length of the frame limits the number of elements in an aggregate, even if the frame announces
+/// more.
 pub fn read(frame: &[u8]) -> Value<'_> {
     let mut values = ValueIter {
         rest: frame,
@@ -126,7 +127,7 @@ pub fn read(frame: &[u8]) -> Value<'_> {
 /// ```
 #[derive(Clone, Copy)]
 pub struct Items<'a> {
-    /// The bytes from the start of the first element. After the last element, there can be other values.
+    /// The rest of the frame, starting at the first element. Only the first `count` values in these bytes belong to this aggregate.
     bytes: &'a [u8],
     count: usize,
     /// The nesting depth of the elements.
@@ -134,8 +135,8 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Limits the count to a third of the number of bytes, because each element has at least three bytes. The limit matters only for bytes
-    /// that no scanner has checked.
+    /// Limits `count` to `bytes.len() / 3`, because each element has at least three bytes. The limit matters only for bytes that no scanner
+    /// has checked.
     fn new(bytes: &'a [u8], count: u64, depth: u8) -> Self {
         let max_count = bytes.len() / 3;
         let count = usize::try_from(count).map_or(max_count, |count| count.min(max_count));
@@ -196,8 +197,8 @@ impl PartialEq for Items<'_> {
 struct ValueIter<'a> {
     rest: &'a [u8],
     remaining_values: usize,
-    /// The number of values to skip before the next element. These are the elements inside the last returned element, if it was an
-    /// aggregate.
+    /// The number of values to skip before the next element. After the iterator returns a nested aggregate, it has to skip the contents of
+    /// that aggregate.
     to_skip: u64,
     depth: u8,
 }
@@ -265,7 +266,7 @@ enum Content<'a> {
     Aggregate(u64),
 }
 
-#[inline(always)] // The compiler can then combine this match with the one in the caller, and does not store the result in between.
+#[inline(always)] // Inlining merges the `match` below with the caller's `match`, which avoids a temporary value.
 fn read_value_start(bytes: &[u8]) -> Option<ValueStart<'_>> {
     let (&type_byte, after_type) = bytes.split_first()?;
     let end = after_type.iter().position(|&byte| byte == b'\r')?;
@@ -317,7 +318,8 @@ fn parse_scalar(type_byte: u8, content: &[u8]) -> Option<Value<'_>> {
     })
 }
 
-/// Skips `count` values and returns the bytes after them. It only counts the remaining values, so their nesting depth does not matter.
+/// Skips `count` values and returns the bytes after them. This function uses a counter instead of recursion, so it handles any nesting
+/// depth.
 fn skip_values(mut bytes: &[u8], count: u64) -> Option<&[u8]> {
     let mut remaining_values = count;
     while remaining_values > 0 {

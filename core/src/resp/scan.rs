@@ -1,4 +1,4 @@
-//! Finds the end of the next frame. The scanner continues where it stopped, enforces limits, and stores no bytes.
+//! Finds the end of the next frame. The scanner enforces limits and stores no bytes. It resumes an incomplete frame when more bytes arrive.
 
 #[cfg(test)]
 mod tests;
@@ -7,12 +7,12 @@ use core::ops::Range;
 
 use super::{ProtocolError, Value, line};
 
-/// The maximum nesting depth of a [`Scanner`]. If [`Limits::depth`] is higher, this maximum applies.
+/// The maximum nesting depth of a [`Scanner`]. A higher [`Limits::depth`] is reduced to this value.
 pub const MAX_DEPTH: u8 = 32;
 
 /// The limits for a single frame. A frame that is exactly at a limit is still valid.
 ///
-/// The defaults are far above any reply to a lock command. The largest expected reply is the reply to `HELLO` from a server with many
+/// Replies to lock commands stay far below the default limits. The largest expected reply is the reply to `HELLO` from a server with many
 /// modules. It has a few kilobytes and is nested four levels deep.
 ///
 /// ```
@@ -28,7 +28,7 @@ pub struct Limits {
     /// The maximum nesting depth of aggregates: `+OK` has depth 0, `*0` has 1, and an array in an array has 2. Default: 8. Maximum:
     /// [`MAX_DEPTH`].
     pub depth: u8,
-    /// The maximum number of elements of all aggregates in a frame together. A pair of a map counts as two elements. Default: 1024.
+    /// The maximum number of elements in a frame, summed over all aggregates. A key-value pair counts as two elements. Default: 1024.
     pub elements: u32,
     /// The maximum length of a line in bytes, without the type byte and CR LF. Default: 4 KiB.
     pub line: usize,
@@ -53,8 +53,8 @@ impl Default for Limits {
 /// Finds the end of each frame in a stream of bytes.
 ///
 /// Pass the bytes from the start of a frame. When more bytes have arrived, pass the old and the new bytes together. The scanner continues
-/// where it stopped, so bytes that arrive one by one cause no additional work. After it has returned `Some(len)`, pass the bytes from `len`
-/// on, where the next frame starts.
+/// where it stopped, so bytes that arrive one by one cause no additional work. The result `Some(len)` means that the next frame starts at
+/// `len`, so pass `bytes[len..]` in the next call.
 ///
 /// ```
 /// use tenure_core::resp::{Limits, Scanner};
@@ -72,7 +72,7 @@ impl Default for Limits {
 /// # Ok::<(), tenure_core::resp::ProtocolError>(())
 /// ```
 ///
-/// A length above the limit is an error as soon as it is announced:
+/// If a frame announces a length above the limit, the scanner fails without waiting for the payload:
 ///
 /// ```
 /// # use tenure_core::resp::{Limits, ProtocolError, Scanner};
@@ -83,7 +83,7 @@ impl Default for Limits {
 pub struct Scanner {
     limits: Limits,
     error: Option<ProtocolError>,
-    /// Whether the scanner is still in the first frame. Only the start of this frame can show that the peer uses another protocol.
+    /// Whether the scanner is still in the first frame. Only the start of the first frame can show that the peer uses another protocol.
     is_first_frame: bool,
     expected: Expected,
     /// The type byte of the current item.
@@ -93,7 +93,7 @@ pub struct Scanner {
     /// The number of bytes that were already processed.
     position: usize,
     elements: u32,
-    /// The number of open aggregates.
+    /// The number of aggregates that have started but are not complete yet.
     depth: u8,
     /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame itself, and each other level is an open
     /// aggregate.
@@ -146,7 +146,7 @@ impl Scanner {
         }
     }
 
-    /// Finds the end of the frame at the start of `bytes`. After this frame, `bytes` can contain more bytes.
+    /// Finds the end of the frame at the start of `bytes`. Any bytes after the frame are ignored.
     ///
     /// - `Some(len)`: `bytes[..len]` is a complete frame for [`read`](super::read). In the next call, pass the bytes after it.
     /// - `None`: the frame is incomplete. When more bytes have arrived, append them to `bytes` and call this method again.
@@ -355,8 +355,8 @@ impl Scanner {
         Err(error)
     }
 
-    /// Searches for the CR of the line and moves past it. Returns `false` if the CR has not arrived yet. The search ends at the limit for
-    /// the line, so the same bytes always cause the same error, no matter how they were split.
+    /// Searches for the CR of the line and moves past it. Returns `false` if the CR has not arrived yet. The search stops at the length
+    /// limit. So the error for an invalid line does not depend on how the input was split into reads.
     fn find_line_end(&mut self, bytes: &[u8]) -> Result<bool, ProtocolError> {
         let last_position = self
             .content_start

@@ -54,7 +54,7 @@ impl TestDriver {
         }
     }
 
-    /// Sends these values as the replies to the only unanswered exchange. Returns the names of the commands of this exchange.
+    /// Answers the only unanswered exchange with `values`. Returns the exchange's command names.
     fn reply_with(&mut self, values: &[Value<'_>]) -> Vec<Vec<u8>> {
         let exchange = self.unanswered_exchanges.pop().expect("an exchange");
         assert!(self.unanswered_exchanges.is_empty());

@@ -16,7 +16,7 @@ use crate::names::Names;
 use crate::store::Reply;
 use crate::time::Tick;
 
-/// Returns the names of the commands in the log from this index on, without `HELLO`.
+/// Returns the names of the logged commands, starting at `first_index`. Omits `HELLO`.
 fn command_names(world: &World, first_index: usize) -> Vec<String> {
     let command_name = |line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
@@ -187,7 +187,7 @@ fn user_without_read_permission_gets_commands_without_get() {
     assert_eq!(renew, ["SET IFEQ"]);
     assert_eq!(release, ["DELIFEQ"]);
     // The user has no permission to read tokens, so the client does not know who holds a lock. If another client replaces the token of a
-    // held lock, this client cannot see the new token, so it reports that the key is gone.
+    // held lock, the holder cannot see the new token. The holder then reports that the key is gone.
     world.server.put("lock:b", b"other", None);
     let log_len = world.server.log.len();
     let id = world.acquire("b", timing(ms(3_000)), Wait::Now);
@@ -380,8 +380,8 @@ fn operation_resent_in_another_form_survives_a_connection_failure() {
 
 #[test]
 fn first_release_by_script_sends_the_full_script() {
-    // The client sends the full script at once. If it sent only the SHA and got the error `NOSCRIPT`, the process could end before it sends
-    // the script. Then the lock would stay taken.
+    // The client sends the full script at once. A SHA could fail with `NOSCRIPT`, and the process could exit before the retry. The lock
+    // would then stay taken.
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
     let id = world.acquire_and_wait("a", timing(ms(30_000)));
@@ -408,7 +408,7 @@ fn first_release_by_script_sends_the_full_script() {
     assert_eq!(command_names(&world, log_len), ["EVALSHA clear"]);
 }
 
-/// Returns an operation of this kind. Its other fields come from a real operation of a lease table.
+/// Takes a real operation from a lease table, and returns it with its kind set to `kind`.
 fn op(kind: OpKind) -> Op {
     let mut leases = LeaseTable::new(Names::new("lock:", "me").unwrap(), 1);
     let request = LeaseRequest {
@@ -463,7 +463,7 @@ fn full_server_renews_by_script_and_refuses_adoptions() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ReplyMeaning::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // A server without free memory stores no new token, neither by `SET` nor by a script. So there is nothing to clean up.
+    // A server without free memory refuses to store a new token, even from a script. So there is nothing to clean up.
     assert_eq!(
         meaning_of_error(OpKind::Adopt { attempt: 2, old: 1 }),
         ReplyMeaning::Reply(Reply::Failed {

@@ -48,7 +48,7 @@ fn failure(world: &World, id: LeaseId) -> Failure {
     }
 }
 
-/// Returns the names of the commands in the log from this index on.
+/// Returns the names of the logged commands, starting at `first_index`.
 fn command_names(world: &World, first_index: usize) -> Vec<String> {
     let command_name =
         |(_, line): &(u64, String)| line.split(' ').next().unwrap_or_default().into();
@@ -128,7 +128,7 @@ fn s14_fence_still_grows_after_the_server_clock_steps_back() {
     world.server.set_clock_back(HOUR_US);
     let fence_after = acquire_and_release(&mut world, 0);
     assert!(fence_after > fence_before && world.server.start_time_us < fence_before);
-    // The counter expires more than a day later. The next fence is larger even after the counter has expired.
+    // The fence counter has a TTL of more than a day. Even after the counter has expired, the next fence is larger than the last one.
     let now = world.now.as_micros();
     let counter_lifetime_us = world.server.keys[COUNTER.as_bytes()].1.unwrap() - now;
     assert!(counter_lifetime_us > DAY + HOUR_US - 60_000_000);
@@ -262,8 +262,8 @@ fn s14_failed_script_is_cleaned_up_and_its_fence_is_never_used() {
     let now = world.now.as_micros();
     let unused_fence = String::from_utf8(world.server.get(now, COUNTER).unwrap()).unwrap();
     assert!(acquire_and_release(&mut world, 0) > unused_fence.parse().unwrap());
-    // Now the server refuses the script without executing it. The client cannot know that nothing was written, so it tries to delete its
-    // token here too.
+    // Now the server refuses the script without executing it. The client cannot know that nothing was written, so it still tries to delete
+    // its token.
     let mut world = World::new(Server::redis());
     world.server.user_may_read = false;
     let id = acquire(&mut world, 0);

@@ -1,4 +1,4 @@
-//! Tests of notifications from the server to waiters and holders, and of polling if there are no notifications.
+//! Tests of how the server notifies waiters and holders, and of how the client polls without notifications.
 
 use core::time::Duration;
 use std::format;
@@ -353,7 +353,7 @@ fn polling_only_client_does_not_subscribe_to_notifications() {
 
 // ---- holders ----
 
-/// Returns the time and the cause of a loss, and the label of the client that caused it.
+/// Returns when and why the lock was lost, and the label of the client that caused the loss.
 fn loss_of(world: &World, id: LeaseId) -> (Tick, Cause, Option<&str>) {
     match world.last_event(id) {
         (at, EventKind::Lost { lost, by }) => (at, lost.cause, by.as_deref()),
@@ -598,7 +598,7 @@ fn reply_to_an_unsent_command_does_not_extend_the_lease() {
     // The client creates two commands to read the key, but the transport accepts no bytes. So the server receives neither of them.
     world.write_limit = 0;
     world.run(ms(200));
-    // Nevertheless, a reply arrives. The client must not treat it as the reply to the first of these commands.
+    // A reply arrives although no command was sent. The client must not assign the reply to an unsent command.
     let reply = b"+OK\r\n";
     world.client.recv_space()[..reply.len()].copy_from_slice(reply);
     world.client.received(world.now, reply.len());
@@ -638,7 +638,7 @@ fn s7_reconnects_slow_down_even_if_the_replica_answers_reads() {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         (config.notifications, config.check_server_settings) = (notifications, check);
         let mut world = World::with_config(config, Server::valkey(), 1);
-        // The lock "c" is fair. An attempt for a fair lock also reads the key, and a replica answers this read, although it refuses writes.
+        // The lock "c" is fair. An attempt for a fair lock also reads the key. A replica refuses the write but answers the read.
         world.acquire_and_wait("a", timing(LEASE));
         world.acquire("b", timing(LEASE), Wait::Forever);
         let fair_options = Options {
@@ -800,7 +800,7 @@ fn s9_notifications_resume_after_the_server_was_busy() {
         }
         world.run(ms(5_000));
         world.server.command_error = None;
-        // With its next renewal and its next attempt, the client subscribes again.
+        // The holder subscribes again at its next renewal, and the waiter at its next attempt.
         world.run(ms(3_000));
         assert!(world.is_held(held_lock) && world.events_of(id).is_empty());
         assert!(reasons_for_polling(&world).is_empty());
@@ -843,8 +843,8 @@ fn s9_notifications_with_a_known_reason_do_not_cause_polling() {
     world.run(ms(2_000));
     assert!(ids[2..].iter().all(|id| world.is_held(*id)));
     assert!(reasons_for_polling(&world).is_empty());
-    // The following notifications come neither from new locks nor from a flushed database. So the client assumes that the tracking table is
-    // full, and starts to poll.
+    // No new lock or flushed database explains the following notifications. So the client assumes that the tracking table is full, and
+    // starts to poll.
     world.server.change_keys(|server| {
         for (_, expires_at) in server.keys.values_mut() {
             *expires_at = expires_at.map(|expires_at| expires_at + 1);
@@ -925,7 +925,7 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
 
 const KEY_C: &str = "lock:c";
 
-/// The key of a shared lock is a sorted set, so the client cannot read it as a string, and does not know the holder.
+/// The key of a shared lock is a sorted set. The client cannot read this key as a string, so it does not know the holder.
 #[test]
 fn shared_lock_counts_as_held_for_an_exclusive_request() {
     for is_fenced in [false, true] {

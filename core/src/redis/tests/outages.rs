@@ -1,5 +1,5 @@
-//! Tests for the rules S7 and S12. A held lock survives an outage that lasts a third of its lease, and is lost if the outage lasts more
-//! than two thirds. Two tests change the local clock.
+//! Tests for the rules S7 and S12. A held lock survives an outage that lasts a third of its lease. The lock is lost if the outage lasts
+//! more than two thirds of the lease. Two tests change the local clock.
 
 use core::time::Duration;
 
@@ -7,8 +7,8 @@ use super::server::Server;
 use super::world::{ConnectResult, World, ms, timing};
 use crate::leases::EventKind;
 
-/// Acquires a lock and simulates an outage. `renewal_phase` sets the start of the outage: 0 is the start of a renewal interval, and 16 is
-/// its end. Returns whether the lock was lost.
+/// Acquires a lock and simulates an outage. `renewal_phase` sets when the outage starts within a renewal interval, in sixteenths of the
+/// interval. Returns whether the lock was lost.
 fn loses_lock(
     lease: Duration,
     renewal_phase: u32,
@@ -59,8 +59,8 @@ fn s7_outage_of_a_third_of_the_lease_loses_no_lock() {
 fn s7_connecting_for_a_fifth_of_the_lease_loses_no_lock() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
-            // Connecting takes longer than the reply timeout, but less than the connect timeout. The client has renewed the lock at most
-            // 1/5 of the lease ago. So it is connected again before it would give up the lock, after 2/3 of the lease.
+            // Connecting takes longer than the reply timeout, but less than the connect timeout. The client gives up a lock after 2/3 of
+            // the lease without a renewal. The last renewal is at most 1/5 of the lease old, so the client reconnects in time.
             let slow_connect = ConnectResult::SucceedsAfter((lease / 5).min(ms(4_000)));
             let is_lost = loses_lock(
                 lease,

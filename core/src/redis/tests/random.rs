@@ -38,7 +38,7 @@ const REPLIES: &[&[u8]] = &[
     b"HTTP/1.1 200\r\n",
 ];
 
-/// Checks the events of a request. They must report at most one result of the request, and at most one end of its lock.
+/// Checks the events of a request: the request has at most one result, and its lock ends at most once.
 fn check_events(events: &[(LeaseId, EventKind)], id: LeaseId) {
     let request_events = events.iter().filter(|(event_id, _)| *event_id == id);
     let (mut request_ends, mut hold_ends) = (0, 0);

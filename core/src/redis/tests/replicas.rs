@@ -46,7 +46,7 @@ fn acquire_and_wait(world: &mut World) -> LeaseId {
     id
 }
 
-/// Returns the name and the key of each command in the log, starting at this index.
+/// Returns the name and the key of each command in the log, starting at `first_index`.
 fn sent_commands(world: &World, first_index: usize) -> Vec<String> {
     let name_and_key = |line: &String| line.split(' ').take(2).collect::<Vec<_>>().join(" ");
     world.server.log[first_index..]
@@ -220,8 +220,8 @@ fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
     let log_len = world.server.log.len();
     world.disconnect();
     world.run(ms(700));
-    // On the next connection, the client finds its token. It must write again before `WAIT`, because `WAIT` covers only writes of the same
-    // connection.
+    // On the next connection, the client finds its own token in the key. The client must write again before `WAIT`, because `WAIT` covers
+    // only writes of the same connection.
     assert!(world.events_of(id).is_empty());
     let commands = sent_commands(&world, log_len);
     let count_waits =
@@ -272,7 +272,7 @@ fn s16_after_a_refused_write_the_reply_about_replicas_is_ignored() {
 
 #[test]
 fn s16_connection_stays_open_while_the_server_waits_for_replicas() {
-    // The server waits for its replicas longer than the usual reply timeout. The client must not close the connection because of this.
+    // The server waits for its replicas longer than the usual reply timeout. The client must still keep the connection open.
     let mut world = World::new(server_with_replicas(0));
     let replicas = Replicas {
         within_ms: 2_000,

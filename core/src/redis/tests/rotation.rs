@@ -272,8 +272,8 @@ fn s7_lock_with_token_rotation_survives_a_full_server() {
         let token_before = stored_token(&mut world);
         world.run(ms(8_000));
         assert!(world.is_held(id));
-        // A full server refuses `SET` with a new token, so the client keeps the old token. For an older server, the client uses a script
-        // instead of `SET`, and the simulated server executes this script even if it is full.
+        // A server with full memory refuses `SET` with a new token, so the client keeps the old token. With an older server, the client
+        // uses a script instead of `SET`. The simulated server executes this script even with full memory.
         if world.server.supports_ifeq {
             assert_eq!(stored_token(&mut world), token_before);
         }

@@ -70,7 +70,7 @@ fn s1_loss_is_reported_before_the_key_expires() {
     world.loses_all_bytes = true;
     world.run(ms(5_000));
     let (lost_at, kind) = world.last_event(id);
-    // The client reports the loss after two thirds of the lease. The stop window begins at this time, and ends when the validity ends.
+    // The client reports the loss after two thirds of the lease. The stop window lasts from this report until the validity ends.
     assert_eq!(lost_at, sent_at + ms(2_000));
     let EventKind::Lost { lost, by: None } = kind else {
         panic!("{kind:?}")
@@ -131,8 +131,8 @@ fn s2_buffered_replies_are_read_before_a_valid_lock_is_given_up() {
     while world.server.count_commands("IFEQ") == renewal_count {
         world.run(Duration::from_micros(100));
     }
-    // After 2.0 s without a confirmed renewal, the client would report a loss. After 2.7 s, the validity ends. The process continues
-    // between these two times, and the reply to a renewal has arrived during the pause.
+    // After 2.0 s without a confirmed renewal, the client would report a loss. After 2.7 s, the validity ends. The process resumes between
+    // 2.0 s and 2.7 s. The reply to a renewal has arrived during the pause.
     world.pause(ms(1_700));
     world.drive();
     assert!(world.is_held(id), "{:?}", world.events_of(id));
@@ -256,7 +256,8 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
     let _ = world.client.poll_output(world.now);
     world.client.transmitted(world.now, 1);
     world.write_limit = usize::MAX;
-    // The simulated server never got the first byte, so it cannot parse the rest. The test therefore checks the remaining output directly.
+    // The simulated server never got the first byte of the renewal, so it cannot parse the rest. The test therefore checks the remaining
+    // output directly.
     world.client.release(world.now, id);
     let crate::redis::Output::Transmit(bytes) = world.client.poll_output(world.now) else {
         panic!()
@@ -341,8 +342,7 @@ fn s5_validity_of_an_adopted_attempt_starts_at_its_adoption() {
 fn s5_key_with_the_token_of_another_request_counts_as_held() {
     let mut world = World::new(Server::redis());
     world.acquire_and_wait("a", timing(ms(30_000)));
-    // The test also writes the token of the lock "a" to the key of the lock "b". A request for the lock "b" must treat it as the token of
-    // another client.
+    // The test copies the token of the lock "a" to the key of the lock "b". A request for "b" must treat this token as another client's.
     let token = world.stored_token("a").unwrap();
     world.server.put("lock:b", token.as_bytes(), None);
     let id = world.acquire("b", timing(ms(30_000)), Wait::Now);

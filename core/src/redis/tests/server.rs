@@ -20,7 +20,7 @@ pub(super) enum StoredValue {
 /// A server with its data, the commands that it supports, and the faults that a test sets.
 #[derive(Clone, Debug)]
 pub(super) struct Server {
-    /// The keys, each with its value and its expiry time, in microseconds on the clock of the simulation.
+    /// The keys, each with its value and its expiry time. Times are in microseconds of simulated time.
     pub(super) keys: BTreeMap<Vec<u8>, (StoredValue, Option<u64>)>,
     /// The name and the version in the reply to `HELLO`. `None` if the server does not support `HELLO`.
     pub(super) hello_reply: Option<(&'static str, &'static str)>,
@@ -48,7 +48,7 @@ pub(super) struct Server {
     pub(super) tracking_error: Option<&'static str>,
     /// Whether the client has turned on tracking.
     pub(super) is_tracking: bool,
-    /// Whether the client subscribes to the key that it reads with the next command.
+    /// Whether the next command subscribes the client to the key that the command reads.
     pub(super) next_read_subscribes: bool,
     /// The keys that the client has subscribed to. The next change of such a key causes a notification and ends the subscription.
     pub(super) subscribed_keys: BTreeSet<Vec<u8>>,
@@ -57,14 +57,14 @@ pub(super) struct Server {
     /// The replies to `INFO memory` and `INFO persistence`. A text that begins with `-` is an error reply.
     pub(super) memory_info: &'static str,
     pub(super) persistence_info: &'static str,
-    /// The name of a command, and a key. The server deletes the key right after it has executed the next command with this name.
+    /// A pair `(command, key)`. The server deletes `key` right after the next execution of `command`.
     pub(super) deletion_after_command: Option<(&'static str, &'static str)>,
     /// The number of replicas that confirm a write.
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
     pub(super) wait_error: Option<&'static str>,
-    /// Whether this connection has written anything. Before the first write, there is nothing to confirm, so `WAIT` immediately reports
-    /// nine replicas.
+    /// Whether this connection has written anything. Before the first write, there is nothing to confirm, so `WAIT` immediately reports an
+    /// arbitrary high number of replicas (nine).
     pub(super) connection_has_written: bool,
     /// How long the last command blocks this connection, in microseconds. The server sends the reply after this time.
     pub(super) blocked_us: u64,
@@ -149,7 +149,7 @@ impl Server {
             .count()
     }
 
-    /// Sets the clock of the server back. Every key then exists longer, because its expiry time on that clock stays the same.
+    /// Sets the clock of the server back. Every key then expires later, because its expiry time on that clock stays the same.
     pub(super) fn set_clock_back(&mut self, duration_us: u64) {
         self.start_time_us -= duration_us;
         for (_, expires_at) in self.keys.values_mut() {

@@ -1,5 +1,5 @@
-//! The client checks whether the settings of the server endanger locks, and reports the risks. A strict client refuses a server that can
-//! evict keys.
+//! The client checks whether the settings of the server endanger locks, and reports the risks. A strict client (one with `refuse_eviction`)
+//! refuses a server that can evict keys.
 
 use std::vec::Vec;
 
@@ -85,7 +85,7 @@ fn first_lock_is_requested_before_the_server_check() {
         .map(|(_, line)| line.split(' ').next().unwrap())
         .collect();
     assert_eq!(command_names, ["HELLO", "CLIENT", "SET", "INFO", "INFO"]);
-    // The client sends the request for the lock and the checks in one write, so the checks do not delay the lock.
+    // The client sends the lock request together with the server checks, so the checks do not delay the request.
     assert_eq!(world.server.log[2].0, world.server.log[4].0);
 }
 
@@ -119,7 +119,7 @@ fn strict_client_takes_no_lock_on_a_server_that_evicts_keys() {
         assert_eq!(error.failure, Failure::Connection(fault));
         assert_eq!(world.server.count_commands("SET"), 0);
         assert_eq!(world.server.count_commands("CLIENT"), 0);
-        // The client reconnects at growing intervals. Once the settings are safe, it requests locks.
+        // The client reconnects at growing intervals. It requests locks only when the server's settings are safe.
         world.run(ms(10_000));
         assert!(world.connect_attempts < 40, "{}", world.connect_attempts);
         world.server.memory_info = "maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n";

@@ -171,7 +171,7 @@ fn s9_waiter_behind_a_local_holder_times_out_without_sending_a_command() {
         .unwrap()
         .valid_until()
         .unwrap();
-    // On the server, the key expires one safety margin after the validity of the lock has ended.
+    // The key on the server outlives the lock's validity by the safety margin.
     let remaining = valid_until.saturating_since(requested_at + ms(250)) + ms(3_000);
     let timed_out = EventKind::TimedOut(Holder::labelled("me", Some(remaining)));
     assert_eq!(
@@ -192,7 +192,7 @@ fn s9_lock_granted_after_the_timeout_is_released() {
     world.run(ms(21));
     assert!(world.stored_token("a").is_some());
     world.run(ms(50));
-    // The client has received no reply before the timeout, so it reports a failure instead of the holder.
+    // No reply has arrived before the timeout. So the client reports a failure, and not that another client holds the lock.
     let fault = ErrorReport {
         failure: Failure::NoReply,
         text: None,
@@ -232,7 +232,7 @@ fn s9_confirming_a_late_grant_may_take_longer_than_a_renewal() {
     let timing = timing(ms(3_000));
     let id = world.acquire("a", timing, Wait::Forever);
     world.pause(ms(1_600));
-    // The reply takes longer than the reply timeout of a renewal. This does no harm, because the caller does not have the lock yet.
+    // The reply takes longer than the reply timeout of a renewal. The delay does no harm, because the caller does not have the lock yet.
     world.latency = ms(200);
     assert!(world.latency * 2 > timing.reply_timeout());
     let resumed_at = world.now;
@@ -423,7 +423,7 @@ fn local_queue_keeps_its_order_and_leaving_it_sends_no_command() {
         .map(|_| world.acquire("a", timing(ms(30_000)), Wait::Forever))
         .collect();
     let log_len = world.server.log.len();
-    // The test cancels one request in the middle of the queue, and the last one.
+    // The test cancels two requests: one in the middle of the queue, and one at the end.
     world.drop_guard(ids[2]);
     world.drop_guard(ids[5]);
     world.run(ms(5));
@@ -445,7 +445,8 @@ fn successful_try_acquire_overtakes_the_local_queue() {
     let first = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     let second = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.run(ms(2_000));
-    // The key is deleted while the first request waits for its next attempt. A `try_acquire` gets the lock before this attempt.
+    // The key is deleted while the first request waits for its next attempt. A `try_acquire` gets the lock before the waiting request tries
+    // again.
     world.server.keys.clear();
     let single_try = world.acquire("a", timing(ms(30_000)), Wait::Now);
     world.run(ms(3));

@@ -46,14 +46,14 @@ pub(super) enum DriverMode {
     DelaysOutput,
 }
 
-/// An open connection, with the bytes on their way and the times at which they arrive.
+/// An open connection. It stores the bytes in transit and their arrival times.
 #[derive(Default)]
 struct Connection {
     to_server: VecDeque<(Tick, Vec<u8>)>,
     to_client: VecDeque<(Tick, Vec<u8>)>,
     /// Commands that the server has received but not executed yet, in encoded form.
     unexecuted_bytes: Vec<u8>,
-    /// If a command blocks this connection, the time at which the server continues with the next command.
+    /// The time until which a command blocks this connection. `None` if the connection is not blocked.
     blocked_until: Option<Tick>,
     /// Whether bytes were lost in an outage. If so, no later bytes arrive either.
     is_broken: bool,
@@ -114,8 +114,7 @@ pub(super) struct World {
     pub(super) sends_replies_separately: bool,
     /// The maximum number of bytes that the transport accepts in one write.
     pub(super) write_limit: usize,
-    /// What happens to commands that are on their way when the connection closes. If a delay is set, they arrive after this delay.
-    /// Otherwise they are lost.
+    /// The delay after which commands in transit still reach the server when the connection closes. If `None`, these commands are lost.
     pub(super) late_delivery: Option<Duration>,
     pub(super) events: Vec<(Tick, LeaseId, EventKind)>,
     pub(super) query_results: Vec<(Tick, QueryResult)>,
@@ -128,7 +127,7 @@ pub(super) struct World {
     /// Whether the driver still has to process some output of the client.
     has_delayed_output: bool,
     connection: Option<Connection>,
-    /// Commands of closed connections, and the times at which they arrive.
+    /// Commands that are still in transit after their connection has closed, with their arrival times.
     late_commands: VecDeque<(Tick, Vec<u8>)>,
     /// The time at which the attempt to connect ends, and whether it succeeds.
     connect_attempt: Option<(Tick, bool)>,
@@ -223,7 +222,7 @@ impl World {
         id
     }
 
-    /// Returns a copy of the process. The copy has no connection, and generates other random numbers.
+    /// Returns a copy of the process. The copy has no connection, and generates different random numbers from the original.
     pub(super) fn clone_process(&self) -> World {
         let config = RedisConfig::new(Names::new("lock:", "me").expect("names"));
         let mut clone = World::with_config(config, self.server.clone(), 2);
@@ -317,7 +316,7 @@ impl World {
         Some(String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Closes the connection. All replies on their way are lost. Commands on their way are lost too, unless `late_delivery` is set.
+    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `late_delivery` is set.
     pub(super) fn disconnect(&mut self) {
         if let Some(connection) = &mut self.connection {
             connection.to_client.clear();
@@ -537,7 +536,7 @@ impl World {
                 }
                 Output::Idle => {
                     let deadline = self.client.deadline();
-                    // The driver has processed all output, so the next deadline must be in the future, if there is one.
+                    // The driver has processed all output, so no deadline may be due now.
                     assert!(!deadline.is_due(self.now), "{deadline:?} at {:?}", self.now);
                     assert_eq!(deadline, self.client.deadline());
                     assert_ne!(deadline, Deadline::Now);

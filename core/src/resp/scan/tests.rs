@@ -140,7 +140,7 @@ fn endless_line_is_read_once_and_only_up_to_the_limit() {
     assert_eq!((result, bytes_read), (Ok(None), line.len() + 1));
 }
 
-/// In ten megabytes of nested arrays, the scanner stops at the depth limit. It does not allocate memory for each level.
+/// The input is ten megabytes of nested arrays. The scanner stops at the depth limit, and does not allocate memory for each level.
 #[test]
 fn deep_nesting_is_refused_after_a_few_bytes() {
     let nested: Vec<u8> = b"*1\r\n".iter().copied().cycle().take(10 << 20).collect();
