@@ -1,12 +1,12 @@
 //! Lets a caller's thread read the reply to its own request.
 //!
-//! A thread that waits for a reply can wait on the socket and read the reply itself. This is faster, because the system does not have to
-//! switch from the driver's thread to the caller's thread. Any thread can read, because reading never blocks and happens while the client's
-//! mutex is locked. This module decides which thread *waits* on the socket.
+//! A thread that waits for a reply can wait on the socket and read the reply itself. Reading directly saves a switch from the driver's
+//! thread to the caller's thread. Any thread can read, because reading never blocks and happens while the client's mutex is locked. This
+//! module decides which thread *waits* on the socket.
 //!
 //! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit for the one command that it is
 //! about to send. As soon as a second command is in flight, the permit ends and the driver waits again. So a caller never depends on
-//! another caller's thread to read its reply. That thread might not be running when the reply arrives.
+//! another caller's thread to read its reply. The other thread might not be running when the reply arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,8 +23,7 @@ use crate::lock_state::LockState;
 /// - The thread polls the future of the request once. Then it calls [`may_continue`](BlockingReader::may_continue).
 /// - While `may_continue` and `read_available` return `true`, the thread waits on the socket, calls
 ///   [`read_available`](BlockingReader::read_available) and polls the future again.
-/// - If the thread stops waiting before either method has returned `false`, the thread calls
-///   [`return_permit`](BlockingReader::return_permit).
+/// - To stop waiting while the permit is still valid, the thread calls [`return_permit`](BlockingReader::return_permit).
 ///
 /// The streams of the runtime must implement [`try_read`](crate::runtime::Stream::try_read). The driver's thread can call
 /// [`pause_reading`](BlockingReader::pause_reading) before it sleeps.
@@ -35,7 +34,7 @@ pub struct BlockingReader {
     pub(crate) uses_second_connection: Arc<AtomicBool>,
 }
 
-/// The thread with this permit waits on the socket in place of the driver.
+/// Allows a caller's thread to wait on the socket in place of the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPermit(u64);
 
@@ -51,8 +50,8 @@ impl BlockingReader {
     /// thread has a permit.
     ///
     /// The client does not wake the driver for a command that is sent with a permit. This method never blocks. In a forked process, this
-    /// method can still return a permit, but the client refuses the request that follows. In this case, call only
-    /// [`return_permit`](BlockingReader::return_permit), and no other method of this type.
+    /// method can still return a permit, but the client refuses the request that follows. A forked process must then call only
+    /// [`return_permit`](BlockingReader::return_permit).
     pub fn acquire_permit(&self) -> Option<ReadPermit> {
         self.shared.acquire_permit()
     }
@@ -99,8 +98,8 @@ pub(crate) trait SharedReader: Send + Sync {
     fn pause_reading(&self) -> bool;
 }
 
-/// Decides which thread waits on the socket. The argument `in_flight` is the number of commands without a reply, or `None` if there is no
-/// connection.
+/// Decides which thread waits on the socket. In the methods, the argument `in_flight` is the number of commands without a reply, or `None`
+/// if there is no connection.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderSelector {
     /// The permit of the caller that waits on the socket.
@@ -137,8 +136,7 @@ impl ReaderSelector {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Ends the permit. Called after the driver has read data, which may include the reply for the permit's owner. The next reply would
-    /// then belong to another request.
+    /// Ends the permit after the driver has read data. The driver may have read the reply that the permit's owner waits for.
     pub(crate) fn end_permit(&mut self) {
         self.permit = None;
     }
@@ -239,7 +237,7 @@ mod tests {
         reader_selector.handle_sent(|| Some(1));
         reader_selector.handle_sent(|| Some(2));
         assert!(reader_selector.needs_driver(|| Some(2), false));
-        // The driver has read the reply for the slow caller. The other reply belongs to another caller, so the driver must read it as well.
+        // The driver has read the reply for the slow caller. The driver must keep reading, because a second caller still waits for a reply.
         assert!(!reader_selector.pause_reading(Some(1), false));
         // The slow caller returns its permit late. The late return must not end the permit that another caller has got in the meantime.
         let next_permit = acquire_permit(&mut reader_selector);

@@ -8,7 +8,7 @@ use tenure_core::time::Tick;
 /// A jump of the store's clock, detected by comparison with the client's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockStep {
-    /// The clock jumped by at least this much.
+    /// A lower bound for the size of the jump.
     pub by: Duration,
     /// `true` if the clock was set forwards, which ends leases early. `false` if it was set back, which ends leases late.
     pub forwards: bool,
@@ -33,14 +33,14 @@ impl fmt::Display for ClockStep {
 /// The smallest margin that a lease can have.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
-/// How far the store's clock is ahead of the client's clock, in microseconds. If the store's clock is corrected in small steps, the value
-/// follows these steps, and no [`ClockStep`] is reported.
+/// How far the store's clock is ahead of the client's clock, in microseconds. This offset follows gradual corrections of the store's clock,
+/// so they are not reported as a [`ClockStep`].
 #[derive(Debug, Default)]
 pub(crate) struct ClockComparison(Option<i128>);
 
 impl ClockComparison {
-    /// Compares the store's clock with the client's clock, which was read twice: just before and just after the store's clock. Returns a
-    /// [`ClockStep`] if the difference between the clocks has changed by more than `margin`.
+    /// Compares the store's clock with the client's clock. The caller reads the client's clock just before and just after the store's
+    /// clock. Returns a [`ClockStep`] if the difference between the clocks has changed by more than `margin`.
     ///
     /// `margin` is a slow function, because it checks every lock. So this method calls it only if the change is larger than [`MIN_MARGIN`].
     pub(crate) fn compare(

@@ -41,8 +41,8 @@ pub struct Config {
     prefix: String,
     plain_keys: bool,
     label: Option<String>,
-    /// The settings for a Redis or Valkey server. Other stores use some of them, such as the timeouts. `redis.names` gets its value from
-    /// `prefix` and `label` when a client is created.
+    /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. `redis.names` gets its
+    /// value from `prefix` and `label` when a client is created.
     redis: RedisConfig,
     pub(crate) defaults: LockOptions,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
@@ -111,8 +111,8 @@ impl Config {
             .database()
             .is_some_and(DatabaseUrl::has_session_locks)
         {
-            // Programs that do not use Tenure lock the plain name, without a prefix. Unless the URL sets a prefix, Tenure does the same, so
-            // that these programs and Tenure exclude each other.
+            // Programs that do not use Tenure lock the plain name, without a prefix. Unless the URL sets a prefix, Tenure also locks the
+            // plain name, so that Tenure and these programs exclude each other.
             config.prefix.clear();
             config.plain_keys = true;
         }
@@ -170,12 +170,11 @@ impl Config {
         self
     }
 
-    /// Shares the lock table of a program that uses the .NET library DistributedLock, so that this client and that program exclude each
-    /// other.
+    /// Stores the locks in a table of the .NET library DistributedLock. This client and the .NET program then exclude each other.
     ///
-    /// `table` is the name of that program's table, such as `__distributed_locks`. This setting applies only to locks in a file. Tenure
-    /// writes lock names as that library does: unchanged and without a prefix. Tenure stores queues, fences and forced releases in separate
-    /// tables, and changes nothing else in the file.
+    /// `table` is the name of the .NET program's table, such as `__distributed_locks`. This setting applies only to locks in a file. Tenure
+    /// writes lock names as DistributedLock does: unchanged and without a prefix. Tenure stores queues, fences and forced releases in
+    /// separate tables, and changes nothing else in the file.
     ///
     /// DistributedLock stores times in whole seconds. So if a holder dies, its lock can stay taken for up to one second longer than its
     /// lease.
@@ -284,8 +283,8 @@ impl Config {
         self
     }
 
-    /// Makes the client refuse a server that could evict locks. The client also refuses a server whose eviction policy the client is not
-    /// permitted to read.
+    /// Makes the client refuse a server that could evict locks. The client also refuses a server that does not let it read the eviction
+    /// policy.
     ///
     /// If the server is refused, every request fails with [`Error::Misconfigured`], which says what to change. Without this setting, the
     /// client uses the server anyway, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).

@@ -2,9 +2,9 @@
 //! before version 1.0.
 //!
 //! An [`Engine`] stores the locks. [`tenure_core::store`] says what the engine must do for each command. The engine gets complete commands,
-//! executes each command as one atomic step, and returns complete replies. The methods of an engine are allowed to block, because the
-//! client calls them on a separate thread, or on a thread that waits for the reply anyway. The client does not lock its mutex during these
-//! calls, so other threads can still use the client.
+//! executes each command as one atomic step, and returns complete replies. The methods of an engine are allowed to block. They run on a
+//! worker thread, or on a caller's thread that has to wait for the reply anyway. The client does not lock its mutex during these calls, so
+//! other threads can still use the client.
 //!
 //! ```
 //! use std::time::Duration;

@@ -39,8 +39,8 @@ pub enum Error {
     OutcomeUnknown(Reason),
     /// The lock was held and then lost.
     Lost(Lost),
-    /// The work of [`run`](crate::Request::run) finished, but the lock was lost before its release. So another process has perhaps worked
-    /// at the same time. [`RunError`](crate::RunError) contains the result of the work.
+    /// The work of [`run`](crate::Request::run) finished, but the lock was lost before its release. So another process may have worked at
+    /// the same time. [`RunError`](crate::RunError) contains the result of the work.
     FinishedAfterLoss(Lost),
     /// The lock was already released or abandoned.
     NotHeld,
@@ -131,9 +131,9 @@ impl Error {
     }
 }
 
-/// The message of a TLS error contains this text if a retry does not help. TLS errors reach this module only as text.
+/// Marks the message of a permanent TLS error. A marker is needed because TLS errors reach this module only as text.
 pub(crate) const TLS_REFUSED: &str = "TLS refused: ";
-/// The message of a TLS error contains this text if a retry can help.
+/// Marks the message of a temporary TLS error.
 pub(crate) const TLS_FAILED: &str = "TLS failed: ";
 
 pub(crate) fn is_tls_error(text: &str) -> bool {

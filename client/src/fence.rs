@@ -4,7 +4,7 @@
 //! [`fenced`](crate::LockOptions::fenced), read it with [`Held::fence`](crate::Held::fence), and send it with every write.
 //!
 //! A lock alone cannot prevent every late write: a process can check [`is_held`](crate::Held::is_held), be paused until it has lost the
-//! lock, and then write. Only the storage can refuse this write. To do so, it must remember the highest fence that it has seen, and refuse
+//! lock, and then write. Only the storage can refuse this write. The storage must remember the highest fence that it has seen, and refuse
 //! every write with a lower fence. `docs/safety.md` says what can happen without a fence.
 //!
 //! How to compare the fence depends on where the data is:
@@ -36,7 +36,8 @@ use tenure_core::names::{FENCE_SUFFIX, Names};
 /// ```
 pub const HEADER: &str = "Fence";
 
-/// A script for Redis or Valkey that writes a value only if the lock is still held with this fence, and no later holder has written.
+/// A script for Redis or Valkey that writes a value only if the lock is still held with the writer's fence. The script also refuses the
+/// write if a later holder has already written.
 ///
 /// The server checks and writes in one step. If the data is on the same server as the lock, only the current holder can write it, no matter
 /// how long processes are paused or how clocks differ.
@@ -74,7 +75,7 @@ pub struct FencedWrite {
 pub enum WriteResult {
     /// The value was written.
     Done,
-    /// Nothing was written, because the lock is no longer held with this fence, or has been held for longer than a day.
+    /// Nothing was written. Either the writer no longer holds the lock, or the fence counter has expired, which happens after a day.
     NotHeld,
     /// Nothing was written, because a later holder has already written.
     Outdated,
@@ -91,7 +92,7 @@ if seen and tonumber(seen)>tonumber(ARGV[1]) then return -1 end \
 redis.call('HSET',KEYS[3],'fence',ARGV[1],'value',ARGV[2]) return 1";
 
 impl FencedWrite {
-    /// Creates a script that writes `value` to the hash `data`, for the holder of the lock `name` with this fence.
+    /// Creates a script that writes `value` to the hash `data`. The writer must hold the lock `name` with the given `fence`.
     ///
     /// `prefix` is the prefix of the lock's keys, which is `lock:` by default. On a cluster, `data` must be in the same slot as the lock.
     /// To ensure this, begin `data` with the key of the lock in braces, as in `{lock:ledger}:total`.

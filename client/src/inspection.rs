@@ -1,5 +1,4 @@
-//! The results of queries: who holds a lock, which locks are held, who held a lock that was released by force, and what the server reports
-//! about itself.
+//! The results of the queries `inspect`, `list`, `force_release` and `store_info`.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -26,7 +25,7 @@ use tenure_core::queries::{self, Warning};
 #[non_exhaustive]
 pub struct Inspection {
     /// The escaped label of the holder. [`Config::label`](crate::Config::label) sets it. By default, the label consists of the host name
-    /// and the process ID. `None` if another program wrote the key, because the content of such a key is never shown.
+    /// and the process ID. `None` if another program wrote the key. Tenure never shows the content of such a key.
     pub label: Option<Box<str>>,
     /// When the holder requested the lock, according to the holder's own clock. Do not calculate with this time, because the clocks of two
     /// machines differ.
@@ -183,7 +182,7 @@ fn time_from_ms(ms: Option<u64>) -> Option<SystemTime> {
 impl fmt::Debug for Listed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = self.names.iter().map(|(name, inspection)| {
-            // Escape the name, so that it is readable and contains no control characters for a terminal.
+            // Escape the name, so that it is readable and contains no control characters that a terminal would interpret.
             let name = QuotedName(name);
             (name, inspection)
         });

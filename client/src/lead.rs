@@ -17,8 +17,8 @@ impl Request {
     /// returns, the lock is released and the next process leads at once. If the lock is lost, the work is cancelled as in
     /// [`run`](Request::run), and this process waits for the lock again.
     ///
-    /// When `stop` is ready, this process stops waiting for the lock. Work that has started is not affected. To shut down, let the work
-    /// observe the same signal as `stop`, finish and return. This process is still the leader until the work returns.
+    /// When `stop` is ready, this process stops waiting for the lock. Work that has started is not affected. For a clean shutdown, the work
+    /// should watch the same signal as `stop`, and return when the signal arrives. This process is still the leader until the work returns.
     ///
     /// `work` gets a read-only view of the lock. The time for which a process leads is called a term. The [`fence`](Held::fence) of the
     /// lock is the number of the term, and is higher for each new term. To find out who leads, call
@@ -75,7 +75,7 @@ impl Request {
             let lock = match acquired.await {
                 Ok(Some(lock)) => lock,
                 Ok(None) => return Ok(None),
-                // A request fails with this error if too many of its attempts got no reply. `lead` waits without a limit, so start a new
+                // A request fails with `Unavailable` if too many of its attempts got no reply. `lead` waits without a limit, so start a new
                 // request.
                 Err(Error::Unavailable(_)) => continue,
                 Err(error) => return Err(error),

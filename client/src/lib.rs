@@ -10,8 +10,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! This crate starts no task and opens no socket itself. For this, you need a runtime crate, such as `tenure-tokio`. Most programs use the
-//! crate `tenure`, which contains this crate and a runtime crate.
+//! This crate starts no task and opens no socket itself. A runtime crate, such as `tenure-tokio`, does both. Most programs use the crate
+//! `tenure`, which contains this crate and a runtime crate.
 //!
 //! # Locks
 //!

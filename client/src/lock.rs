@@ -27,8 +27,8 @@ use crate::token::OwnerToken;
 ///
 /// A drop can block only if the guard is the last handle of its client: see [`Locks`](crate::Locks).
 ///
-/// Rust does not drop static variables when the process ends. If your [`Locks`](crate::Locks) are in a static variable,
-/// [close](crate::Locks::close) them before the process ends. Otherwise, the last releases can get lost.
+/// Rust does not drop static variables when the process ends. If a static variable contains your [`Locks`](crate::Locks), call
+/// [`close`](crate::Locks::close) before the process ends. Otherwise, the last releases can get lost.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -78,8 +78,8 @@ impl Lock {
         self.held.clone()
     }
 
-    /// Releases the lock, and waits for the reply of the server. By default, the wait ends after 5 s, or after one lease if the lease is
-    /// shorter.
+    /// Releases the lock, and waits for the reply of the server. By default, the wait ends after 5 s, or after the lease duration if that
+    /// is shorter.
     ///
     /// The release begins at the first poll. From then on, [`Held::is_held`] returns `false`. Dropping the future also releases the lock,
     /// even if the future was never polled.
@@ -170,7 +170,8 @@ impl Held {
 
     /// Returns how much longer the lock stays valid if it is not renewed again. Returns zero if the lock is not held.
     ///
-    /// If no further renewal succeeds, the client reports the loss before this time has passed, so that the work can stop in time.
+    /// If no further renewal succeeds, the client reports the loss before the remaining time reaches zero, so that the work can stop in
+    /// time.
     pub fn remaining(&self) -> Duration {
         let (now, until) = (self.store.now(), self.lock_state.valid_until());
         until.map_or(Duration::ZERO, |until| until.saturating_since(now))
@@ -182,8 +183,7 @@ impl Held {
     /// does not change while the lock is held. This method still returns the fence after the lock has ended.
     ///
     /// Send the fence with every write to the data that the lock protects. The storage must refuse a write if it has already seen a higher
-    /// fence. This protects the data even if a process is paused between checking the lock and writing, and loses the lock during the
-    /// pause.
+    /// fence. The data is then safe even if a process checks the lock, loses it during a pause, and writes afterwards.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -326,8 +326,8 @@ pub struct WaitLost {
 }
 
 impl WaitLost {
-    /// Returns whether this is a forked process. In a forked process, the client counts as closed. Do not use the lock state there, because
-    /// its mutex could stay locked forever.
+    /// Returns whether the code runs in a forked process. In a forked process, the client counts as closed. Do not use the lock state
+    /// there, because its mutex could stay locked forever.
     fn is_forked(&self) -> bool {
         !self
             .owner_process

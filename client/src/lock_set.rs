@@ -76,9 +76,9 @@ impl RequestAll {
     /// Waits until all these locks are acquired. The limit set by [`wait`](RequestAll::wait) applies to the whole request, not to each
     /// lock.
     ///
-    /// The client acquires the locks one after the other, each with the option [`fair`](LockOptions::fair). Without this option, requests
-    /// for a single lock could overtake the request for several locks again and again. If a lock is lost before all locks are acquired, the
-    /// client releases the other locks and starts again.
+    /// The client acquires the locks one after the other, each with the option [`fair`](LockOptions::fair). Without `fair`, requests for a
+    /// single lock could keep overtaking a `RequestAll`. If a lock is lost before all locks are acquired, the client releases the other
+    /// locks and starts again.
     ///
     /// # Errors
     /// See [`Request::acquire`]. After an error, none of the locks is held.
@@ -106,8 +106,8 @@ impl RequestAll {
         }
     }
 
-    /// Makes one attempt for each lock, all at the same time. If another holder has one of the locks, the client releases the locks that
-    /// the other attempts have acquired.
+    /// Makes one attempt for each lock, all at the same time. If any lock is taken, the client releases the locks that it has just
+    /// acquired.
     ///
     /// Dropping the future releases the locks that were acquired so far.
     ///

@@ -24,7 +24,7 @@ const NOT_HELD: u64 = 0;
 pub struct LockState {
     name: Box<[u8]>,
     id: AtomicU64,
-    /// The end of the lock's validity in microseconds, plus one. The one is added because zero means that the lock is not held.
+    /// The time until which the lock is valid, stored as microseconds + 1. Zero is reserved for `NOT_HELD`.
     valid_until: AtomicU64,
     fence: AtomicU64,
     /// How many renewals have succeeded or failed. It changes only while `inner` is locked.
@@ -48,7 +48,7 @@ struct LockExtras {
     /// The futures that wait for a renewal or for the end of the lock.
     watchers: Watchers,
     renewal_error: Option<Error>,
-    /// What events report about this lock besides its name. Set only if the client has observers.
+    /// The details of this lock that events pass to observers. Set only if the client has observers.
     details: Option<Arc<LockDetails>>,
 }
 
@@ -85,16 +85,16 @@ enum LockPhase {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Transition {
-    /// The start of the phase that this event ends: the time of the request, or of the grant.
+    /// When the lock was granted. If the lock had not been granted before this event, when the request started.
     pub began_at: Tick,
     /// Whether the store can forget the lock.
     pub has_ended: bool,
 }
 
-/// Whether a release or a drop has ended a request or a lock. The `Tick` is the time at which the request or the lock began.
+/// What [`LockState::begin_release`] has ended. The `Tick` is the time at which the request or the lock began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// A request without a result.
+    /// A request that was still waiting for its result.
     Request(Tick),
     Lock(Tick),
     /// A lock that was already lost.
@@ -121,7 +121,7 @@ impl LockState {
         }
     }
 
-    /// Sets what events report about this lock besides its name.
+    /// Sets the details of this lock that events pass to observers.
     pub(crate) fn set_details(&self, details: LockDetails) {
         self.inner().extras().details = Some(Arc::new(details));
     }
@@ -171,7 +171,7 @@ impl LockState {
     }
 
     /// Updates the state after an event. Adds the wakers of the affected futures to `wakers`. The store must unlock its mutexes before it
-    /// calls them.
+    /// calls the wakers.
     pub fn handle_event(&self, kind: &EventKind, now: Tick, wakers: &mut Vec<Waker>) -> Transition {
         let mut inner = self.inner();
         let began_at = inner.began_at;
@@ -283,7 +283,7 @@ impl LockState {
         Some(self.fence.load(Ordering::Acquire)).filter(|fence| *fence != NO_FENCE)
     }
 
-    /// Waits for the result of the request. Returns `None` if the lock was acquired, and the current holder if it was not.
+    /// Waits for the result of the request. Returns `None` if the lock was acquired, and the current holder if another holder has the lock.
     pub(crate) fn poll_acquired(
         &self,
         cx: &mut Context<'_>,
@@ -302,7 +302,7 @@ impl LockState {
         })
     }
 
-    /// Waits for the result of the release. Returns whether the server has confirmed the release, or an error if the lock was lost before.
+    /// Waits for the result of the release. Returns whether the server has confirmed the release, or an error if the lock was already lost.
     pub(crate) fn poll_released(&self, cx: &mut Context<'_>) -> Poll<Result<bool, Lost>> {
         let _dropped_after_unlock;
         let mut inner = self.inner();

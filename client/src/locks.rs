@@ -30,8 +30,8 @@ use crate::token::OwnerToken;
 /// # Dropping the last handle
 ///
 /// Every `Locks` and every [`Lock`] is a handle of the client. With `tenure-smol` and `tenure-blocking`, dropping the last handle blocks
-/// until the releases are certain to reach the server. Otherwise, the process could end before the background thread has sent the releases.
-/// The drop stops waiting after 1 s without a reply, and after 5 s in any case. To avoid blocking a thread of your executor,
+/// until the releases are certain to reach the server. Without this wait, the process could end before the background thread has sent the
+/// releases. The drop stops waiting after 1 s without a reply, and after 5 s in any case. To avoid blocking a thread of your executor,
 /// [`close`](Locks::close) the client first.
 ///
 /// ```
@@ -77,7 +77,7 @@ impl Locks {
         }
     }
 
-    /// Sets the default options for all requests that are made with this `Locks`, or with clones that are created after this call.
+    /// Sets the default options for the requests of this `Locks`. Later clones inherit the options, but existing clones do not change.
     #[must_use]
     pub fn with_defaults(mut self, defaults: LockOptions) -> Locks {
         self.defaults = defaults;
@@ -169,7 +169,7 @@ impl Locks {
     /// The result has at most 10,000 names. [`List::limit`] changes this limit.
     ///
     /// The client reads the names in pages, so that the server can serve other clients in between. If a lock is acquired or released during
-    /// the query, it is not certain whether the result contains it. Dropping the future cancels the query.
+    /// the query, the result may or may not contain that lock. Dropping the future cancels the query.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -215,9 +215,9 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns the same errors as [`inspect`](Locks::inspect). If this method returns one of them, the lock was not released. One more
-    /// error is possible: [`Error::OutcomeUnknown`] means that the command was sent but no reply arrived. It is then not known whether the
-    /// lock was released, and the client does not try again.
+    /// Returns the same errors as [`inspect`](Locks::inspect). After any of those errors, the lock was not released. One more error is
+    /// possible: [`Error::OutcomeUnknown`] means that the command was sent but no reply arrived. It is then not known whether the lock was
+    /// released, and the client does not try again.
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> ForceRelease {
         ForceRelease(QueryFuture::new(
             &self.store,
@@ -328,7 +328,7 @@ impl Locks {
                 return Poll::Ready(all_released);
             }
             // Locks with replicas have a separate store. Once the main store is closed, `closing` waits for the separate store. The main
-            // store's driver no longer wakes this future, so register the timeout with the separate store.
+            // store's driver no longer wakes the future of `close_within`, so register the timeout with the separate store.
             if !Arc::ptr_eq(&timeout.registration.store, &closing.store) {
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
@@ -391,8 +391,8 @@ impl Request {
     ///
     /// # Errors
     /// Returns [`Error::TimedOut`] if the lock is still taken when the wait ends, and [`Error::Unavailable`] if the server cannot be used
-    /// at that time. Errors that waiting cannot fix are returned at once: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`]
-    /// and [`Error::Closed`].
+    /// when the wait ends. Errors that waiting cannot fix are returned at once: [`Error::Denied`], [`Error::Misconfigured`],
+    /// [`Error::Protocol`] and [`Error::Closed`].
     pub fn acquire(self) -> Acquire {
         Acquire(TryAcquire::new(self))
     }
@@ -505,8 +505,8 @@ impl WakerRegistration {
         }
     }
 
-    /// Waits until the store is closed. Then waits for the separate store for locks with replicas, if there is one. Returns whether all
-    /// locks were released.
+    /// Waits until the store is closed. If locks with replicas have a separate store, also waits until that store is closed. Returns
+    /// whether all locks were released.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let all_released = ready!(self.store.poll_closed(&mut self.watcher_id, cx));
         match self.store.store_for_replicated_locks() {

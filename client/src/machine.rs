@@ -12,8 +12,8 @@ use tenure_core::time::Tick;
 use crate::clock_comparison::ClockStep;
 use crate::store::EndAction;
 
-/// A state machine that contains the leases of a client, and the connection to the store that executes their commands. There is one
-/// implementation for Redis, one for memory, and one for engines.
+/// A state machine that contains a client's leases and its connection to the store. There is one implementation for Redis, one for memory,
+/// and one for engines.
 pub(crate) trait Machine: Send + 'static {
     fn leases(&self) -> &LeaseTable;
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError>;
@@ -47,7 +47,7 @@ pub(crate) trait Machine: Send + 'static {
         let _ = cx;
         None
     }
-    /// Returns the number of commands without a reply on the open connection, or `None` if there is no connection.
+    /// Returns the number of commands that still wait for a reply, or `None` if there is no connection.
     fn in_flight(&self) -> Option<usize> {
         None
     }
@@ -77,8 +77,8 @@ pub(crate) trait Machine: Send + 'static {
 pub(crate) trait JobRunner: Send + Sync {
     /// Starts a thread that executes the jobs and wakes the driver, unless such a thread is already running.
     fn spawn_worker(self: Arc<Self>);
-    /// Executes the next job on the caller's thread. If another thread is executing a job, `wait` decides whether this call waits for that
-    /// job or returns at once. Returns whether this call has executed a job.
+    /// Executes the next job on the caller's thread. If another thread is executing a job, `wait` decides whether this call waits for the
+    /// other thread or returns at once. Returns whether this call has executed a job.
     fn run_one_job(&self, wait: bool) -> bool;
 }
 

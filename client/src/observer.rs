@@ -82,7 +82,7 @@ pub struct ObservedLock<'a> {
     details: &'a LockDetails,
 }
 
-/// What events report about a lock, besides its name.
+/// The details of a lock that events pass to observers.
 pub(crate) struct LockDetails {
     pub(crate) store: &'static str,
     pub(crate) metric_name: Option<&'static str>,
@@ -155,7 +155,7 @@ pub enum Event<'a> {
     /// A setting of the server can cause the loss of locks. For example, the server evicts locks when its memory is full, or loses them
     /// when it restarts. The client reports a setting again only after the setting has changed.
     ///
-    /// The client cannot report this event if its user on the server has no permission to read the settings. With
+    /// The client cannot report this event if its server account has no permission to read the settings. With
     /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server that can evict locks.
     Risk(&'a Risk),
     /// The clock of the store has jumped, by more than the [safety margin](crate::LockOptions::margin) of a held lock. The client then

@@ -16,7 +16,7 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 pub(crate) enum ObserverEvent {
     Connection(ConnectionEvent),
     ClockStepped(ClockStep),
-    /// An event of the lease table, and how long the request had waited or the lock had been held.
+    /// An event of the lease table. The duration is the request's waiting time or the lock's hold time.
     Lease(Arc<LockState>, EventKind, Duration),
     Renewed {
         lock_state: Arc<LockState>,

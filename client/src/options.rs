@@ -106,8 +106,8 @@ impl LockOptions {
         self
     }
 
-    /// Sets the safety margin. The client subtracts the margin from the lease, and so stops relying on the lock before it expires on the
-    /// server. Default: a tenth of the lease, at least 2 ms.
+    /// Sets the safety margin. The client subtracts the margin from the lease, and so stops relying on the lock before the lock expires on
+    /// the server. Default: a tenth of the lease, at least 2 ms.
     ///
     /// The margin is needed because the clocks of client and server can run at different speeds.
     pub const fn margin(mut self, margin: Duration) -> LockOptions {
@@ -123,7 +123,8 @@ impl LockOptions {
 
     /// Sets how long the client waits for a confirmed renewal before it reports the lock as lost. Default: two thirds of the lease.
     ///
-    /// After this report, the work still has some time to stop: until one [margin](LockOptions::margin) before the end of the lease.
+    /// After the loss is reported, the work still has time to stop. The deadline is one [margin](LockOptions::margin) before the lease
+    /// ends.
     pub const fn give_up_after(mut self, after: Duration) -> LockOptions {
         self.lease = self.lease.give_up_after(after);
         self
@@ -156,13 +157,13 @@ impl LockOptions {
     /// Sets the minimum hold time, at most 30 days. If the lock is released or dropped earlier, no other request gets it until `min_hold`
     /// has passed since the grant.
     ///
-    /// Use this for a periodic task that many machines try to start, but that should run only once per period, even if the task ends
-    /// quickly. After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early)
-    /// is `true`. Waiters get the lock when the minimum hold time has passed.
+    /// Use this if many machines try to start the same periodic task. The task then runs only once per period, even if it ends quickly.
+    /// After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`.
+    /// Waiters get the lock when the minimum hold time has passed.
     ///
-    /// A lock can be lost because no renewal was confirmed. The minimum then still applies if the key exists when the [`Lock`](crate::Lock)
-    /// is dropped. If the process dies or calls [`Lock::abandon`](crate::Lock::abandon), the minimum does not apply, and the lock becomes
-    /// free when its lease expires.
+    /// The minimum also applies to a lock that was lost because no renewal was confirmed. In that case, the key must still exist when the
+    /// [`Lock`](crate::Lock) is dropped. If the process dies or calls [`Lock::abandon`](crate::Lock::abandon), the minimum does not apply,
+    /// and the lock becomes free when its lease expires.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -228,8 +229,8 @@ impl LockOptions {
     /// Makes the server grant the lock in the order of the requests, across all processes.
     ///
     /// A released lock goes directly to the request that has waited longest, so no later request can take it.
-    /// [`try_acquire`](crate::Request::try_acquire) gets the lock only if no request waits for it. Use this option for every request for
-    /// the same lock. Requests without this option can overtake waiting requests, as `docs/safety.md` describes.
+    /// [`try_acquire`](crate::Request::try_acquire) gets the lock only if no request waits for it. All requests for the same lock should
+    /// use this option. Requests without this option can overtake waiting requests, as `docs/safety.md` describes.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -249,8 +250,8 @@ impl LockOptions {
     /// Sets how long a waiting process keeps its place in the queue without a heartbeat, and enables [`fair`](LockOptions::fair). Default:
     /// 5 s.
     ///
-    /// A waiting process sends three heartbeats per waiter lease. If the process dies, it delays the other waiters by at most two waiter
-    /// leases.
+    /// A waiting process sends three heartbeats per waiter lease. A dead process delays the other waiters by at most twice the waiter
+    /// lease.
     ///
     /// ```
     /// use std::time::Duration;
@@ -274,8 +275,8 @@ impl LockOptions {
     /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the waiting clients,
     /// but not a client that already holds the lock.
     ///
-    /// Only requests with this option are refused, but all fair requests count as waiters. A process that has died while waiting still
-    /// counts as a waiter until its [`waiter_lease`](LockOptions::waiter_lease) ends.
+    /// Every fair request counts as a waiter, but only requests that set `max_waiters` can be refused. A process that has died while
+    /// waiting still counts as a waiter until its [`waiter_lease`](LockOptions::waiter_lease) ends.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -347,7 +348,7 @@ impl LockOptions {
 
     /// Requires that `count` replicas confirm the grant and each renewal. Allowed: 1 to 15 replicas.
     ///
-    /// The server waits up to `within` for the replicas. This time must be less than a quarter of the lease. If the replicas do not confirm
+    /// The server waits up to `within` for the replicas. `within` must be less than a quarter of the lease. If the replicas do not confirm
     /// the grant, the request fails with [`Error::Unavailable`](crate::Error::Unavailable). If the replicas do not confirm renewals, the
     /// lock is lost after [`give_up_after`](LockOptions::give_up_after).
     ///

@@ -26,13 +26,13 @@ pub(crate) struct QueryFuture {
 
 /// A query that owns its arguments.
 pub(crate) enum OwnedQuery {
-    /// The name.
+    /// The name of the lock.
     Inspect(Box<[u8]>),
-    /// The text with which the listed names start, and the maximum number of names.
+    /// The prefix of the names to list, and the maximum number of names.
     List(Box<[u8]>, usize),
-    /// The name.
+    /// The name of the lock.
     ForceRelease(Box<[u8]>),
-    /// The name and the token.
+    /// The name of the lock, and the holder's token.
     Release(Box<[u8]>, Box<[u8]>),
     StoreInfo,
 }

@@ -27,8 +27,8 @@ use crate::store::EndAction;
 /// The maximum number of reads before the client checks its deadlines.
 const MAX_READS_PER_ROUND: usize = 16;
 
-/// Connects to the Redis or Valkey server that `config` names, or creates a store in memory if `config` names no server. The caller must
-/// run the returned driver.
+/// Connects to the Redis or Valkey server that `config` specifies. If `config` specifies no server, creates a store in memory. The caller
+/// must run the returned driver.
 ///
 /// Nothing is sent before the driver is polled. Most programs use the `connect` function of a runtime crate, which spawns the driver.
 ///
@@ -136,8 +136,8 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
             let Poll::Ready(read) = read else {
                 return received;
             };
-            // If the read did not fill the buffer, the socket is probably empty. Another read is then needed only to register the task. If
-            // the connection has ended, a later call reports this.
+            // If the read did not fill the buffer, the socket is probably empty. Another read is then needed only to register the task's
+            // waker. If the connection has ended, a later call detects the end.
             let is_short_read = matches!(read, Ok(count) if count < recv_space.len());
             let (now, is_open) = self.handle_read(read);
             received.received_at = Some(now);
@@ -217,8 +217,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
                     }
                 }
                 Output::Idle => {
-                    // It is possible that the stream has accepted all data, but has not sent all of it yet. Only the driver can send the
-                    // rest.
+                    // The stream may still have unsent data in its own buffer. Only the driver can send the rest.
                     self.is_blocked =
                         matches!(&self.transport, Transport::Open(stream) if !stream.is_flushed());
                     return None;

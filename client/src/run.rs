@@ -11,7 +11,8 @@ use crate::lock::{Held, Lock};
 use crate::locks::{Request, Timeout};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the result of the work without the
-/// confirmation. This timeout needs no additional timer, because the driver wakes at least once per second while a lock is held.
+/// confirmation. The driver does not have to set its timer for this timeout, because the driver wakes at least once per second while a lock
+/// is held.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`Request::run`]. Each variant says what happened to the work.
@@ -133,7 +134,7 @@ impl Lock {
         }
     }
 
-    /// Releases the lock after work, and returns the result of the work if the lock was held until now.
+    /// Releases the lock after the work has finished. Returns `Ok(result)` unless the lock was lost.
     ///
     /// Runtime crates and [`Request::run`] call this method. The method may change before version 1.0.
     ///

@@ -67,13 +67,13 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns the current time, which the client records as the time at which a command is sent.
     ///
     /// This method can be faster than [`now`](Runtime::now), because it is allowed to ignore a suspension that has just ended. The returned
-    /// time is then too early. This is safe, because the only effect is that the lease expires earlier for the client than on the server.
-    /// Default: [`now`](Runtime::now).
+    /// time is then too early. An early time is safe: the client only treats the lease as expired sooner than necessary. Default:
+    /// [`now`](Runtime::now).
     fn now_for_sending(&self) -> Tick {
         self.now()
     }
 
-    /// Returns a runtime for the second connection of the same client. Default: `None`. The client then uses this runtime for both
+    /// Returns a runtime for the second connection of the same client. Default: `None`. With `None`, the client uses `self` for both
     /// connections.
     ///
     /// Implement this method if one instance of the runtime supports only one connection and one timer. The same driver polls both
@@ -119,8 +119,8 @@ pub trait Stream: Send + 'static {
     /// Reads bytes that have arrived, or registers the current task to be woken. Returns 0 at the end of the stream.
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// Returns `true` if every task can call [`poll_read`](Stream::poll_read), and if new data wakes the task that has called `poll_read`
-    /// most recently. If `true`, a task reads the reply to its own request, as long as no other request is in flight. Default: `false`.
+    /// Returns whether any task may call [`poll_read`](Stream::poll_read). New data must then wake the most recent caller. If `true`, a
+    /// task reads the reply to its own request, as long as no other request is in flight. Default: `false`.
     fn wakes_last_reader(&self) -> bool {
         false
     }
@@ -154,8 +154,8 @@ pub trait Stream: Send + 'static {
         true
     }
 
-    /// Waits until all written bytes have been passed on and [`try_write`](Stream::try_write) can accept more bytes. An error also ends the
-    /// wait.
+    /// Waits until all written bytes have been passed to the system, and [`try_write`](Stream::try_write) can accept more bytes. An error
+    /// also ends the wait.
     fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
     /// Closes the connection at once, and discards written bytes that the server has not received yet. The discarded bytes must not arrive
@@ -165,7 +165,7 @@ pub trait Stream: Send + 'static {
 
 /// A timer that wakes the driver.
 pub trait Timer: Send + 'static {
-    /// Sets the timer to `deadline`, and replaces any earlier deadline.
+    /// Sets the timer to `deadline`, and replaces the previous deadline.
     fn set(self: Pin<&mut Self>, deadline: Tick);
 
     /// Waits until the deadline has passed. A timer is allowed to fire too early, because the driver checks the clock and then polls the

@@ -85,8 +85,8 @@ const CALLER_MAX_JOBS: u32 = 8;
 /// How long a caller's thread can execute jobs in a row. After this time, the thread starts no further job.
 const CALLER_MAX_TIME: Duration = Duration::from_millis(100);
 
-/// How long a task can wait on the connection for its own reply before the driver reads again. The limit is below 100 ms, because the
-/// driver reads the key of a new lock after 100 ms.
+/// How long a task can read the connection in place of the driver. The limit is below 100 ms, because the driver reads the key of a new
+/// lock after 100 ms.
 const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
 
 /// The maximum number of callers whose requests the driver sends in one write. With larger batches, the server would be idle while the
@@ -118,8 +118,8 @@ struct ClientState<M> {
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
     requests_left_to_driver: usize,
-    /// Random secrets for the tokens of further requests in the same write. Unused secrets are discarded before the write, because clones
-    /// of a virtual machine would share them. So a snapshot contains unused secrets only if it also contains unsent requests.
+    /// Random secrets for the tokens of the next requests in the current batch. Unused secrets are discarded before the batch is sent.
+    /// Otherwise, clones of a virtual machine could later use the same secrets.
     spare_secrets: Vec<[u8; 16]>,
     /// Whether new data from the server wakes the driver. `false` after a task has read a reply itself.
     driver_reads: bool,
@@ -131,7 +131,7 @@ struct ClientState<M> {
     /// The time to which the driver's timer is set.
     timer_due: Tick,
     /// The earliest deadline for which a caller has woken the driver. The driver sets its timer to this deadline even if the caller's lock
-    /// has already been released. Otherwise, each of many short locks would wake the driver again.
+    /// has already been released. Otherwise, every briefly held lock would wake the driver again.
     wake_by: Tick,
     /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
     connect_result: Option<Result<(), Error>>,
@@ -156,8 +156,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         !self.owner_process.is_current()
     }
 
-    /// Leaks the state in a forked process. If this process closed its copy of the socket, the socket would also disappear from the poller
-    /// that both processes share. The parent process would then receive no more data.
+    /// Leaks the state in a forked process. If the forked process closed its copy of the socket, the socket would also disappear from the
+    /// poller that both processes share. The parent process would then receive no more data.
     fn leak(self: &Arc<Self>) {
         std::mem::forget(Arc::clone(self));
     }
@@ -171,8 +171,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         self.apply_change(false, change)
     }
 
-    /// Calls `change` to change the state for a caller that waits for the reply. If other commands are in flight, the driver sends the
-    /// resulting commands together with the commands of other callers, in one write.
+    /// Calls `change` to change the state for a caller that waits for the reply. If other commands are in flight, the driver sends the new
+    /// commands. It combines the commands of several callers in one write.
     fn request<R>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> R,
@@ -237,8 +237,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         }
     }
 
-    /// Executes jobs on this thread: all jobs if `all` is set, and otherwise only as many as the limits for a caller's thread allow. If
-    /// another thread is executing a job, waits for that job if `wait` is set.
+    /// Executes jobs on this thread. Unless `all` is set, stops after [`CALLER_MAX_JOBS`] jobs or [`CALLER_MAX_TIME`]. If `wait` is set,
+    /// also waits for a job that another thread is executing.
     fn run_some_jobs(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
         let until = self.runtime.now() + CALLER_MAX_TIME;
         let mut executed = 0;
@@ -257,7 +257,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         let mut wakers = Vec::new();
         let mut state = self.lock();
         let is_other_task = |waker: &Waker| !waker.will_wake(cx.waker());
-        // If this task were slow to read, the replies to other tasks and to queries would be late.
+        // This task must not read while other tasks or queries expect replies, because a slow reader would delay them.
         let would_delay_others = state
             .reading_caller_waker
             .as_ref()
@@ -315,7 +315,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     }
 
     /// Sends as many commands as the socket accepts. If the state machine needs random bytes, this function reads them from the system
-    /// immediately before sending. So a clone of a virtual machine does not use the same bytes.
+    /// immediately before sending. Bytes that were read earlier could be shared by two clones of a virtual machine.
     fn flush(&self, state: &mut ClientState<M>, now: Tick, wakers: &mut Vec<Waker>) {
         state.spare_secrets.clear();
         if state.machine.needs_random() {
@@ -362,7 +362,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     }
 
     fn unlock_and_drop_ended_locks(&self, mut state: MutexGuard<'_, ClientState<M>>) {
-        // Usually at most one lock has ended. So take it with `pop`, which keeps the memory of the vector for the next lock.
+        // Usually at most one lock has ended. So use `pop`, which keeps the vector's allocation for reuse.
         let ended_lock = state.ended_locks.pop();
         let has_more_ended_locks = !state.ended_locks.is_empty();
         drop(state);
@@ -424,8 +424,7 @@ impl<M: Machine> ClientState<M> {
         }
     }
 
-    /// Returns whether the driver runs and commands are in flight. If both are true, a caller can leave it to the driver to send the next
-    /// request.
+    /// Returns whether the driver runs and commands are in flight. If both are true, a caller can let the driver send the next request.
     fn has_commands_in_flight(&self) -> bool {
         !self.driver_ended
             && self.driver_waker.is_some()
@@ -446,7 +445,7 @@ impl<M: Machine> ClientState<M> {
             || self.driver_must_read()
     }
 
-    /// Returns whether the driver has paused reading although no caller reads instead. The driver must then read again.
+    /// Returns whether the driver has paused reading and no caller is reading either. The driver must then read again.
     fn driver_must_read(&self) -> bool {
         let awaits_change = self.machine.leases().awaits_change();
         let in_flight = || self.machine.in_flight();

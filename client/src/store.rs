@@ -28,13 +28,13 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
-    /// Returns the separate store for locks that replicas must confirm, if there is one. Such locks are requested from that store, and
-    /// belong to it until they end.
+    /// Returns the separate store for locks that replicas must confirm, if there is one. The separate store handles such a lock from its
+    /// request to its release.
     fn store_for_replicated_locks(&self) -> Option<Arc<dyn Store>> {
         None
     }
 
-    /// Requests the lock whose name `lock_state` contains. The store writes the result into `lock_state`.
+    /// Requests the lock that is named in `lock_state`. The store writes the result into `lock_state`.
     fn acquire(&self, options: &LockOptions, lock_state: &Arc<LockState>);
 
     /// Called by a future that waits for a reply. `is_awaited` returns whether the reply is still missing. The store can let this future

@@ -32,7 +32,7 @@ pub struct Clock<R = Instant> {
     suspended: Box<dyn Fn() -> Duration + Send + Sync>,
     /// The result of `suspended` when this clock was created, in microseconds.
     suspended_at_start: u64,
-    /// The suspended time since this clock was created, in microseconds, as of the last reading. Never decreases.
+    /// The total suspension time that this clock has detected so far, in microseconds. Never decreases.
     detected_suspension: AtomicU64,
     /// The latest time that was returned, in microseconds.
     latest: AtomicU64,
@@ -94,7 +94,7 @@ impl<R: RunningClock> Clock<R> {
 
     /// Returns the current time, including all suspensions.
     pub fn now(&self) -> Tick {
-        // Read the runtime's clock first. Then a suspension between the two readings is counted by the second reading.
+        // Read the runtime's clock first. If the machine is suspended right afterwards, `suspended` includes that suspension.
         let elapsed = micros(self.running.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
@@ -202,9 +202,8 @@ pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     || Duration::ZERO
 }
 
-/// The readings of three clocks, in nanoseconds. The first clock continues during a suspension. The second clock stops during a suspension,
-/// and its rate is never corrected. The third clock is the monotonic clock. It also stops during a suspension, but the system can correct
-/// its rate.
+/// The readings of three clocks, in nanoseconds. `Boottime` continues during a suspension. `MonotonicRaw` stops during a suspension, and
+/// its rate is never corrected. `Monotonic` also stops during a suspension, but the system can correct its rate.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
 type Clocks = [u64; 3];
 

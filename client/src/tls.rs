@@ -102,7 +102,7 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Creates a connector. Also reads the files, but only to check the settings.
+    /// Creates a connector. Also reads the certificate and key files, to report errors early.
     ///
     /// # Errors
     /// Returns an error if the server name is missing or invalid, or if a file cannot be used.
@@ -125,7 +125,7 @@ impl Connector {
         Ok(connector)
     }
 
-    /// Uses the runtime to connect to the server, and makes the TLS handshake. The connect timeout includes the handshake. TLS sessions are
+    /// Waits for `dial` to connect to the server, and makes the TLS handshake. The connect timeout includes the handshake. TLS sessions are
     /// not resumed, so the certificate is checked for each connection.
     ///
     /// # Errors

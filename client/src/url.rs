@@ -158,7 +158,7 @@ impl<'a> Url<'a> {
         let database_in_path = database_in_path.filter(|path| !path.is_empty());
         let database_in_path = database_in_path.map(parse_database).transpose()?;
         // Parse the query last, so that a missing host is reported first. If the host is missing, the text after the `?` could be a part of
-        // the password, so error messages must not show it.
+        // the password, so error messages must not show that text.
         let query = UrlQuery::parse(query, &[SERVER_PARAMETERS, TLS_PARAMETERS])?;
         if !tls
             && TLS_PARAMETERS
@@ -270,7 +270,7 @@ fn unknown_scheme(scheme: &str) -> Error {
 }
 
 /// Explains what is wrong with a URL that has no `://` and does not start with `sqlite:`. The message repeats as little of the URL as
-/// possible, because `user:password` looks like a scheme with a path.
+/// possible, because text that looks like `scheme:path` could be `user:password`.
 fn missing_scheme(url: &str) -> Error {
     match url.split_once(':') {
         Some((scheme, _)) if scheme.to_ascii_lowercase().starts_with("sql") && is_word(scheme) => {

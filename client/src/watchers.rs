@@ -18,7 +18,8 @@ pub(crate) enum WaitReason {
 /// The wakers of the waiting futures.
 ///
 /// The methods of this type return wakers. Callers must unlock their mutex before they drop or call such a waker. Dropping a waker can drop
-/// a whole task, and with it a [`Lock`](crate::Lock) that the task owns. The `Lock` then locks the same mutex, to release itself.
+/// a whole task, and with it a [`Lock`](crate::Lock) that the task owns. Dropping the `Lock` locks the same mutex again, which would
+/// deadlock.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     entries: Vec<(u32, WaitReason, Waker)>,
@@ -68,8 +69,8 @@ impl Watchers {
         );
     }
 
-    /// Takes the wakers of the futures that wait for a point in time that has been reached at `now`. Returns the earliest point in time for
-    /// which another future still waits, or `Tick::MAX` if there is none.
+    /// Takes the wakers of the futures whose deadline is `now` or earlier. Returns the earliest remaining deadline, or `Tick::MAX` if there
+    /// is none.
     pub(crate) fn take_due_wakers(&mut self, now: Tick, wakers: &mut Vec<Waker>) -> Tick {
         if self.entries.is_empty() {
             return Tick::MAX;

@@ -62,10 +62,10 @@ pub(super) struct EngineClient<E: Engine> {
     failures: u32,
     /// Results and events that have not been reported yet.
     machine_events: VecDeque<MachineEvent>,
-    /// How often to call [`Engine::changes`], and what that method returns.
+    /// How often to call [`Engine::changes`], and whether its result lists every changed key.
     polling_settings: PollingSettings,
-    /// The waiters that were refused since another client last changed the store. After the next change, each of them makes another
-    /// attempt. Empty if the store reports which keys have changed.
+    /// The waiters whose last attempt was refused. They try again as soon as another client changes the store. Empty if the store reports
+    /// which keys have changed.
     refused_waiters: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
     last_checked_at: Option<Tick>,
@@ -207,7 +207,7 @@ impl<E: Engine> EngineClient<E> {
         if let Some(step) = self.clock_comparison.compare(clock_readings, margin) {
             self.machine_events
                 .push_back(MachineEvent::ClockStepped(step));
-            // The store's clock was set to another time. Renew every lock, so that the store measures its lease by the new time.
+            // The store's clock was set to another time. Renew every lock, so that the store measures each lease with the changed clock.
             self.leases.handle_connection_up(now);
         }
         match result {
@@ -250,8 +250,8 @@ impl<E: Engine> EngineClient<E> {
             JobResult::Queried(id, Err(error)) => {
                 let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
                 match error.fault {
-                    // The client repeats the query when the store is open again. But it does not repeat a removal that the store has
-                    // perhaps already executed.
+                    // The client repeats the query when the store is open again. The exception is a forced release that the store may
+                    // already have executed.
                     StoreFault::Io => {
                         self.queries
                             .handle_no_reply(id, error.maybe_executed, fault);
@@ -299,7 +299,7 @@ impl<E: Engine> EngineClient<E> {
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
         match error.fault {
             // The store is still open, so there is no need to open it again. But tell the lease table that the store does not work at the
-            // moment. The table then skips the release of any lock whose lease ends before the store works again.
+            // moment. If a lease ends before the store works again, the table skips the release of that lock.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
             _ => self.reopen(now, error, EngineState::Open),

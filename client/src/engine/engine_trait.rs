@@ -78,8 +78,8 @@ pub trait Engine: Send + 'static {
     }
 
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
-    /// that nothing has changed. If [`PollingSettings::reports_all_keys`] is `false`, the result can omit keys, except those whose tokens
-    /// were removed by force. Default: always `None`.
+    /// that nothing has changed. If [`PollingSettings::reports_all_keys`] is `false`, the result can omit changed keys. It must always
+    /// include the keys of locks that were released by force. Default: always `None`.
     ///
     /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
     /// [`polling_settings`](Engine::polling_settings) sets the time between two calls.
@@ -115,17 +115,18 @@ pub trait Engine: Send + 'static {
     }
 }
 
-/// How often a client calls [`Engine::changes`], and what that method returns.
+/// How often a client calls [`Engine::changes`], and whether its result lists every changed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PollingSettings {
-    /// The delay between two calls while a request waits. The [`ChangeNotifier`] can cause additional calls. Default: 25 ms.
+    /// The delay between two calls of [`Engine::changes`] while a request waits. The [`ChangeNotifier`] can cause additional calls.
+    /// Default: 25 ms.
     pub interval_while_waiting: Duration,
     /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
     /// attempt after each change. Default: `false`.
     pub reports_all_keys: bool,
-    /// The delay between two calls while locks are held and no request waits. If `interval_while_waiting` is longer, the client uses that
-    /// interval instead. If the store does not use its [`ChangeNotifier`], a holder notices a forced release only at the next call.
-    /// Default: 500 ms.
+    /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. If `interval_while_waiting` is longer,
+    /// the client uses that interval instead. If the store does not use its [`ChangeNotifier`], a holder notices a forced release only at
+    /// the next call. Default: 500 ms.
     pub interval_while_held: Duration,
     /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Set this to `true` while the store needs
     /// these calls to release expired locks. Default: `false`.
@@ -153,8 +154,8 @@ impl ChangeNotifier {
         ChangeNotifier(Arc::new(notify))
     }
 
-    /// Tells the client that something has changed, without blocking. Several calls before the next call of [`Engine::changes`] count as
-    /// one.
+    /// Tells the client that something has changed, without blocking. Several notifications in a row can result in a single call of
+    /// [`Engine::changes`].
     pub fn notify(&self) {
         (self.0)();
     }
@@ -189,7 +190,7 @@ pub struct StoreError {
     pub fault: StoreFault,
     /// The error message. It should begin with advice for the user, because the end of a long message is cut off.
     pub text: String,
-    /// `true` if the store has perhaps executed the command in spite of the error.
+    /// `true` if the store may have executed the command in spite of the error.
     pub maybe_executed: bool,
 }
 

@@ -45,7 +45,7 @@ pub(super) fn stop_waiting(change_notifier: &ChangeNotifier, key: &[u8]) {
     }
 }
 
-/// Wakes the next client that waits for this key. Skips the owner of `change_notifier`, which has just released the lock.
+/// Wakes the next client that waits for this key. Skips the client that has just released the lock, which `change_notifier` identifies.
 pub(super) fn wake_next(change_notifier: &ChangeNotifier, key: &[u8]) {
     let Ok(mut waiting) = WAITING_CLIENTS.try_lock() else {
         return;

@@ -1,5 +1,4 @@
-//! The job queue of an engine. A worker thread executes the jobs. A caller's thread that blocks until its reply arrives can also execute
-//! jobs.
+//! The job queue of an engine. A worker thread executes the jobs. A blocking caller can also execute jobs while it waits for its reply.
 //!
 //! Only one thread at a time uses the engine, and it takes the jobs in order. So the commands of a lease are executed in order.
 
@@ -37,7 +36,7 @@ pub(super) enum Job<E> {
 
 /// One step of a query.
 pub(super) type QueryJob<E> = Box<dyn FnOnce(&mut E) -> Result<ApplyResult, StoreError> + Send>;
-/// A function that stores the result of one step of a query in [`Queries`], and reports changed keys to the leases.
+/// A function that passes the result of a query step to [`Queries`]. It also reports changed keys to the lease table.
 pub(super) type ApplyResult = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
 
 /// An operation of a lease, and its command.
@@ -131,7 +130,7 @@ impl<E: Engine> JobQueue<E> {
         lock(&self.state).finished.pop_front()
     }
 
-    /// Registers the driver's task, so that the end of the next job wakes the task.
+    /// Registers the driver's task, which is woken when the next job ends.
     pub(super) fn wake_for_results(&self, cx: &mut Context<'_>) {
         let old_waker = watchers::replace_waker(&mut lock(&self.state).driver_waker, cx);
         drop(old_waker);

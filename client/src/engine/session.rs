@@ -15,8 +15,8 @@ pub trait Session: Send + 'static {
     /// Identifies a lock on the server.
     type Name: Clone + Eq + Hash + Send;
 
-    /// How often the engine checks that the session still exists, while the session has locks. Default: 500 ms. If the session cannot use
-    /// its [`ChangeNotifier`] to report its end, set a shorter time.
+    /// How often the engine checks that the session still exists, while the session has locks. Default: 500 ms. Set a shorter interval if
+    /// the session cannot report a closed connection through its [`ChangeNotifier`].
     const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
     /// Opens a session. The engine calls this only when no session is open.
@@ -34,20 +34,20 @@ pub trait Session: Send + 'static {
     /// Returns the name under which the server stores the lock with this key. The engine calls this only after it has opened a session.
     fn name(&self, key: &[u8]) -> Self::Name;
 
-    /// Sets how long the server keeps the session open while it receives no statement. The new limit applies from the next statement on.
-    /// `None` removes the limit.
+    /// Sets how long the session can be idle before the server ends it. The new limit applies from the next statement on. `None` removes
+    /// the limit.
     fn set_idle_limit(&mut self, limit: Option<Duration>);
 
     /// Locks the names that are free, without waiting for names that are taken. Returns for each name whether this call has locked it.
     ///
     /// # Errors
-    /// Returns an error if a statement failed. The server has perhaps locked some of the names in spite of the error.
+    /// Returns an error if a statement failed. The server may have locked some of the names in spite of the error.
     fn try_lock(&mut self, names: &[Self::Name], limit: Duration) -> Result<Vec<bool>, StoreError>;
 
     /// Unlocks these names. Ignores names that the session has not locked.
     ///
     /// # Errors
-    /// Returns an error if a statement failed. Some of the names are then perhaps still locked.
+    /// Returns an error if a statement failed. Some of the names may then still be locked.
     fn unlock(&mut self, names: &[Self::Name], limit: Duration) -> Result<(), StoreError>;
 
     /// Returns which session has locked each of these names.
@@ -81,7 +81,7 @@ pub enum Owner {
     ThisSession,
     /// Another session.
     OtherSession {
-        /// A description of the session, for people.
+        /// A human-readable description of the session.
         label: String,
         /// The statement with which an administrator can end that session.
         kill_session_sql: String,

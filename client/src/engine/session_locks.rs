@@ -17,10 +17,10 @@ use super::session::{Owner, Session};
 /// The largest number of names in one statement.
 const MAX_NAMES: usize = 1_000;
 /// How long the engine remembers that a request waits for a key. The client does not tell the engine when a request ends. So after this
-/// time, the engine forgets the key and reports it as changed. A request that still waits then makes another attempt, which adds the key
-/// again.
+/// time, the engine forgets the key and reports it as changed. A request that still waits then makes another attempt, and the engine
+/// remembers the key again.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// How long, at most, the engine reports the locks of an ended session as changed. The client checks each reported lock, and tells its
+/// After a session ends, the engine reports its locks as changed for at most this long. The client checks each reported lock, and tells its
 /// holder that the lock is lost.
 const REPORT_LOSSES_FOR: Duration = Duration::from_secs(5);
 
@@ -34,18 +34,18 @@ pub struct SessionLocks<S: Session> {
     session: S,
     /// Why no session is open. `None` while a session is open.
     session_error: Option<StoreError>,
-    /// The names that the session has locked, or has perhaps locked.
+    /// The names that the session has locked, or may have locked.
     locked: HashMap<S::Name, LockedName>,
     /// The keys for which requests wait, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
-    /// The keys whose locks ended with the session. A key is removed from this set when the client has checked its lock. After
+    /// The keys whose locks were lost when the session ended. A key is removed from this set when the client has checked its lock. After
     /// `report_losses_until`, the engine no longer reports these keys.
     lost_keys: HashSet<Bytes>,
     report_losses_until: Tick,
     change_notifier: ChangeNotifier,
 }
 
-/// A name that the session has locked, or has perhaps locked.
+/// A name that the session has locked, or may have locked.
 #[derive(Debug)]
 struct LockedName {
     key: Bytes,
@@ -132,7 +132,7 @@ impl<S: Session> SessionLocks<S> {
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns whether the session has locked the name for this attempt, or has perhaps locked it.
+    /// Returns whether the session has locked the name for this attempt, or may have locked it.
     fn possibly_holds(&self, (name, command): &NamedCommand<'_, S::Name>, attempt: u32) -> bool {
         let token = command.tokens.token(attempt);
         let locked = self.locked.get(name);
@@ -180,8 +180,8 @@ impl<S: Session> SessionLocks<S> {
         }
         let (now, had_no_locks) = (self.session.now(), self.locked.is_empty());
         for (name, command) in named_commands {
-            // Add the name to `locked` before the server replies, because the server can lock it before the reply arrives. The request does
-            // not have the lock yet, so `held_until` is not in the future.
+            // Record the name before sending the statement, because the server may lock the name even if its reply is lost. `held_until`
+            // stays `now` until the server confirms the lock.
             let locked = LockedName {
                 key: command.key.into(),
                 token: new_token(command),
@@ -208,7 +208,7 @@ impl<S: Session> SessionLocks<S> {
         let mut owners = Vec::new();
         if !refused.is_empty() {
             self.set_idle_limit();
-            // The owners are only shown to people. So if this query fails, ignore the error and report an unknown holder.
+            // The owners are needed only for display. So if this query fails, ignore the error and report an unknown holder.
             owners = self.session.owners(&refused, limit).unwrap_or_default();
         }
         let mut owners = owners.into_iter();
@@ -307,8 +307,8 @@ impl<S: Session> SessionLocks<S> {
         result
     }
 
-    /// Returns the replies to commands whose statement failed with `error`. If the session has ended, the replies say that its locks are
-    /// free.
+    /// Returns the replies to commands whose statement failed with `error`. If the session has ended, the replies say that the session's
+    /// locks are free.
     fn replies_after_error(
         &mut self,
         named_commands: &[NamedCommand<'_, S::Name>],
@@ -324,8 +324,8 @@ impl<S: Session> SessionLocks<S> {
 
     /// Decides whether to keep the session after an error, and returns the error for the client.
     ///
-    /// The session is kept only if it still exists and has a lock that is held. Otherwise the session is closed, and the server unlocks all
-    /// its names. These include any name that the server has locked without its reply reaching the client.
+    /// The session is kept only if it still exists and holds at least one lock. Otherwise the session is closed, and the server unlocks all
+    /// its names. Closing also frees any lock that the server granted in a reply that was lost.
     fn handle_error(&mut self, error: StoreError) -> StoreError {
         let now = self.session.now();
         let is_in_use = self.locked.values().any(|locked| locked.held_until > now);
@@ -371,15 +371,15 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Sets the idle limit of the session to the longest lease of its locks. The server ends a session that is idle for longer. The server
-    /// measures the idle time from the arrival of the last statement. A statement arrives later than it was sent, so no lease ends too
-    /// early. If the client freezes, its locks become free soon after their leases have ended.
+    /// measures the idle time from the arrival of the last statement. The client counts a lease from the earlier moment of sending, so the
+    /// session does not time out before the lease ends. If the client freezes, its locks become free soon after their leases have ended.
     fn set_idle_limit(&mut self) {
         let longest_lease = self.locked.values().map(|locked| locked.lease).max();
         self.session.set_idle_limit(longest_lease);
     }
 
-    /// Unlocks names whose leases have ended. Returns the keys for which requests should make another attempt: the lock is free, or the
-    /// last attempt was [`RETRY_AFTER`] ago.
+    /// Unlocks names whose leases have ended. Returns the keys for which requests should make another attempt. A key is returned if its
+    /// lock is free, or if [`RETRY_AFTER`] has passed since the last attempt.
     fn check_changes(&mut self) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -404,7 +404,7 @@ impl<S: Session> SessionLocks<S> {
         Ok(changed)
     }
 
-    /// Removes a key from the list of keys for which requests wait. The next refused attempt adds it again.
+    /// Removes a key from `awaited_keys`. The key is added again when another attempt for it is refused.
     fn forget_key(&mut self, key: &[u8]) {
         if self.awaited_keys.remove(key).is_some() {
             local_waiters::stop_waiting(&self.change_notifier, key);

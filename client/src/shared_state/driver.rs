@@ -23,11 +23,11 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of rounds in one poll of the driver. After these rounds, other tasks can run.
 const MAX_ROUNDS: usize = 32;
 
-/// How long a client that is ending waits for the next reply to its releases.
+/// At shutdown, how long the client waits for the server to confirm the next release.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
-/// How long a client that is ending waits in total for the replies to its releases.
+/// At shutdown, how long the client waits in total for the server to confirm all releases.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
-/// The first pause and the longest pause between two checks for replies to releases. The pause doubles after each check.
+/// The shortest and the longest pause while the client polls for replies at shutdown. The pause doubles after each check.
 const CHECK_PAUSES: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
 
 /// The background task of a client. The driver reads replies, renews locks, handles timeouts and reconnects. Spawn this future on a
@@ -89,7 +89,7 @@ impl Future for Driver {
     }
 }
 
-/// A future that is polled as a part of a larger task, but only if its own waker was called.
+/// A future inside a larger task. The task polls this future only after the future's own waker was called.
 struct SubTask {
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
     wake_flag: Arc<FlaggingWaker>,
@@ -170,7 +170,7 @@ struct ConnectionDriver<M: Machine, B: Runtime> {
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<B::Timer>>>,
     reusable_buffers: ReusableBuffers,
-    /// Whether other tasks have had a chance to run after a caller left a request for the driver.
+    /// Whether the driver has already yielded once, so that other tasks could add requests to the current batch.
     has_yielded: bool,
 }
 
@@ -197,8 +197,7 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
         }
         *has_yielded = false;
         state.requests_left_to_driver = 0;
-        // From now on, the driver reads all replies. Wake the task that was waiting on the connection for its own reply, so that it waits
-        // for the driver instead.
+        // From now on, the driver reads all replies. If a task was reading its own reply, wake that task, so that it stops reading.
         state.last_request_at = None;
         state.driver_reads = true;
         wakers.extend(state.reading_caller_waker.take());
@@ -293,8 +292,8 @@ impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
             return self.shared.leak();
         }
         let is_observed = self.shared.is_observed();
-        // First close the client, which sends its last commands and reports its last events. Then end the releases whose replies no thread
-        // will read.
+        // First close the client, which sends its last commands and reports its last events. Then report the unanswered releases as
+        // unconfirmed.
         self.shared.change_state(|state, now, _| state.close(now));
         self.shared.wait_for_releases();
         let driver_waker = self.shared.change_state(|state, now, wakers| {

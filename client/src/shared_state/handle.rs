@@ -62,8 +62,7 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
         })
     }
 
-    /// Returns the random secret for the token of a request. While requests are collected for one write, one system call provides several
-    /// secrets.
+    /// Returns the random secret for the token of a request. For a batch of requests, one system call provides several secrets.
     fn new_secret(&self, state: &mut ClientState<M>) -> Result<[u8; 16], Error> {
         if let Some(secret) = state.spare_secrets.pop() {
             return Ok(secret);
@@ -151,7 +150,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
         let driver_may_send = end_action == EndAction::Release;
         self.shared
             .apply_change(driver_may_send, |state, now, wakers| {
-                // Check whether the lock has expired, because the driver has perhaps not noticed this yet.
+                // Check whether the lock has expired, because the driver may not have noticed the expiry yet.
                 let unreported_loss = match is_observed {
                     true => lock_state.check(now).err().and_then(lost_event),
                     false => None,

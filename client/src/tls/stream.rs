@@ -75,8 +75,7 @@ impl<S: Stream> TlsStream<S> {
         }
     }
 
-    /// Waits until the buffer of this stream and the inner stream are flushed. If the inner stream fails, the wait also ends, and the next
-    /// read returns the error.
+    /// Waits until both this stream and the inner stream are flushed. Returns an error if the inner stream fails.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut has_waited = false;
         loop {
@@ -105,7 +104,7 @@ impl<S: Stream> TlsStream<S> {
         Ok(())
     }
 
-    /// Calls [`flush`](TlsStream::flush), and keeps an error for the next read.
+    /// Calls [`flush`](TlsStream::flush). If flushing fails, saves the error for the next read to return.
     fn flush_quietly(&mut self) {
         match self.flush() {
             Err(error) if error.kind() != ErrorKind::WouldBlock => {
@@ -115,8 +114,8 @@ impl<S: Stream> TlsStream<S> {
         }
     }
 
-    /// Reads all data that is available. No data should stay in the TLS buffer, because only new data in the inner stream wakes the caller.
-    /// If an error occurs after some data was read, the next read returns the error.
+    /// Reads all data that is available. Data must not stay in the TLS buffer, because buffered data does not wake the caller. If an error
+    /// occurs after some data was read, the next read returns the error.
     fn fill_buffer(
         &mut self,
         bytes: &mut [u8],
@@ -200,7 +199,7 @@ impl<S: Stream> Stream for TlsStream<S> {
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
         let written = self.tls.writer().write(bytes)?;
-        // The data counts as written even if sending fails now, because it is possible that a part of the data was sent.
+        // The data counts as written even if sending fails now, because some of the data may already have been sent.
         self.flush_quietly();
         Ok(written)
     }

@@ -18,7 +18,7 @@ pub(crate) struct UrlQuery<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> UrlQuery<'a> {
     /// Parses the parameters. Fails if a parameter is unknown or occurs twice, because a misspelt parameter must not be ignored. `known`
-    /// contains a list of the allowed names. For the URL of a server, it also contains a second list: the names that need TLS.
+    /// contains a list of the allowed names. For the URL of a server, `known` also contains a second list: the names that need TLS.
     ///
     /// The error message contains the name of an unknown parameter only if the name is a plain word and has a value. Otherwise the message
     /// contains the position of the parameter, because the name could be a part of a password.
@@ -123,7 +123,7 @@ fn parse_duration(name: &str, value: &str) -> Result<Duration, Error> {
     })
 }
 
-/// Returns whether the text is so short and plain that an error message can safely contain it.
+/// Returns whether the text is a short, plain word, which is safe to show in an error message.
 pub(super) fn is_word(text: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphabetic() || b == b'_';
     !text.is_empty() && text.len() <= 32 && text.bytes().all(is_plain)
