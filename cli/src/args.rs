@@ -228,7 +228,7 @@ pub(crate) enum OnLost {
 }
 
 impl StoreArgs {
-    /// Returns whether these arguments contain a subcommand with the option `--store`. The word `help` can precede the subcommand.
+    /// Returns whether the subcommand in `arguments` accepts the option `--store`. The word `help` can precede the subcommand.
     pub(crate) fn has_store_option(arguments: &[OsString]) -> bool {
         let mut arguments = arguments
             .iter()

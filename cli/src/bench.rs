@@ -1,4 +1,4 @@
-//! `tenure bench`: measures how long lock operations take, and how long this host delays its own processes.
+//! `tenure bench`: measures how long lock operations take, and the scheduling delays of this host.
 
 mod histogram;
 mod measure;
@@ -48,7 +48,7 @@ pub(crate) struct BenchArgs {
     json: bool,
 }
 
-/// The result of one measurement: how long an operation took each time.
+/// The result of one measurement: the durations of all repetitions of one operation.
 struct Measurement {
     /// The name of the operation in the text output, and its key in the JSON output.
     title_and_json_name: (&'static str, &'static str),

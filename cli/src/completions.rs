@@ -30,7 +30,7 @@ fn add_command_completions(shell: Shell, script: String) -> String {
     match shell {
         Shell::Bash => script + include_str!("completions/command.bash"),
         Shell::Fish => script + include_str!("completions/command.fish"),
-        // Because of the third colon, zsh completes the words after the lock name as a separate command.
+        // With `*:::` instead of `*::`, zsh completes the words after the lock name as a separate command.
         Shell::Zsh => script.replace("'*::command -- ", "'*:::command -- "),
         _ => script,
     }

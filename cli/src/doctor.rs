@@ -86,7 +86,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
 /// The exit status if a check fails.
 const FAILED: u8 = 1;
 
-/// Returns the failed check `reach` for a store that cannot be reached.
+/// Converts a connection error into a failed check with the name `reach`.
 fn failed_connection(error: &Error) -> Check {
     if let Some((message, advice)) = message_and_advice(error) {
         return Check::fail("reach", message, advice);
@@ -102,7 +102,7 @@ fn failed_connection(error: &Error) -> Check {
     Check::fail("reach", error.to_string(), advice)
 }
 
-/// Splits the text of an error from a file or a database into the message and the advice. Returns `None` for other errors.
+/// Splits an error text into its message and its advice. Returns `None` unless the error comes from a file store or a database.
 fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
     let (Error::Unavailable(reason)
     | Error::Denied(reason)

@@ -36,12 +36,12 @@ pub(crate) const NOT_FOUND: u8 = 127;
 pub(crate) enum Ending {
     /// `tenure` exits with this status.
     Status(u8),
-    /// `tenure` dies of this signal, because the signal has ended the command or was sent to `tenure`.
+    /// `tenure` dies of this signal. Either the command has died of the same signal, or `tenure` has received the signal itself.
     Signal(i32),
-    /// `tenure` dies of this signal, which a key such as Ctrl-C has sent to the process group of the command.
+    /// A key such as Ctrl-C has sent this signal to the command. `tenure` dies of the same signal.
     ///
-    /// The process group of `tenure` has not received the signal yet. This group can include a script that runs `tenure`, and the signal
-    /// must end this script as well.
+    /// The terminal has signalled only the command's process group. So `tenure` also signals its own group, to end a script that has called
+    /// `tenure`.
     KeyboardSignal(Signal),
 }
 
@@ -76,8 +76,8 @@ impl Ending {
     /// Ends this process.
     pub(crate) fn exit_process(self) -> ! {
         if let Ending::KeyboardSignal(signal) = self {
-            // After Ctrl-C, a shell ends its script only if the shell itself has received INT and its child process has died of INT. So
-            // send the signal to the whole process group, which includes such a shell.
+            // A shell script may have called `tenure`. After Ctrl-C, the shell ends the script only if the shell receives INT and `tenure`
+            // dies of INT. So send the signal to the process group, which contains both.
             let _ = kill_current_process_group(signal);
         }
         if let Some(signal) = self.signal() {
@@ -87,7 +87,7 @@ impl Ending {
     }
 }
 
-/// Ends this process with the signal, because parent processes such as systemd distinguish a signal from an exit status.
+/// Ends this process with `signal`. An exit status is no substitute, because a parent such as systemd treats the two differently.
 ///
 /// Does nothing in the first process of a container, because a process with ID 1 cannot end itself with a signal. Also does nothing for
 /// KILL, because the parent would assume that another process has killed `tenure`.

@@ -1,4 +1,5 @@
-//! The list of the locks under which this process runs. Each `tenure run` passes the list to its command in the environment.
+//! The locks that outer `tenure run` processes hold for this process. Each `tenure run` lists these locks for its command in an environment
+//! variable.
 
 use std::env;
 use std::time::UNIX_EPOCH;
@@ -9,12 +10,12 @@ use tenure::blocking::Lock;
 /// The environment variable that contains the list of locks. The list contains only hashes, so that it does not reveal names or tokens.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
-/// Returns whether this process runs under at least one lock.
+/// Returns whether an outer `tenure run` has acquired at least one lock for this process.
 pub(crate) fn runs_under_any_lock() -> bool {
     !inherited_list().is_empty()
 }
 
-/// Returns whether this process runs under the lock that `inspection` describes.
+/// Returns whether the holder in `inspection` is an outer `tenure run` that has started this process.
 ///
 /// Compares the lock name, the time of acquisition and the label. Does not compare the store, because one store can have many URLs. Returns
 /// `false` if the lock was lost or released after this process had started.

@@ -157,7 +157,7 @@ impl LockStatus<'_> {
         json
     }
 
-    /// Returns whether this process runs under this lock.
+    /// Returns whether this process is a descendant of the `tenure run` that holds the lock.
     fn is_inherited(&self) -> bool {
         self.inspection
             .is_some_and(|inspection| inherited_locks::is_inherited(self.name, inspection))
@@ -175,7 +175,7 @@ impl Availability {
     }
 }
 
-/// Returns the JSON object for a lock that `tenure release` has released. Its fields have the same names as in [`LockStatus::json`].
+/// Returns the JSON object for a lock that `tenure release` has released. The field names are the same as in [`LockStatus::json`].
 pub(crate) fn removed_json(removed: &Removed) -> Map<String, Value> {
     let mut json = Map::new();
     add_holder(&mut json, removed.label.as_deref(), removed.since);

@@ -213,7 +213,7 @@ fn add_entries(page: &mut Roff, entries: &[Definition]) {
     }
 }
 
-/// Returns the text without its line breaks, which are meant for a terminal.
+/// Joins the lines of a help text. The line breaks suit a terminal, but not a manual page.
 fn on_one_line(text: &str) -> Inline {
     let words: Vec<&str> = text.split_whitespace().collect();
     roman(words.join(" "))

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{SigSet, Signal};
 
-/// Writes lines on a separate thread. A slow reader of these lines does not delay the other threads.
+/// Writes lines on a separate thread. If a program reads these lines slowly, only that thread has to wait.
 pub(crate) struct LineWriter {
     commands: Sender<WriterCommand>,
 }
@@ -16,7 +16,7 @@ pub(crate) struct LineWriter {
 /// What the thread of a [`LineWriter`] has to do.
 enum WriterCommand {
     Write(String),
-    /// Reports the first write error, or `Ok`, after all earlier lines are written.
+    /// Sends back the first write error, or `Ok` if all earlier lines were written.
     ReportResult(Sender<Result<(), io::Error>>),
 }
 
@@ -43,7 +43,7 @@ impl LineWriter {
     /// Waits until all lines are written, or until the timeout ends.
     ///
     /// # Errors
-    /// Returns the first error that occurred when a line was written, or `TimedOut` if the timeout has ended.
+    /// Returns the first write error, or `TimedOut` if the lines are not written in time.
     pub(crate) fn flush(&self, timeout: Duration) -> io::Result<()> {
         let (sender, result) = channel();
         let _ = self.commands.send(WriterCommand::ReportResult(sender));
@@ -57,8 +57,7 @@ impl LineWriter {
 
 /// Executes the commands of a [`LineWriter`] until the writer is dropped.
 fn execute_commands(mut out: impl Write, commands: &Receiver<WriterCommand>) {
-    // Block SIGTTOU. With the terminal setting `tostop`, this signal would stop `tenure` when it writes to the terminal from the
-    // background.
+    // Block SIGTTOU. If the terminal has the setting `tostop`, this signal suspends a background process that writes to the terminal.
     let _ = SigSet::from(Signal::SIGTTOU).thread_block();
     let mut first_error: Option<io::Error> = None;
     for command in commands {

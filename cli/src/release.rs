@@ -1,4 +1,4 @@
-//! `tenure release`: releases a lock that another process holds, by its token or by force.
+//! `tenure release`: releases another process's lock, either with the owner token or by force.
 
 use std::env;
 use std::ffi::OsString;

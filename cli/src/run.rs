@@ -41,7 +41,7 @@ enum RunEvent {
     Signal(i32),
     /// The result of the request for the lock.
     RequestFinished(Result<Attempt, Error>),
-    /// The current holder of the lock for which this process waits.
+    /// This process is waiting for a lock, and the store has reported who holds it.
     HolderFound(Inspection),
     /// Why the store cannot be reached, or why a renewal failed. `None` when the store works again.
     StoreProblem(Option<String>),
@@ -68,20 +68,20 @@ struct FinalWorkResult {
 struct RunResult {
     ending: Ending,
     reason: &'static str,
-    /// Whether `tenure lead` must wait for the lock again. `tenure lead` waits again if the lock was lost while the command ran, unless a
-    /// signal has asked `tenure` to end.
+    /// Whether `tenure lead` must wait for the lock again. True if the lock was lost while the command ran and no signal has asked `tenure`
+    /// to exit.
     should_lead_again: bool,
 }
 
-/// How long to wait until messages and events are written. A slow program that reads them must not delay `tenure` for longer.
+/// How long to wait until messages and events are written. This timeout prevents a slow reader from blocking `tenure`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long `tenure` waits at its end until its locks are released or its request is withdrawn. After this time, `tenure` exits anyway, and
-/// the lock stays taken until its lease expires.
+/// Before it exits, `tenure` has this much time to release its locks or to cancel a pending lock request. After this time, `tenure` exits
+/// anyway, and the lock stays taken until its lease expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait until the client is closed, if the client has nothing to release or to withdraw.
+/// The timeout for closing a client that holds no lock and waits for none.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Replaces the timeout of [`do_final_work`] if a signal arrives. The value is not zero, because `tenure` must still release the lock if
-/// one signal reaches both the command and `tenure`.
+/// The shorter timeout that [`do_final_work`] uses after a signal. A signal that ends the command can also reach `tenure`, which then still
+/// needs time to release the lock.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &RunArgs) -> Ending {

@@ -29,7 +29,7 @@ pub(crate) struct SelectedStore {
 const MAX_LABEL_LENGTH: usize = 128;
 
 impl SelectedStore {
-    /// Returns the configured store, or the default store if none is configured. The default store is a file of this user.
+    /// Returns the configured store, or the default store if none is configured. The default store is the user's own SQLite file.
     pub(crate) fn find(args: &StoreArgs) -> Result<SelectedStore, ExitError> {
         check_open_file_limit()?;
         match SelectedStore::find_configured(args)? {
@@ -43,7 +43,7 @@ impl SelectedStore {
         }
     }
 
-    /// Returns the store that is set on the command line, in the environment, or in the settings of this machine. Does not open the store.
+    /// Returns the store that `--store`, an environment variable or a settings file selects. Does not open the store.
     pub(crate) fn find_configured(args: &StoreArgs) -> Result<Option<SelectedStore>, ExitError> {
         let setting = find_setting(args)?;
         setting
@@ -61,7 +61,7 @@ impl SelectedStore {
                     None => "none".to_owned(),
                 },
             });
-        // Omit the advice after the semicolon of the error message, because a help text must be short.
+        // An error message has the form "problem; advice". Show only the problem, to keep the help text short.
         description.unwrap_or_else(|failure| {
             let text = failure.text.split(';').next();
             format!("none; {}", text.unwrap_or_default())
@@ -120,7 +120,7 @@ impl SelectedStore {
         &self.url
     }
 
-    /// Describes the store, and names the setting that selects the store. The description contains no user name and no password.
+    /// Describes where the store is and which setting has selected it. The description contains no user name and no password.
     pub(crate) fn description(&self) -> String {
         let server = match self.url.get(..6) {
             Some(scheme) if scheme.eq_ignore_ascii_case("valkey") => "valkey",
@@ -146,8 +146,8 @@ fn is_in_memory(config: &Config) -> bool {
     config.endpoint().is_none() && config.file().is_none() && config.database().is_none()
 }
 
-/// Fails if this process cannot open as many files as the client, the guard process and the command need. Without this check, `tenure`
-/// could fail while it already holds the lock.
+/// Fails if too few file descriptors are available for the client, the guard process and the command. Without this check, `tenure` could
+/// fail while it already holds the lock.
 fn check_open_file_limit() -> Result<(), ExitError> {
     const REQUIRED_OPEN_FILES: usize = 9;
     let open_files: io::Result<Vec<File>> = (0..REQUIRED_OPEN_FILES)
@@ -166,7 +166,7 @@ fn check_open_file_limit() -> Result<(), ExitError> {
 /// Adds the host name and the process ID to the label, and shortens a label that is too long. Like the default label, the result identifies
 /// the process.
 fn full_label(label: &str) -> String {
-    // `%` and every byte that is not printable ASCII are escaped as three bytes.
+    // Escaping turns one byte into three (`%XX`). It applies to `%`, spaces, and all bytes that are not printable ASCII.
     let escaped_length = |c: char| match c {
         '!'..='~' if c != '%' => 1,
         _ => 3 * c.len_utf8(),

@@ -2,8 +2,7 @@
 
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-/// Returns the bytes as text on one line that is safe to print on a terminal. Escapes control characters, marks that change the direction
-/// of the text, and bytes that are not UTF-8.
+/// Converts bytes into one line that is safe to print on a terminal. Escapes control characters, invalid UTF-8 and Unicode direction marks.
 pub(crate) fn readable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
@@ -25,7 +24,7 @@ fn is_printable(c: char) -> bool {
     matches!(c, '"' | '\'' | '\\') || format!("a{c}").escape_debug().count() == 2
 }
 
-/// Returns the label of a holder as readable text. `escaped` is the label as the library returns it.
+/// Returns the label of a holder as readable text. `escaped` is the percent-encoded label from the library.
 pub(crate) fn readable_label(escaped: Option<&str>) -> String {
     let label = escaped.map(unescape);
     label.map_or_else(|| "an unknown holder".to_owned(), |label| readable(&label))
@@ -55,7 +54,7 @@ fn unescape(escaped: &str) -> Vec<u8> {
     bytes
 }
 
-/// Adds spaces to a table cell until it has this width.
+/// Adds spaces to a table cell until it is `width` columns wide.
 pub(crate) fn pad_to_width(cell: &str, width: usize) -> String {
     cell.to_owned() + &" ".repeat(width.saturating_sub(cell.width()))
 }

@@ -172,7 +172,7 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
     Ok(())
 }
 
-/// Returns `Ok(error)` for a temporary error, such as a lost connection, and `Err` for a permanent one, such as missing permissions.
+/// Returns `Ok(error)` if the error is temporary, such as a lost connection. Fails if it is permanent, such as a missing permission.
 fn check_temporary(error: Error) -> Result<Error, ExitError> {
     match error.is_retryable() {
         true => Ok(error),

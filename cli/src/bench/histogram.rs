@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::format_ms;
 
-/// Counts durations in buckets. The range between two powers of two (in nanoseconds) has eight buckets, so a reported percentile is at most
+/// Counts durations in buckets. Each range from 2^n to 2^(n+1) nanoseconds is split into eight buckets. So a reported percentile is at most
 /// 12.5 % above the exact value.
 #[derive(Clone, Debug)]
 pub(super) struct Histogram {
@@ -62,8 +62,8 @@ impl Histogram {
         Duration::ZERO
     }
 
-    /// Returns one row of text for each power of two. Each row shows the upper limit of its durations, their share of all durations, and a
-    /// bar.
+    /// Formats the histogram with one row for each power of two. A row shows its upper limit, the percentage of durations that it contains,
+    /// and optionally a bar.
     pub(super) fn rows(&self, with_bars: bool) -> String {
         let powers_of_two = self.buckets.chunks(8);
         let mut row_counts: Vec<u64> = powers_of_two.map(|buckets| buckets.iter().sum()).collect();

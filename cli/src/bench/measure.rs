@@ -16,7 +16,7 @@ use crate::store::SelectedStore;
 /// How long the holder waits before it releases the lock. During this time, the waiting client makes its first attempt, which fails because
 /// the lock is still held.
 const HOLD_TIME: Duration = Duration::from_millis(5);
-/// The maximum time to wait for a lock. A wait takes this long only if something is wrong.
+/// The maximum time to wait for a lock. This limit is reached only if something is wrong.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// Measures how long it takes to acquire and release a lock. Each client has its own lock.
@@ -108,8 +108,8 @@ pub(super) fn hand_over(
     })
 }
 
-/// Measures how long this host delays a process. A loop reads the clock without a pause, so a long time between two readings means that the
-/// system has delayed this process. The same delays can occur during a lock operation.
+/// Measures scheduling delays by reading the clock in a busy loop. A long gap between two readings means that the operating system has
+/// paused this process. The same delays can occur during a lock operation.
 pub(super) fn scheduling_delays(max_duration: Duration, stop: &AtomicBool) -> Measurement {
     let bench_start = Instant::now();
     let mut durations = Histogram::default();

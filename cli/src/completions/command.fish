@@ -1,5 +1,5 @@
 
-# Completes the command behind `--` as if it stood alone.
+# Completes the command after `--` as if it were typed without `tenure run`.
 function __fish_tenure_command
     set -l words (commandline -opc)
     set -l command $words[(math (contains -i -- -- $words) + 1)..-1]

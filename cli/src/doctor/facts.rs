@@ -1,4 +1,4 @@
-//! Checks the settings and the state of a store, as the store reports them.
+//! Checks what a store reports about its own settings and state.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,13 +8,13 @@ use super::Check;
 use super::server::software_name;
 use crate::output::format_duration;
 
-/// If the clocks of the server and of this machine differ by more than this time, the check reports a warning.
+/// The clock check warns if the server's clock and the local clock differ by more than this limit.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
-/// The check warns if the free disk space is below this limit. A file with locks is small, but its journal can grow for a while.
+/// The check warns if the free disk space is below this limit. The SQLite file is small, but its journal can grow for a while.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
 
-/// Checks what a Redis or Valkey server reports about itself. `query_start_and_end` contains the times before and after the query.
+/// Checks what a Redis or Valkey server reports about itself. `query_start_and_end` says when `info` was requested and when it arrived.
 pub(super) fn check_server(
     info: &StoreInfo,
     server: &ServerInfo,
@@ -273,7 +273,7 @@ fn check_persistence(info: &StoreInfo) -> Option<Check> {
     })
 }
 
-/// Returns the error message for the first fact that the server refused to report.
+/// Returns the server's error message for the first refused query other than `TIME`.
 fn first_refusal(info: &StoreInfo) -> String {
     let refused = info.refused.iter();
     let refused = refused.filter(|(fact, _)| &**fact != "TIME");
@@ -305,7 +305,7 @@ mod tests {
             check_clock(&info, query_start_and_end).status
         };
         assert_eq!(status(5_000, (at(4_000), at(6_000))), CheckStatus::Ok);
-        // After a slow reply, the check cannot find out whether the clocks differ, so it reports no warning.
+        // The server may have read its clock at any time during this slow query, so the check does not warn.
         assert_eq!(status(5_000, (at(4_000), at(60_000))), CheckStatus::Ok);
         assert_eq!(status(7_100, (at(4_000), at(6_000))), CheckStatus::Warn);
         assert_eq!(status(2_900, (at(4_000), at(6_000))), CheckStatus::Warn);

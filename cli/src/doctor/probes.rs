@@ -28,7 +28,8 @@ const NAME_PREFIX: &str = "tenure-doctor";
 const LEASE: Duration = Duration::from_secs(5);
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
-/// The reply timeout for a renewal if the lease is 1 s. If the server takes longer, the client reconnects. See `LeaseConfig`.
+/// With a lease of 1 s, the server must reply to a renewal within this time. If the server takes longer, the client reconnects. See
+/// `LeaseConfig`.
 const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 /// How long to wait until the server reports that a lock was released.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,8 +82,8 @@ impl<'a> Probe<'a> {
 
     /// Checks which operations this user is allowed to execute on the store.
     ///
-    /// If a Redis or Valkey server denies the permission to acquire a lock, this method still checks the other operations. If the lock
-    /// cannot be acquired for another reason, it checks nothing else.
+    /// If the test lock cannot be acquired, the remaining checks are skipped. The exception is a permission error from Redis or Valkey,
+    /// where each command has its own permission.
     pub(super) fn check_operations(&self, config: &Config) -> Vec<Check> {
         let mut checks = match self.request().acquire() {
             Ok(lock) => self.check_renew_and_release(lock),
@@ -126,8 +127,8 @@ impl<'a> Probe<'a> {
             check_optional_feature("inspect", "+getrange +pttl", || {
                 self.locks.inspect(name).map(|_| true)
             }),
-            // The server keeps a fence counter for each lock name for a day. Use a fixed name here, so that repeated runs leave only one
-            // counter behind.
+            // Each lock name gets its own fence counter, which stays on the server for one day. Use a fixed name here, so that repeated
+            // runs leave only one counter behind.
             check_optional_feature("fences", "+eval +evalsha +get +time +set", || {
                 let request = self.locks.lock(NAME_PREFIX).lease(LEASE).fenced();
                 release(request.wait(LEASE).acquire()?)
@@ -138,8 +139,7 @@ impl<'a> Probe<'a> {
                 || release(self.request().fair().acquire()?),
             ),
             check_optional_feature("at-least", "+eval +evalsha +get +set", || {
-                // Release the lock before its minimum hold time ends. Such an early release needs all permissions of this feature, and a
-                // later release needs only some of them.
+                // Release the lock before its minimum hold time ends. Only an early release needs all of the permissions listed above.
                 let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
                 let request = self.locks.lock(format!("{name}:at-least"));
                 release(request.options(options).wait(LEASE).acquire()?)
@@ -223,7 +223,7 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
     }
 }
 
-/// Checks an optional feature. `operation` returns whether the server has confirmed the operation.
+/// Checks an optional feature. `operation` uses the feature once, and returns `true` if the server confirms success.
 fn check_optional_feature(
     name: &'static str,
     permissions: &str,

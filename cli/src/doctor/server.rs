@@ -134,18 +134,18 @@ impl ConnectionReports {
         self.wait(|reported| reported.server).unwrap_or_default()
     }
 
-    /// Returns why the server does not notify waiting clients, if the client has already reported a reason.
+    /// Returns why notifications do not work, or `None` if the client has reported no problem so far.
     pub(super) fn notification_problem(&self) -> Option<String> {
         let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         reported.notification_problem.clone()
     }
 
-    /// Waits until the client reports why the server does not notify waiting clients. Returns `None` if no report arrives in time.
+    /// Waits until the client reports why notifications do not work. Returns `None` if no report arrives in time.
     pub(super) fn wait_for_notification_problem(&self) -> Option<String> {
         self.wait(|reported| reported.notification_problem.clone())
     }
 
-    /// Waits until `select` returns a value, at most for [`REPORT_TIMEOUT`].
+    /// Waits up to [`REPORT_TIMEOUT`] until `select` returns `Some`.
     fn wait<T>(&self, select: impl Fn(&Reported) -> Option<T>) -> Option<T> {
         let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         let result = self

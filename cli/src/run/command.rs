@@ -20,7 +20,7 @@ use crate::text::readable;
 pub(super) enum ProcessChange {
     /// The process has exited, or has died of a signal.
     Ended(Pid, Ending),
-    /// This signal has stopped the process.
+    /// The process was suspended by the signal with this number.
     Stopped(Pid, i32),
 }
 
@@ -108,7 +108,7 @@ impl ProcessChange {
     }
 }
 
-/// Returns the error for a command that did not start, with the same exit status as in a shell.
+/// Returns the error for a command that did not start. The exit status is the one that a shell would use.
 fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
     let errno = Errno::from_io_error(error);
     match errno {
@@ -123,7 +123,7 @@ fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> ExitError 
             format!("{program}: {error}; a script must start with a line such as #!/bin/sh"),
         ),
         _ if error.kind() == ErrorKind::NotFound => {
-            // Also show the lock name. If the user has left it out, the first word of the command has become the lock name.
+            // Also show the lock name. If the user forgot the name, `tenure` has mistaken the first word of the command for it.
             let name = readable(args.name.as_bytes());
             let text = format!("command `{program}` was not found (the lock is `{name}`)");
             ExitError::new(NOT_FOUND, "not-found", text)

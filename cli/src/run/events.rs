@@ -85,16 +85,15 @@ impl EventLog {
     }
 }
 
-/// Replaces an inherited file descriptor with a new one, which the command does not inherit. Returns the new one as a file.
+/// Takes over a file descriptor from the parent process. Returns a copy that the command does not inherit.
 ///
 /// A program that reads the events from a pipe waits until every process has closed the pipe. If the command inherited the pipe, the
-/// program would also wait for the command.
+/// reading program would also wait for the command.
 fn take_inherited_file(number: i32) -> io::Result<File> {
     let file = match copy_descriptor(number) {
         Ok(duplicate) => duplicate,
         Err(Errno::BADF) => return Err(Errno::BADF.into()),
-        // Some systems and sandboxes do not allow `copy_descriptor`. On these systems, open the path of the descriptor, which works for
-        // everything except sockets.
+        // Some systems and sandboxes do not allow `copy_descriptor`. Open `/dev/fd/N` instead, which works for everything except sockets.
         Err(_) => OpenOptions::new()
             .append(true)
             .open(format!("/dev/fd/{number}"))?,

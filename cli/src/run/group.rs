@@ -7,14 +7,14 @@ use rustix::process::{Pid, Signal, getpgid, getpid, kill_process, kill_process_g
 /// The processes to which `tenure` sends signals.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Group {
-    /// The process group that the guard process leads: the command, and the processes that the command has started.
+    /// The whole process group: the guard process (its leader), the command, and the processes that the command has started.
     Whole(Pid),
     /// Only the command, because `--foreground` is set.
     CommandOnly,
 }
 
 impl Group {
-    /// Sends a signal. Pass `None` as `command` after the command was reaped, because its process ID can then belong to another process.
+    /// Sends a signal. If the command was already reaped, `command` must be `None`, because the system may have reused the process ID.
     pub(super) fn send_signal(self, command: Option<Pid>, signal: Signal) {
         // An error only means that the process has already ended.
         if let Group::Whole(group) = self {
@@ -33,8 +33,8 @@ impl Group {
         };
     }
 
-    /// Returns whether all processes of the group have ended, except for the guard process. Returns `None` with `--foreground`, and if the
-    /// system does not show which processes have ended.
+    /// Returns whether all processes of the group have ended, except for the guard process. Returns `None` if `--foreground` is set or
+    /// `/proc` cannot be used.
     pub(super) fn have_all_ended(self) -> Option<bool> {
         let Group::Whole(group) = self else {
             return None;

@@ -1,8 +1,7 @@
 //! The guard process, which kills the command if `tenure` itself is killed.
 //!
-//! The guard process starts before the command, and leads the process group of the command. So `tenure` knows the group from the beginning,
-//! and can give the terminal to the group before the command reads from the terminal. While the guard process lives, no other group can get
-//! the same ID.
+//! The guard process starts before the command, and leads the process group of the command. Because the group exists first, `tenure` can
+//! give it the terminal before the command reads any input. While the guard process lives, no other group can get the same ID.
 //!
 //! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe closes when `tenure` dies for any reason.
 //! The guard process then kills its group, including itself. After a normal run, `tenure` kills the guard process.
@@ -32,7 +31,7 @@ pub(super) struct GuardProcess {
 }
 
 impl GuardProcess {
-    /// Starts the guard process in a new process group. Returns when the guard process is ready, which means that it ignores signals.
+    /// Starts the guard process in a new process group. Waits until the guard process has begun to ignore signals.
     pub(super) fn start() -> io::Result<GuardProcess> {
         let mut child = Command::new(this_program()?)
             .arg0(GUARD_PROCESS_NAME)
@@ -84,7 +83,7 @@ impl GuardProcess {
     }
 }
 
-/// Returns a path with which this program can be started again.
+/// Returns the path of this program's executable.
 fn this_program() -> io::Result<PathBuf> {
     // This link leads to the running program, even if its file was replaced by a newer version.
     let link = Path::new("/proc/self/exe");
@@ -101,7 +100,7 @@ fn this_program() -> io::Result<PathBuf> {
     env::current_exe()
 }
 
-/// If this process was started as the guard process, does the work of the guard process and exits. Otherwise returns at once.
+/// If this process was started as the guard process, calls [`run_guard`] and exits. Otherwise returns at once.
 pub(crate) fn run_if_requested() {
     let mut arguments = env::args_os();
     if arguments
@@ -182,13 +181,13 @@ fn close_inherited_files() {
     let descriptors = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let descriptors: Vec<i32> = descriptors.filter(|descriptor| *descriptor > 2).collect();
     for descriptor in descriptors {
-        // Ignore the error for the descriptor of the directory listing, which is already closed.
+        // Ignore errors: the list includes the descriptor that `read_dir` used, which is already closed.
         let _ = nix::unistd::close(descriptor);
     }
 }
 
-/// Ignores all signals that a process can ignore. The guard process also receives the signals for the command, because `tenure` sends them
-/// to the whole group.
+/// Ignores all signals that a process can ignore. `tenure` sends signals to the command's whole process group, and the guard process must
+/// survive them.
 fn ignore_signals() {
     for signal in 1..32 {
         if !signal_hook::consts::FORBIDDEN.contains(&signal) {

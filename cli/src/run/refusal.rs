@@ -69,7 +69,7 @@ impl Refusal {
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
-        // If `find_holder` has found no holder, show the holder from the refusal.
+        // If `find_holder` has found nobody, show the holder that the store reported when it refused the lock.
         let inspection = reply.flatten();
         let holder_info =
             inspection.map_or_else(|| holder.into(), |inspection| HolderInfo::from(&inspection));
@@ -129,7 +129,7 @@ impl Refusal {
     }
 }
 
-/// Reports that this process already runs under the requested lock.
+/// Reports that an outer `tenure run`, which has started this process, already holds the requested lock.
 pub(super) fn report_nested(
     args: &RunArgs,
     name: &OsStr,

@@ -13,12 +13,12 @@ use signal_hook::iterator::Signals;
 
 use super::RunEvent;
 
-/// The signals that `tenure` forwards to the command. If no command is running, these signals end or stop `tenure` itself.
+/// The signals that `tenure` forwards to the command. If no command is running, these signals end or suspend `tenure` itself.
 const FORWARDED: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
 
 /// Starts a thread that sends an event for every signal.
 ///
-/// If the parent process made `tenure` ignore a signal, `tenure` and the command keep ignoring this signal. `nohup` relies on this.
+/// A signal that was ignored when `tenure` started stays ignored, both in `tenure` and in the command. `nohup` relies on this behaviour.
 pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED
@@ -26,8 +26,8 @@ pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
         .filter(|signal| !ignored.contains(signal));
     let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT]).collect();
     let mut signals = Signals::new(&handled)?;
-    // `tenure` inherits blocked signals from its parent. Unblock the signals that it handles: without SIGCHLD, `tenure` would not notice
-    // the end of the command.
+    // `tenure` inherits blocked signals from its parent. Unblock all signals in `handled`. For example, without SIGCHLD, `tenure` would not
+    // notice the end of the command.
     let to_unblock = handled
         .into_iter()
         .filter_map(|signal| NixSignal::try_from(signal).ok());

@@ -37,7 +37,7 @@ pub(super) struct Supervisor<'a> {
     pub(super) inbox: &'a Receiver<RunEvent>,
     pub(super) locks: &'a Locks,
     pub(super) lock: Lock,
-    /// The locks of `--also`.
+    /// The additional locks that were requested with `--also`.
     pub(super) extra_locks: Vec<Lock>,
 }
 
@@ -75,13 +75,13 @@ struct RunningCommand<'a> {
 
 /// How often to check whether the processes of the group have ended.
 const GROUP_POLL_PAUSE: Duration = Duration::from_millis(5);
-/// The maximum time from TERM to KILL if the system does not show whether the processes have ended.
+/// The longest delay between TERM and KILL on a system without `/proc`. There, `tenure` cannot see whether the group has ended.
 const GRACE_WITHOUT_PROC: Duration = Duration::from_secs(1);
-/// After KILL, how long to wait until the processes have ended. A process that hangs in the kernel can exist for longer, but it runs no
-/// more code of its own.
+/// After KILL, how long to wait until the processes have ended. A process that hangs in the kernel can outlive this timeout, but its
+/// program never runs again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that killed processes get to end on a busy machine. After a lock is lost, `tenure` sends KILL at least 1 s before the stop
-/// window ends. If the window is shorter than 4 s, `tenure` reserves a quarter of the window instead.
+/// After a lock is lost, `tenure` sends KILL at least 1 s before the stop window ends. On a busy machine, killed processes need this margin
+/// to exit. If the window is shorter than 4 s, the margin is a quarter of the window.
 const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
 
 impl Supervisor<'_> {
@@ -152,9 +152,9 @@ impl Supervisor<'_> {
             }
         }
         let command = command::spawn(self, store, command_group)?;
-        // The guard process must know the process ID of the command, because the command can leave the group. With --foreground, the
-        // command never joins the group. If `tenure` is killed before the guard process has read the ID, a command outside the group keeps
-        // running.
+        // Send the command's process ID to the guard process, because the command may leave the guard's process group. With --foreground,
+        // the command is never in that group. If `tenure` is killed before the guard process has read the ID, a command outside the group
+        // keeps running.
         let _ = guard_process.watch_process(command);
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
@@ -290,7 +290,7 @@ impl Supervisor<'_> {
     }
 }
 
-/// Describes why a lock was lost. If the label of a new holder is known, the description contains it as readable text.
+/// Describes why a lock was lost. Includes the label of the new holder, if it is known.
 fn describe_loss(lost: &Lost) -> String {
     let mut lost = lost.clone();
     lost.by = lost.by.map(|label| readable_label(Some(&label)).into());
@@ -340,8 +340,7 @@ impl RunningCommand<'_> {
         }
         match (self.group, self.group.have_all_ended(), self.killed_at) {
             (Group::CommandOnly, ..) => true,
-            // `/proc` shows no process of the group, but a process that was forked a moment ago can be missing there. So send KILL, which
-            // ends such a process as well.
+            // The group looks empty, but the scan of `/proc` can miss a process that was just forked. Send KILL to the group to be safe.
             (_, Some(true), None) => {
                 self.kill();
                 true
@@ -359,8 +358,8 @@ impl RunningCommand<'_> {
                 ProcessChange::Ended(process, ending) if process == self.command => {
                     let ending = self.ending_for_tenure(ending);
                     self.command_ending = Some(ending);
-                    // If the command has died of a signal from `tenure` or from a key such as Ctrl-C, the other processes of the group must
-                    // end as well. Some of them may have ignored the signal.
+                    // If `tenure` or a key such as Ctrl-C has ended the command, the rest of the group must end too. Some of those
+                    // processes may have ignored the signal.
                     let ended_on_request = match ending {
                         Ending::Signal(signal) => self.sent_signals.contains(&signal),
                         Ending::KeyboardSignal(_) => true,
@@ -494,13 +493,13 @@ impl RunningCommand<'_> {
             Some(Duration::ZERO) => "killing the command now".to_owned(),
             Some(time) => format!("the command has {} to stop", format_duration(time)),
         };
-        // The command must stop as soon as possible, so report the loss only after the signal was sent.
+        // Report the loss last, so that the report does not delay stopping the command.
         self.supervisor
             .report_loss(name, lost, self.store_problem.as_deref(), &consequence);
     }
 
-    /// Handles the case that a signal such as TSTP has suspended the command. If a shell can resume `tenure`, then `tenure` stops as well,
-    /// and the shell shows a stopped job.
+    /// Called when a signal such as TSTP has suspended the command. `tenure` suspends itself too, but only if a shell can resume it. The
+    /// shell then shows a stopped job.
     fn handle_command_stop(&mut self, signal: i32) {
         if self.is_suspended {
             return;
@@ -512,7 +511,7 @@ impl RunningCommand<'_> {
         if let (SIGTTIN | SIGTTOU, Group::Whole(group), true) =
             (signal, self.group, terminal.is_ours())
         {
-            // The command has stopped because it needs the terminal, which `tenure` still has.
+            // The command was suspended because it tried to use the terminal from the background. Move the command to the foreground.
             terminal.hand_over(group);
             return self.send_signal(Signal::CONT);
         }
@@ -525,14 +524,14 @@ impl RunningCommand<'_> {
         }
         terminal.take_back();
         self.suspend_command();
-        // A shell expects that all processes of a job stop. So far, only the group of the command has stopped.
+        // Suspend the process group of `tenure` too, because a shell expects all processes of a job to stop together.
         let _ = kill_current_process_group(Signal::STOP);
     }
 
-    /// Handles TSTP: stops the command and `tenure`.
+    /// Handles TSTP: suspends the command and `tenure`.
     fn suspend_all(&mut self) {
-        // With --foreground, the terminal has also sent TSTP to the command. So do nothing here: `tenure` stops as soon as it notices that
-        // the command has stopped.
+        // With --foreground, the terminal has also sent TSTP to the command. So do nothing here: `handle_command_stop` suspends `tenure`
+        // once the command is suspended.
         let stops_after_command = self.supervisor.args.foreground && self.terminal.is_some();
         if stops_after_command || !can_be_resumed() {
             return;
@@ -544,8 +543,8 @@ impl RunningCommand<'_> {
         let _ = low_level::raise(SIGSTOP);
     }
 
-    /// Stops the processes of the command, but not the guard process. The command must not run while `tenure` is stopped, because `tenure`
-    /// cannot renew the lock then.
+    /// Suspends the processes of the command, but not the guard process. A suspended `tenure` cannot renew the lock, so the command must
+    /// not keep running.
     fn suspend_command(&mut self) {
         self.is_suspended = true;
         self.send_signal(Signal::STOP);
@@ -554,7 +553,7 @@ impl RunningCommand<'_> {
 
     /// Handles CONT: resumes the command. A shell sends CONT when the user resumes `tenure` or brings `tenure` to the foreground.
     fn resume(&mut self) {
-        // If a lease has expired while `tenure` was stopped, the command must not continue.
+        // If a lease has expired while `tenure` was suspended, the command must not continue.
         for lock in self
             .supervisor
             .extra_locks

@@ -74,8 +74,8 @@ impl Drop for Terminal {
     }
 }
 
-/// Returns whether a shell can resume this process after a stop. A shell can resume this process only if the shell leads the session and is
-/// in another process group.
+/// Returns whether a shell could resume this process if it were suspended. Assumes that the session leader is the shell, which must be
+/// alive and in another process group.
 pub(super) fn can_be_resumed() -> bool {
     getsid(None).is_ok_and(|shell| shell != getpgrp() && getpgid(Some(shell)).is_ok())
 }

@@ -22,20 +22,20 @@ use crate::text::readable;
 
 /// How the wait for the locks ended.
 pub(super) enum WaitResult {
-    /// All locks were acquired: the lock `NAME`, and the locks of `--also`.
+    /// All locks were acquired: the main lock, and the locks requested with `--also`.
     Granted(Lock, Vec<Lock>),
     /// Another client holds the lock with this name.
     Refused(OsString, Refusal),
     Failed(Error),
-    /// This process already runs under the lock with this name, and would wait for itself.
+    /// An outer `tenure run` holds the lock with this name until this process ends, so waiting would deadlock.
     Nested(OsString),
     /// `tenure` has received this signal.
     Interrupted(i32),
 }
 
-/// How long `tenure` waits before it prints that it is waiting.
+/// The delay before `tenure` prints the message "waiting for NAME".
 const MESSAGE_DELAY: Duration = Duration::from_millis(50);
-/// The suffix for the name of a test lock. `tenure` requests this lock to find out why the store does not grant a free lock.
+/// The suffix for the name of a test lock. If the requested lock is free but is not granted, `tenure` tries the test lock to find out why.
 const TEST_LOCK_SUFFIX: &[u8] = b":probe";
 /// The lease of the test lock.
 const TEST_LOCK_LEASE: Duration = Duration::from_secs(5);
@@ -96,8 +96,8 @@ fn acquire_one(
         .map_err(|error| start_failure(&error))?;
     // Dropping `holder_queries` stops the thread that asks the store who holds the lock.
     let mut holder_queries = None;
-    // Ask who holds the lock only if messages are shown, or if this process runs under a lock. In the second case, the reply shows whether
-    // this process waits for its own lock, which would never become free.
+    // The holder is needed only for messages and to detect a deadlock. A deadlock occurs if the holder is an outer `tenure run` that has
+    // started this process.
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
     let could_wait_for_itself =
         inherited_locks::runs_under_any_lock() && args.wait_limit() != WaitLimit::NoWait;
@@ -210,7 +210,7 @@ fn start_holder_queries(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free, but its name is too long for the suffix, so no test lock can be requested.
+                        // The lock is free. Skip the test lock (see below), because the suffix would make its name too long.
                         None if name.len() + TEST_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }

@@ -53,7 +53,7 @@ pub(super) fn path() -> Option<PathBuf> {
 
 /// Returns whether this process runs as root and the folder belongs to another user.
 ///
-/// With some settings, `sudo` keeps the variable `HOME` of the user. If root created a file there, the user could not open the file.
+/// Under `sudo`, `HOME` can still be the home directory of the original user. That user could not open a file that root creates there.
 fn is_of_another_user(folder: &Path) -> bool {
     let mut existing_folders = folder
         .ancestors()

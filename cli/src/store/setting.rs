@@ -21,7 +21,7 @@ pub(super) enum StoreSource {
     Environment,
     /// The file that contains the URL.
     File(PathBuf),
-    /// No setting selects the store. `tenure` uses a file of this user.
+    /// No setting selects the store. `tenure` uses the user's own SQLite file.
     Default,
 }
 
@@ -72,8 +72,8 @@ pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, StoreSour
 /// Returns the value of an environment variable, or `None` if the variable is not set.
 ///
 /// # Errors
-/// Fails if the value is empty. An empty value can come from a script that has failed to find the URL. `tenure` must not use the default
-/// store then, because processes on other machines would not see locks in a local file.
+/// Fails if the value is empty. This can happen when a script fails to look up the URL. Using the default store instead would be unsafe,
+/// because other machines cannot see locks in a local file.
 fn non_empty_variable(name: &str) -> Result<Option<OsString>, ExitError> {
     match env::var_os(name) {
         Some(value) if value.is_empty() => Err(ExitError::usage(format!(
