@@ -64,7 +64,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
     let store = SelectedStore::find(&args.store)?;
     let (checks, is_connected) = match CheckedStore::connect(&store) {
         Ok(store) => (store.run_checks(), true),
-        Err(error) => (vec![failed_connection(&error)], false),
+        Err(error) => (vec![failed_connection_check(&error)], false),
     };
     if args.json {
         let checks_json: Vec<Value> = checks.iter().map(Check::json).collect();
@@ -87,7 +87,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
 const FAILED: u8 = 1;
 
 /// Converts a connection error into a failed check with the name `reach`.
-fn failed_connection(error: &Error) -> Check {
+fn failed_connection_check(error: &Error) -> Check {
     if let Some((message, advice)) = message_and_advice(error) {
         return Check::fail("reach", message, advice);
     }

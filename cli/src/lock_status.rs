@@ -176,7 +176,7 @@ impl Availability {
 }
 
 /// Returns the JSON object for a lock that `tenure release` has released. The field names are the same as in [`LockStatus::json`].
-pub(crate) fn removed_json(removed: &Removed) -> Map<String, Value> {
+pub(crate) fn released_lock_json(removed: &Removed) -> Map<String, Value> {
     let mut json = Map::new();
     add_holder(&mut json, removed.label.as_deref(), removed.since);
     let warnings = removed.warning.iter().map(|warning| warning_name(*warning));

@@ -66,7 +66,7 @@ fn run_subcommand() -> Ending {
             if error.kind() == ErrorKind::DisplayHelp && StoreArgs::has_store_option(&arguments) {
                 let _ = print::print(&format!(
                     "Store in use: {}\n",
-                    SelectedStore::describe_in_use()
+                    SelectedStore::describe_without_store_option()
                 ));
             }
             match error.use_stderr() {

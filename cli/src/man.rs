@@ -172,7 +172,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
     man.render_description_section(&mut page)?;
     Roff::new()
         .control("PP", [])
-        .text([on_one_line(notes)])
+        .text([join_lines(notes)])
         .to_writer(&mut page)?;
     man.render_options_section(&mut page)?;
     if is_main_page {
@@ -186,7 +186,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
             add_entries(&mut last_sections, &EXIT_STATUSES);
         }
         (false, "") => drop(last_sections.text([roman("0, or 64 for a usage error.")])),
-        (false, exit_statuses) => drop(last_sections.text([on_one_line(exit_statuses)])),
+        (false, exit_statuses) => drop(last_sections.text([join_lines(exit_statuses)])),
     }
     if has_store_option || is_main_page {
         last_sections.control("SH", ["ENVIRONMENT"]);
@@ -214,7 +214,7 @@ fn add_entries(page: &mut Roff, entries: &[Definition]) {
 }
 
 /// Joins the lines of a help text. The line breaks suit a terminal, but not a manual page.
-fn on_one_line(text: &str) -> Inline {
+fn join_lines(text: &str) -> Inline {
     let words: Vec<&str> = text.split_whitespace().collect();
     roman(words.join(" "))
 }

@@ -11,7 +11,7 @@ use tenure::{OwnerToken, Removed};
 
 use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
-use crate::lock_status::{Availability, LockStatus, removed_json};
+use crate::lock_status::{Availability, LockStatus, released_lock_json};
 use crate::print::{print, print_json};
 use crate::store::SelectedStore;
 use crate::text::{readable, readable_label};
@@ -173,7 +173,7 @@ impl ReleaseResult {
         let name = String::from_utf8_lossy(name);
         match self {
             ReleaseResult::Released(removed) => {
-                json!({"name": name, "freed": true, "removed": removed_json(removed)})
+                json!({"name": name, "freed": true, "removed": released_lock_json(removed)})
             }
             ReleaseResult::AlreadyFree => json!({"name": name, "freed": false, "state": "free"}),
             ReleaseResult::NotReleased => {

@@ -52,7 +52,7 @@ impl SelectedStore {
     }
 
     /// Describes the store that `tenure` uses without `--store`. Help texts show this description. Does not open the store.
-    pub(crate) fn describe_in_use() -> String {
+    pub(crate) fn describe_without_store_option() -> String {
         let description =
             SelectedStore::find_configured(&StoreArgs { store: None }).map(|store| match store {
                 Some(store) => store.description(),

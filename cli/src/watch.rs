@@ -114,7 +114,7 @@ fn redraw_table(events: &Receiver<WatchEvent>, colored: bool) -> Result<(), Exit
                 )
             }
             WatchEvent::Polled(Err(error)) => {
-                let error = check_temporary(error)?;
+                let error = fail_if_permanent(error)?;
                 format!(
                     "{}, {error}; showing the last known state",
                     Timestamp(SystemTime::now())
@@ -160,7 +160,7 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
         let new_changes = match event {
             WatchEvent::Interrupted => return Ok(()),
             WatchEvent::Polled(Ok(listed)) => tracker.update(listed),
-            WatchEvent::Polled(Err(error)) => tracker.set_unreachable(check_temporary(error)?),
+            WatchEvent::Polled(Err(error)) => tracker.set_unreachable(fail_if_permanent(error)?),
         };
         for change in new_changes {
             match json {
@@ -173,7 +173,7 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
 }
 
 /// Returns `Ok(error)` if the error is temporary, such as a lost connection. Fails if it is permanent, such as a missing permission.
-fn check_temporary(error: Error) -> Result<Error, ExitError> {
+fn fail_if_permanent(error: Error) -> Result<Error, ExitError> {
     match error.is_retryable() {
         true => Ok(error),
         false => Err(error.into()),

@@ -157,7 +157,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::TimedOut { holder } => write!(f, "timed out: the lock is held by {holder}"),
-            Error::Unavailable(reason) => write!(f, "{} is unavailable: {reason}", reason.failed_side()),
+            Error::Unavailable(reason) => write!(f, "{} is unavailable: {reason}", reason.failed_component()),
             Error::Denied(reason) => write!(f, "access denied: {reason}"),
             Error::Misconfigured(reason) => write!(f, "misconfigured: {reason}"),
             Error::Protocol(reason) => write!(f, "protocol error: {reason}"),
@@ -191,7 +191,7 @@ impl std::error::Error for Error {
 
 impl Reason {
     /// Returns what has failed, for error messages: the store or the lock server.
-    fn failed_side(&self) -> &'static str {
+    fn failed_component(&self) -> &'static str {
         match self {
             Reason::Failure {
                 failure: Failure::Connection(ConnectionFault::Store(_)),

@@ -83,7 +83,7 @@ impl Request {
             let held = lock.held();
             // Inside the `async` block, `work` is called only after `while_held` has checked that the lock is still held.
             let work_result = lock.while_held(pin!(async { work(held).await })).await;
-            if let Ok(result) = lock.finish_work(work_result).await {
+            if let Ok(result) = lock.release_after_work(work_result).await {
                 return Ok(Some(result));
             }
         }

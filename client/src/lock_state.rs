@@ -127,7 +127,7 @@ impl LockState {
     }
 
     /// Calls `report` with the observers' view of this lock. Does nothing if there are no observers.
-    pub(crate) fn with_observed(&self, report: impl FnOnce(ObservedLock<'_>)) {
+    pub(crate) fn with_observed_lock(&self, report: impl FnOnce(ObservedLock<'_>)) {
         let details = self
             .inner()
             .extras

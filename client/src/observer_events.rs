@@ -63,13 +63,13 @@ impl ObserverEvent {
             ObserverEvent::ClockStepped(step) => deliver(Event::ClockStepped(step)),
             ObserverEvent::Lease(lock_state, kind, duration) => {
                 lock_state
-                    .with_observed(|lock| deliver_lease_event(lock, kind, *duration, deliver));
+                    .with_observed_lock(|lock| deliver_lease_event(lock, kind, *duration, deliver));
             }
             ObserverEvent::Renewed {
                 lock_state,
                 delay,
                 interval,
-            } => lock_state.with_observed(|lock| {
+            } => lock_state.with_observed_lock(|lock| {
                 deliver(Event::Renewed {
                     lock,
                     delay: *delay,
@@ -77,13 +77,14 @@ impl ObserverEvent {
                 });
             }),
             ObserverEvent::Failed(lock_state, error) => {
-                lock_state.with_observed(|lock| deliver(failed_event(lock, error, Duration::ZERO)));
+                lock_state
+                    .with_observed_lock(|lock| deliver(failed_event(lock, error, Duration::ZERO)));
             }
             &ObserverEvent::Dropped(ref lock_state, held) => {
-                lock_state.with_observed(|lock| deliver(Event::Dropped { lock, held }));
+                lock_state.with_observed_lock(|lock| deliver(Event::Dropped { lock, held }));
             }
             &ObserverEvent::Cancelled(ref lock_state, waited) => {
-                lock_state.with_observed(|lock| deliver(Event::Cancelled { lock, waited }));
+                lock_state.with_observed_lock(|lock| deliver(Event::Cancelled { lock, waited }));
             }
         }
     }

@@ -92,7 +92,7 @@ impl Request {
         // The first poll checks the clock, and does not call `work` if the lock has already expired. The future of the work is dropped at
         // the end of this statement.
         let work_result = lock.while_held(pin!(async { work(held).await })).await;
-        lock.finish_work(work_result).await
+        lock.release_after_work(work_result).await
     }
 }
 
@@ -100,7 +100,7 @@ impl Lock {
     /// Runs `work` until it finishes or the lock is lost. Each poll checks the clock first.
     ///
     /// The attribute `#[tenure::locked]` and [`Request::run`] call this method. After this call, drop the work, and then call
-    /// [`finish_work`](Lock::finish_work). This method may change before version 1.0.
+    /// [`release_after_work`](Lock::release_after_work). This method may change before version 1.0.
     ///
     /// # Errors
     /// Returns why the lock was lost.
@@ -125,7 +125,10 @@ impl Lock {
     /// # Errors
     /// Returns [`RunError::Interrupted`] or [`RunError::FinishedAfterLoss`] if the lock was lost.
     #[doc(hidden)]
-    pub async fn finish_work<T>(self, work_result: Result<T, Lost>) -> Result<T, RunError<T>> {
+    pub async fn release_after_work<T>(
+        self,
+        work_result: Result<T, Lost>,
+    ) -> Result<T, RunError<T>> {
         match work_result {
             Ok(result) => self.finish(result).await,
             Err(lost) => Err(RunError::Interrupted(

@@ -60,7 +60,7 @@ pub(crate) fn create_shared<M: Machine, B: Runtime>(
             last_request_at: None,
             reader_selector: ReaderSelector::default(),
             timer_due: Tick::MAX,
-            wake_by: Tick::MAX,
+            requested_wake_time: Tick::MAX,
             connect_result: None,
             watchers: Watchers::default(),
             is_closed: false,
@@ -132,7 +132,7 @@ struct ClientState<M> {
     timer_due: Tick,
     /// The earliest deadline for which a caller has woken the driver. The driver sets its timer to this deadline even if the caller's lock
     /// has already been released. Otherwise, every briefly held lock would wake the driver again.
-    wake_by: Tick,
+    requested_wake_time: Tick,
     /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
     connect_result: Option<Result<(), Error>>,
     /// The futures that wait for `connect_result`, for a point in time, or for the end of the client.
@@ -224,7 +224,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
             return;
         };
         if driver_ended || self.runtime.may_block() {
-            self.run_some_jobs(job_runner, driver_ended, driver_ended);
+            self.run_jobs_on_this_thread(job_runner, driver_ended, driver_ended);
         }
         Arc::clone(job_runner).spawn_worker();
     }
@@ -233,13 +233,13 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     /// is executing, because the process could end right after the drop.
     fn finish_jobs(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
-            self.run_some_jobs(job_runner, true, false);
+            self.run_jobs_on_this_thread(job_runner, true, false);
         }
     }
 
     /// Executes jobs on this thread. Unless `all` is set, stops after [`CALLER_MAX_JOBS`] jobs or [`CALLER_MAX_TIME`]. If `wait` is set,
     /// also waits for a job that another thread is executing.
-    fn run_some_jobs(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
+    fn run_jobs_on_this_thread(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
         let until = self.runtime.now() + CALLER_MAX_TIME;
         let mut executed = 0;
         while (all || executed < CALLER_MAX_JOBS && self.runtime.now() < until)
@@ -281,7 +281,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         // At `driver_reads_at`, the driver reads again, even if the task is still waiting.
         let driver_reads_at = last_request_at + CALLER_MAX_READ_TIME;
         if driver_reads_at < state.timer_due {
-            state.wake_by = state.wake_by.min(driver_reads_at);
+            state.requested_wake_time = state.requested_wake_time.min(driver_reads_at);
             wakers.extend(state.driver_waker.clone());
         }
         if let Some(now) = received_at {
@@ -435,7 +435,7 @@ impl<M: Machine> ClientState<M> {
     fn needs_driver(&mut self, now: Tick) -> bool {
         let deadline = self.machine.deadline(now).unwrap_or(Tick::MAX);
         if deadline < self.timer_due {
-            self.wake_by = self.wake_by.min(deadline);
+            self.requested_wake_time = self.requested_wake_time.min(deadline);
             return true;
         }
         self.reading_caller_waker.is_some()
@@ -580,7 +580,12 @@ impl<M: Machine> ClientState<M> {
     }
 
     /// Reports the releases that are in progress as unconfirmed, because the driver has ended and no thread will read the replies.
-    fn end_releases(&mut self, now: Tick, is_observed: bool, wakers: &mut Vec<Waker>) {
+    fn report_releases_unconfirmed(
+        &mut self,
+        now: Tick,
+        is_observed: bool,
+        wakers: &mut Vec<Waker>,
+    ) {
         self.driver_ended = true;
         for slot in &mut self.locks {
             if let Some(lock_state) = slot.take_if(|lock_state| lock_state.is_ending()) {

@@ -13,7 +13,7 @@ use tenure_core::time::Tick;
 
 /// The smallest difference between the clocks that counts as a suspension, in microseconds. Smaller differences also occur on a running
 /// machine, because the clocks cannot be read at the same moment.
-const CLOCK_NOISE: u64 = 1_000;
+const MIN_SUSPENSION_US: u64 = 1_000;
 
 /// The clock of a runtime, plus the time for which the machine was suspended. This clock never goes back.
 ///
@@ -98,25 +98,25 @@ impl<R: RunningClock> Clock<R> {
         let elapsed = micros(self.running.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
-        let suspension = if suspended >= detected + CLOCK_NOISE {
+        let suspension = if suspended >= detected + MIN_SUSPENSION_US {
             self.detected_suspension
                 .fetch_max(suspended, Ordering::Relaxed)
                 .max(suspended)
         } else {
             detected
         };
-        self.never_decreasing(elapsed + suspension)
+        self.monotonic_tick(elapsed + suspension)
     }
 
     /// Returns the current time, but includes only the suspensions that [`now`](Clock::now) has already detected. This method is faster
     /// than `now`, and is meant for [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
     pub fn now_for_sending(&self) -> Tick {
         let elapsed = micros(self.running.elapsed());
-        self.never_decreasing(elapsed + self.detected_suspension.load(Ordering::Relaxed))
+        self.monotonic_tick(elapsed + self.detected_suspension.load(Ordering::Relaxed))
     }
 
     /// Converts the time to a [`Tick`]. Makes sure that the result never decreases, although several threads read the clocks.
-    fn never_decreasing(&self, now: u64) -> Tick {
+    fn monotonic_tick(&self, now: u64) -> Tick {
         let latest = self.latest.load(Ordering::Relaxed);
         if now > latest {
             self.latest.fetch_max(now, Ordering::Relaxed);

@@ -287,7 +287,7 @@ impl CommandForm {
     }
 
     /// Returns the result to use if the server does not answer this form. The result is based on the earlier replies of the same operation.
-    fn known_reply(self, kind: OpKind) -> Option<Reply<'static>> {
+    fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadRemoval(KeyLoss::Gone) if kind == OpKind::Clear => {
                 return Some(Reply::Released {

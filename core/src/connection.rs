@@ -309,10 +309,10 @@ impl<T: Copy> Connection<T> {
         let bytes = self.received.chunk();
         let value = if self.phase != ConnectionPhase::Ready {
             return self.poll_any_frame();
-        } else if let Some((value, len)) = self.scanner.common_reply(bytes) {
+        } else if let Some((value, len)) = self.scanner.scan_common_reply(bytes) {
             self.received.advance(len);
             value
-        } else if let Some(string) = self.scanner.short_string(bytes) {
+        } else if let Some(string) = self.scanner.scan_short_string(bytes) {
             let frame = self.received.split_to(string.end + 2);
             Value::Bulk(&frame[string])
         } else {
@@ -342,8 +342,8 @@ impl<T: Copy> Connection<T> {
         let error = value.error();
         let answered = match_reply(&mut self.requests, error);
         if answered.is_none() {
-            self.fault_text = without_password(&self.config, error);
-            return Err(unexpected_reply(
+            self.fault_text = error_text_without_password(&self.config, error);
+            return Err(fault_for_unexpected_reply(
                 error,
                 self.requests.expects_reply(),
                 self.phase,
@@ -365,7 +365,7 @@ impl<T: Copy> Connection<T> {
                 Ok(len) => return Ok(len),
                 Err(scan_error) => scan_error,
             };
-            self.bytes_to_skip = long_string_len(bytes, self.config.limits.frame);
+            self.bytes_to_skip = oversized_string_frame_len(bytes, self.config.limits.frame);
             if self.bytes_to_skip == 0 {
                 return Err(ConnectionFault::Protocol(scan_error));
             }
@@ -400,11 +400,9 @@ impl<T: Copy> Connection<T> {
         let error = text.map(ServerError::of);
         let has_too_many_clients = text.is_some_and(|text| text.starts_with(TOO_MANY_CLIENTS));
         let next_phase = match (self.phase, error) {
-            _ if match_reply(&mut self.requests, text).is_none() => Err(unexpected_reply(
-                text,
-                self.requests.expects_reply(),
-                self.phase,
-            )),
+            _ if match_reply(&mut self.requests, text).is_none() => Err(
+                fault_for_unexpected_reply(text, self.requests.expects_reply(), self.phase),
+            ),
             (ConnectionPhase::Hello, None) => {
                 server_info(&reply).map(|info| (info, ConnectionPhase::Select))
             }
@@ -437,7 +435,7 @@ impl<T: Copy> Connection<T> {
                 Ok(self.start_phase(phase))
             }
             Err(fault) => {
-                self.fault_text = without_password(&self.config, text);
+                self.fault_text = error_text_without_password(&self.config, text);
                 Err(fault)
             }
         }
@@ -509,7 +507,7 @@ fn match_reply<T: Copy>(
 }
 
 /// Returns the fault for a reply that belongs to no request.
-fn unexpected_reply(
+fn fault_for_unexpected_reply(
     error: Option<&[u8]>,
     expects_reply: bool,
     phase: ConnectionPhase,
@@ -544,7 +542,7 @@ fn incoming_reply<T>(
 
 /// Returns the length of the frame if it is a string that exceeds the limit. Returns 0 for any other frame, and for a string that is longer
 /// than a server can store.
-fn long_string_len(bytes: &[u8], limit: usize) -> usize {
+fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     let Some(after_type) = bytes.strip_prefix(b"$") else {
         return 0;
     };
@@ -564,7 +562,7 @@ fn long_string_len(bytes: &[u8], limit: usize) -> usize {
 
 /// Returns the text of an error reply, cut off before the password. The text can contain the password, because a server can repeat the
 /// arguments of a command in its error.
-fn without_password(config: &ConnectionConfig, error: Option<&[u8]>) -> Vec<u8> {
+fn error_text_without_password(config: &ConnectionConfig, error: Option<&[u8]>) -> Vec<u8> {
     let text = error.unwrap_or_default();
     let password = config.password.as_deref().unwrap_or_default().as_bytes();
     let password_start = text

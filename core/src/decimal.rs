@@ -31,7 +31,7 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
 /// Returns the digits of a number below 10^8 as text, and the number of digits. The text is stored in an integer, with the first digit in
 /// the lowest byte. Unused bytes are zero.
 #[inline(always)]
-pub(crate) fn short_digits(number: u32) -> (u64, usize) {
+pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
     let digits = eight_digits(number);
     // Setting bit 56 keeps the last digit from counting as a leading zero. Otherwise, the number 0 would have no digits.
     let leading_zeros = (digits | 1 << 56).trailing_zeros() / 8;
@@ -44,7 +44,7 @@ pub(crate) fn short_digits(number: u32) -> (u64, usize) {
 /// Writes the digits of a number below 10^8 to the start of `out`. Returns the number of digits.
 #[inline(always)]
 fn write_first_group(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
-    let (digits, len) = short_digits(number);
+    let (digits, len) = digits_of_small_number(number);
     out[..8].copy_from_slice(&digits.to_le_bytes());
     len
 }

@@ -13,7 +13,7 @@ use crate::time::Tick;
 
 /// The number of records at which the store first removes unneeded records. The store repeats the removal whenever the number of records
 /// has doubled.
-const MIN_SWEEP_LEN: usize = 1024;
+const MIN_RECORDS_FOR_SWEEP: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +41,7 @@ impl MemoryStore {
         let mut record = Record::default();
         let reply = record.execute(now, command);
         if !record.can_be_deleted(now) {
-            self.remove_unneeded(now);
+            self.remove_unneeded_records(now);
             self.records.insert(command.key.into(), record);
         }
         reply
@@ -114,8 +114,8 @@ impl MemoryStore {
         self.epoch_us.unwrap_or(0) + now.as_micros()
     }
 
-    fn remove_unneeded(&mut self, now: u64) {
-        if self.records.len() >= self.next_sweep_len.max(MIN_SWEEP_LEN) {
+    fn remove_unneeded_records(&mut self, now: u64) {
+        if self.records.len() >= self.next_sweep_len.max(MIN_RECORDS_FOR_SWEEP) {
             self.records.retain(|_, record| !record.can_be_deleted(now));
             self.next_sweep_len = self.records.len() * 2;
         }
@@ -205,14 +205,14 @@ mod tests {
     #[test]
     fn memory_store_forgets_names_that_are_no_longer_used() {
         let (mut process, mut now) = (Process::new(), Tick::ZERO);
-        for index in 0..10 * MIN_SWEEP_LEN {
+        for index in 0..10 * MIN_RECORDS_FOR_SWEEP {
             let lease = Duration::from_millis(20);
             let id = process.request_fair(now, &format!("name {index}"), lease, Wait::Now);
             assert!(process.leases.holds_at(id, now));
             process.leases.abandon(now, id);
             now = now + Duration::from_millis(1);
         }
-        assert!(process.store.records.len() <= MIN_SWEEP_LEN);
+        assert!(process.store.records.len() <= MIN_RECORDS_FOR_SWEEP);
     }
 
     /// The lease of the holder has ended, and the waiter has not tried again yet. Even then, a request that makes only one attempt must not

@@ -125,7 +125,7 @@ impl Names {
     pub fn name_of(&self, key: &[u8]) -> Option<Vec<u8>> {
         let escaped = key.strip_prefix(self.prefix.as_bytes())?;
         let name = match self.keeps_special_characters {
-            true if self.is_helper(escaped) => return None,
+            true if self.is_helper_key(escaped) => return None,
             true => escaped.to_vec(),
             false => unescape(escaped)?,
         };
@@ -146,7 +146,7 @@ impl Names {
     }
 
     /// Whether a key is a helper key. `after_prefix` is the key without the prefix. This check is needed only if names are not escaped.
-    fn is_helper(&self, after_prefix: &[u8]) -> bool {
+    fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
         HELPER_SUFFIXES.iter().any(|suffix| {
             let key = after_brace.strip_suffix(suffix.as_bytes());

@@ -241,9 +241,9 @@ impl Queries {
     /// A removal that the store may still execute stays in the table until its reply arrives. The client needs the reply to notify the
     /// lock's holder and waiters in this process.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
-        let may_be_executed = self.may_be_executed(id, unsent);
+        let is_unanswered_removal = self.is_unanswered_removal(id, unsent);
         match self.pending.get_mut(&id) {
-            Some(pending) if may_be_executed => pending.is_dropped = true,
+            Some(pending) if is_unanswered_removal => pending.is_dropped = true,
             _ => drop(self.remove_pending(id)),
         }
         self.results.retain(|result| result.id != id);
@@ -408,7 +408,7 @@ impl Queries {
         {
             let error = match (
                 &self.connection_error,
-                self.may_be_executed(id, withdraw(id)),
+                self.is_unanswered_removal(id, withdraw(id)),
             ) {
                 (_, true) => error_report(Failure::OutcomeUnknown, &[]),
                 (Some(connection_error), _) => connection_error.clone(),
@@ -422,7 +422,7 @@ impl Queries {
     pub fn close(&mut self, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((id, _)) = self.pending.first_key_value() {
             let id = *id;
-            let failure = match self.may_be_executed(id, withdraw(id)) {
+            let failure = match self.is_unanswered_removal(id, withdraw(id)) {
                 true => Failure::OutcomeUnknown,
                 false => Failure::Closed,
             };
@@ -433,7 +433,7 @@ impl Queries {
     // ---- helpers ----
 
     /// Whether the query is a removal that was sent but has no reply yet. The store may have executed such a removal.
-    fn may_be_executed(&self, id: QueryId, unsent: bool) -> bool {
+    fn is_unanswered_removal(&self, id: QueryId, unsent: bool) -> bool {
         self.pending.get(&id).is_some_and(|pending| {
             pending.is_sent && !unsent && matches!(pending.progress, Progress::Remove { .. })
         })

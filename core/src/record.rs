@@ -90,7 +90,7 @@ impl Record {
                 old_attempt: old,
                 new_attempt: new,
             } => match self.holder_index(tokens.token(old).as_bytes()) {
-                None => Reply::Refused(self.state_without_own(now, command)),
+                None => Reply::Refused(self.state_for_non_holder(now, command)),
                 Some(at) if command.sharing.is_shared() => {
                     self.holders[at] = new_holder(now, command, new);
                     Reply::Granted { fence: None }
@@ -100,7 +100,7 @@ impl Record {
             Action::Read { attempt } => {
                 let own_token = tokens.token(attempt);
                 Reply::Refused(match self.holder_index(own_token.as_bytes()) {
-                    None => self.state_without_own(now, command),
+                    None => self.state_for_non_holder(now, command),
                     own_index => self.state(now, own_index),
                 })
             }
@@ -400,7 +400,7 @@ impl Record {
     }
 
     /// Returns the state of the lock for a request whose token was not found.
-    fn state_without_own(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
+    fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
             // The request's token is not among the holders of the shared lock, so report the token as gone.
             true => KeyState {

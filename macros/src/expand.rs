@@ -100,7 +100,7 @@ impl<'a> Expansion<'a> {
                         let work = ::core::pin::pin!(async move { #move_parameters #work });
                         lock.while_held(work).await
                     };
-                    lock.finish_work(ended).await
+                    lock.release_after_work(ended).await
                 }
                 ::core::result::Result::Err(error) => #not_started(error),
             };

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn histogram_rows_fit_a_terminal_and_have_bars_only_there() {
+    fn histogram_rows_fit_80_columns_and_bars_are_optional() {
         let mut durations = Histogram::default();
         for _ in 0..1_000 {
             durations.record(Duration::from_micros(100));

@@ -126,7 +126,7 @@ pub(super) fn check_file(info: &StoreInfo) -> Vec<Check> {
         .and_then(|us| us.parse::<i64>().ok());
     checks.push(match clock_step_us {
         Some(us) => {
-            let (amount, direction) = (format_duration(Duration::from_micros(us.unsigned_abs())), step_direction(us));
+            let (amount, direction) = (format_duration(Duration::from_micros(us.unsigned_abs())), clock_step_direction(us));
             Check::warn(
                 "clock",
                 format!("this machine's clock was set {direction} by {amount} while locks were held"),
@@ -139,7 +139,7 @@ pub(super) fn check_file(info: &StoreInfo) -> Vec<Check> {
     checks
 }
 
-fn step_direction(us: i64) -> &'static str {
+fn clock_step_direction(us: i64) -> &'static str {
     match us < 0 {
         true => "back",
         false => "forwards",
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_check_allows_for_the_time_until_the_reply() {
+    fn clock_check_tolerates_a_slow_reply() {
         let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
         let status = |server, query_start_and_end| {
             let mut info = info(&[]);

@@ -55,7 +55,7 @@ impl Group {
                 continue;
             }
             let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
-            if is_running_in(&stat, &group_id) {
+            if is_running_in_group(&stat, &group_id) {
                 return Some(false);
             }
         }
@@ -64,7 +64,7 @@ impl Group {
 }
 
 /// Returns whether a process belongs to this group and has not ended. `stat` is the content of `/proc/PID/stat`.
-fn is_running_in(stat: &str, group: &str) -> bool {
+fn is_running_in_group(stat: &str, group: &str) -> bool {
     // The program name is in parentheses and can itself contain parentheses. So the other fields begin after the last closing parenthesis.
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let mut fields = fields.split(' ');
@@ -78,10 +78,10 @@ mod tests {
 
     #[test]
     fn process_belongs_to_its_group_until_it_exits() {
-        assert!(is_running_in("7 (sh) S 1 42 42 0 -1", "42"));
-        assert!(is_running_in("7 (a) Z 1 9 (b) D 1 42 42 0 -1", "42"));
-        assert!(!is_running_in("7 (sh) Z 1 42 42 0 -1", "42"));
-        assert!(!is_running_in("7 (sh) S 42 43 42 0 -1", "42"));
-        assert!(!is_running_in("", "42"));
+        assert!(is_running_in_group("7 (sh) S 1 42 42 0 -1", "42"));
+        assert!(is_running_in_group("7 (a) Z 1 9 (b) D 1 42 42 0 -1", "42"));
+        assert!(!is_running_in_group("7 (sh) Z 1 42 42 0 -1", "42"));
+        assert!(!is_running_in_group("7 (sh) S 42 43 42 0 -1", "42"));
+        assert!(!is_running_in_group("", "42"));
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct GuardProcess {
 impl GuardProcess {
     /// Starts the guard process in a new process group. Waits until the guard process has begun to ignore signals.
     pub(super) fn start() -> io::Result<GuardProcess> {
-        let mut child = Command::new(this_program()?)
+        let mut child = Command::new(executable_path()?)
             .arg0(GUARD_PROCESS_NAME)
             .arg(GUARD_PROCESS_NAME)
             .env_clear()
@@ -84,7 +84,7 @@ impl GuardProcess {
 }
 
 /// Returns the path of this program's executable.
-fn this_program() -> io::Result<PathBuf> {
+fn executable_path() -> io::Result<PathBuf> {
     // This link leads to the running program, even if its file was replaced by a newer version.
     let link = Path::new("/proc/self/exe");
     if link.exists() {

@@ -14,14 +14,14 @@ use signal_hook::iterator::Signals;
 use super::RunEvent;
 
 /// The signals that `tenure` forwards to the command. If no command is running, these signals end or suspend `tenure` itself.
-const FORWARDED: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
+const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
 
 /// Starts a thread that sends an event for every signal.
 ///
 /// A signal that was ignored when `tenure` started stays ignored, both in `tenure` and in the command. `nohup` relies on this behaviour.
 pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
     let ignored = ignored_signals();
-    let handled = FORWARDED
+    let handled = FORWARDED_SIGNALS
         .into_iter()
         .filter(|signal| !ignored.contains(signal));
     let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT]).collect();
@@ -52,14 +52,14 @@ pub(super) fn short_name(signal: i32) -> String {
     }
 }
 
-/// Returns the signals in [`FORWARDED`] that this process ignores. Returns an empty list on a system without `/proc`.
+/// Returns the signals in [`FORWARDED_SIGNALS`] that this process ignores. Returns an empty list on a system without `/proc`.
 fn ignored_signals() -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     let mask = mask.unwrap_or_default();
     let is_ignored = |signal: &i32| mask >> (signal - 1) & 1 == 1;
-    FORWARDED.into_iter().filter(is_ignored).collect()
+    FORWARDED_SIGNALS.into_iter().filter(is_ignored).collect()
 }
 
 #[cfg(test)]

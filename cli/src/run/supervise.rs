@@ -74,9 +74,9 @@ struct RunningCommand<'a> {
 }
 
 /// How often to check whether the processes of the group have ended.
-const GROUP_POLL_PAUSE: Duration = Duration::from_millis(5);
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest delay between TERM and KILL on a system without `/proc`. There, `tenure` cannot see whether the group has ended.
-const GRACE_WITHOUT_PROC: Duration = Duration::from_secs(1);
+const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
 /// After KILL, how long to wait until the processes have ended. A process that hangs in the kernel can outlive this timeout, but its
 /// program never runs again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -323,7 +323,7 @@ impl RunningCommand<'_> {
     fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
         let inbox = self.supervisor.inbox;
         let timeout = match (self.kill_at, self.command_ending, self.killed_at) {
-            (Some(_), Some(_), _) | (_, _, Some(_)) => Some(GROUP_POLL_PAUSE),
+            (Some(_), Some(_), _) | (_, _, Some(_)) => Some(GROUP_POLL_INTERVAL),
             (Some(at), None, None) => Some(at.saturating_duration_since(Instant::now())),
             (None, _, None) => None,
         };
@@ -356,7 +356,7 @@ impl RunningCommand<'_> {
         while let Some(change) = command::next_change(self.command) {
             match change {
                 ProcessChange::Ended(process, ending) if process == self.command => {
-                    let ending = self.ending_for_tenure(ending);
+                    let ending = self.choose_own_ending(ending);
                     self.command_ending = Some(ending);
                     // If `tenure` or a key such as Ctrl-C has ended the command, the rest of the group must end too. Some of those
                     // processes may have ignored the signal.
@@ -371,7 +371,7 @@ impl RunningCommand<'_> {
                         self.terminate(match self.group.have_all_ended() {
                             Some(_) => grace,
                             // Without /proc, `tenure` cannot see when the other processes have ended, so it sends KILL earlier.
-                            None => grace.min(GRACE_WITHOUT_PROC),
+                            None => grace.min(MAX_GRACE_WITHOUT_PROCFS),
                         });
                     }
                 }
@@ -391,7 +391,7 @@ impl RunningCommand<'_> {
     ///
     /// - If a key such as Ctrl-C has ended the command, the process group of `tenure` must receive the signal as well.
     /// - If the command ignored INT and was then killed, `tenure` dies of INT.
-    fn ending_for_tenure(&self, ending: Ending) -> Ending {
+    fn choose_own_ending(&self, ending: Ending) -> Ending {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
         let command_has_terminal = terminal.is_some_and(Terminal::is_handed_over);
@@ -453,7 +453,10 @@ impl RunningCommand<'_> {
         // With --foreground, `tenure` and the command are in the same group. So the terminal has already sent its INT or QUIT to both.
         let already_received = self.supervisor.args.foreground
             && matches!(signal, SIGINT | SIGQUIT)
-            && self.terminal.as_ref().is_some_and(Terminal::is_ours);
+            && self
+                .terminal
+                .as_ref()
+                .is_some_and(Terminal::is_tenure_in_foreground);
         if !already_received && let Some(known_signal) = Signal::from_named_raw(signal) {
             self.sent_signals.push(signal);
             self.send_signal(known_signal);
@@ -509,7 +512,7 @@ impl RunningCommand<'_> {
             return;
         };
         if let (SIGTTIN | SIGTTOU, Group::Whole(group), true) =
-            (signal, self.group, terminal.is_ours())
+            (signal, self.group, terminal.is_tenure_in_foreground())
         {
             // The command was suspended because it tried to use the terminal from the background. Move the command to the foreground.
             terminal.hand_over(group);

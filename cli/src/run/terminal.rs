@@ -39,7 +39,7 @@ impl Terminal {
     /// Gives the terminal to a process group. Does nothing if this process runs in the background, because another group then has the
     /// terminal.
     pub(super) fn hand_over(&mut self, group: Pid) {
-        if !self.is_handed_over && self.is_ours() {
+        if !self.is_handed_over && self.is_tenure_in_foreground() {
             self.is_handed_over = tcsetpgrp(&self.device, group).is_ok();
         }
     }
@@ -49,7 +49,7 @@ impl Terminal {
     }
 
     /// Returns whether the process group of `tenure` has the terminal.
-    pub(super) fn is_ours(&self) -> bool {
+    pub(super) fn is_tenure_in_foreground(&self) -> bool {
         tcgetpgrp(&self.device).is_ok_and(|group| group == getpgrp())
     }
 

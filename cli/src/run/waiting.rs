@@ -40,7 +40,7 @@ const TEST_LOCK_SUFFIX: &[u8] = b":probe";
 /// The lease of the test lock.
 const TEST_LOCK_LEASE: Duration = Duration::from_secs(5);
 /// How often to ask the store who holds the lock.
-const HOLDER_POLL_PAUSE: Duration = Duration::from_secs(2);
+const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Acquires all locks, one after the other. Every run uses the same order, so that two runs cannot deadlock.
 pub(super) fn acquire_all(
@@ -227,7 +227,7 @@ fn start_holder_queries(
                 Ok(None) => Ok(()),
                 Err(error) => sender.send(RunEvent::NotGranted(error.to_string())),
             };
-            if stopped.recv_timeout(HOLDER_POLL_PAUSE) != Err(RecvTimeoutError::Timeout) {
+            if stopped.recv_timeout(HOLDER_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
         }

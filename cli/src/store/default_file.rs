@@ -47,14 +47,15 @@ pub(super) fn path() -> Option<PathBuf> {
     ];
     let mut folders = folders.into_iter().flatten();
     // The XDG Base Directory Specification requires that relative paths are ignored.
-    let folder = folders.find(|folder| folder.is_absolute() && !is_of_another_user(folder))?;
+    let folder =
+        folders.find(|folder| folder.is_absolute() && !is_root_in_other_users_folder(folder))?;
     Some(folder.join("tenure/locks.db"))
 }
 
 /// Returns whether this process runs as root and the folder belongs to another user.
 ///
 /// Under `sudo`, `HOME` can still be the home directory of the original user. That user could not open a file that root creates there.
-fn is_of_another_user(folder: &Path) -> bool {
+fn is_root_in_other_users_folder(folder: &Path) -> bool {
     let mut existing_folders = folder
         .ancestors()
         .filter_map(|path| fs::metadata(path).ok());

@@ -147,7 +147,7 @@ impl<E: Engine> EngineClient<E> {
                     .push(Job::Query(id, job), self.settings.reply_timeout);
             }
         }
-        if self.change_check_due().is_some_and(|due| due <= now) {
+        if self.next_change_check_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
             self.jobs
                 .push(Job::CheckChanges, self.settings.reply_timeout);
@@ -175,7 +175,7 @@ impl<E: Engine> EngineClient<E> {
     }
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
-    fn change_check_due(&self) -> Option<Tick> {
+    fn next_change_check_at(&self) -> Option<Tick> {
         // If `checks_while_idle` is set, the check also releases locks whose leases have ended. So the check is needed even if
         // notifications are disabled.
         let is_enabled = self.settings.notifications || self.polling_settings.checks_while_idle;
@@ -351,7 +351,7 @@ impl<E: Engine> EngineClient<E> {
 }
 
 /// Returns the first option of the request that session locks do not support.
-fn unsupported_by_session(request: &LeaseRequest<'_>) -> Option<&'static str> {
+fn first_unsupported_session_option(request: &LeaseRequest<'_>) -> Option<&'static str> {
     let options = &request.options;
     let options = [
         ("shared", options.sharing.is_shared()),
@@ -377,13 +377,13 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
             let keys: Vec<Bytes> = keys.iter().map(|key| key[..].into()).collect();
             Box::new(move |engine| {
                 let key_infos = engine.inspect(&keys)?;
-                let ttl_without_end = match engine.has_session_locks() {
+                let fallback_ttl = match engine.has_session_locks() {
                     true => Ttl::UntilSessionEnds,
                     false => Ttl::NeverExpires,
                 };
                 Ok(Box::new(move |now, queries, _| {
                     for info in &key_infos {
-                        pass_key_info(now, queries, id, info, ttl_without_end);
+                        report_key_to_queries(now, queries, id, info, fallback_ttl);
                     }
                 }))
             })
@@ -432,18 +432,18 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
     })
 }
 
-/// Passes the state of a key to the queries. `ttl_without_end` is the TTL to pass if the store reports no remaining time.
-fn pass_key_info(
+/// Passes the state of a key to the queries. `fallback_ttl` is the TTL to pass if the store reports no remaining time.
+fn report_key_to_queries(
     now: Tick,
     queries: &mut Queries,
     id: QueryId,
     info: &KeyInfo,
-    ttl_without_end: Ttl,
+    fallback_ttl: Ttl,
 ) {
     let counter = info.fence.map(|fence| fence.to_string());
     queries.handle_tokens(id, info.tokens.iter().map(|token| &**token));
     queries.handle_last_fence(id, counter.as_deref().map(str::as_bytes));
-    let ttl = info.remaining.map_or(ttl_without_end, Ttl::Remaining);
+    let ttl = info.remaining.map_or(fallback_ttl, Ttl::Remaining);
     queries.handle_ttl(
         now,
         id,
@@ -464,7 +464,9 @@ impl<E: Engine> Machine for EngineClient<E> {
         if request.options.replicas.is_some() {
             return Err(ConfigError::NoReplicas);
         }
-        if let Some(option) = unsupported_by_session(request).filter(|_| self.has_session_locks) {
+        if let Some(option) =
+            first_unsupported_session_option(request).filter(|_| self.has_session_locks)
+        {
             return Err(ConfigError::SessionLock { option });
         }
         self.leases.acquire(now, request)
@@ -517,7 +519,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         };
         let leases = self.leases.timer().at(now);
         let queries = self.queries.timer().at(now);
-        let times = [reopen_at, self.change_check_due(), leases, queries];
+        let times = [reopen_at, self.next_change_check_at(), leases, queries];
         times.into_iter().flatten().min()
     }
 
@@ -531,7 +533,7 @@ impl<E: Engine> Machine for EngineClient<E> {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {
-        self.jobs.wake_for_results(cx);
+        self.jobs.register_driver_waker(cx);
         self.receive()
     }
 

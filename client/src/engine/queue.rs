@@ -35,9 +35,10 @@ pub(super) enum Job<E> {
 }
 
 /// One step of a query.
-pub(super) type QueryJob<E> = Box<dyn FnOnce(&mut E) -> Result<ApplyResult, StoreError> + Send>;
+pub(super) type QueryJob<E> =
+    Box<dyn FnOnce(&mut E) -> Result<QueryResultHandler, StoreError> + Send>;
 /// A function that passes the result of a query step to [`Queries`]. It also reports changed keys to the lease table.
-pub(super) type ApplyResult = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
+pub(super) type QueryResultHandler = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
 
 /// An operation of a lease, and its command.
 type OpCommand = (Op, Box<OwnedCommand>);
@@ -49,7 +50,7 @@ pub(super) enum JobResult {
     Opened(Result<(), StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
     Executed(Vec<OpReply>),
-    Queried(QueryId, Result<ApplyResult, StoreError>),
+    Queried(QueryId, Result<QueryResultHandler, StoreError>),
 }
 
 /// A finished job: its result, and what the clocks showed when it started.
@@ -131,7 +132,7 @@ impl<E: Engine> JobQueue<E> {
     }
 
     /// Registers the driver's task, which is woken when the next job ends.
-    pub(super) fn wake_for_results(&self, cx: &mut Context<'_>) {
+    pub(super) fn register_driver_waker(&self, cx: &mut Context<'_>) {
         let old_waker = watchers::replace_waker(&mut lock(&self.state).driver_waker, cx);
         drop(old_waker);
     }
@@ -383,7 +384,7 @@ mod tests {
         let mut queries = Queries::new(names, Duration::MAX);
         let query = Query::Inspect { name: b"a" };
         let id = queries.start_query(Tick::ZERO, &query).unwrap();
-        let query = |engine: &mut SlowEngine| -> Result<ApplyResult, StoreError> {
+        let query = |engine: &mut SlowEngine| -> Result<QueryResultHandler, StoreError> {
             engine.inspect(&[])?;
             Ok(Box::new(|_, _, _| ()))
         };

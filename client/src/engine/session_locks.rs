@@ -15,11 +15,11 @@ use super::local_waiters;
 use super::session::{Owner, Session};
 
 /// The largest number of names in one statement.
-const MAX_NAMES: usize = 1_000;
+const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 /// How long the engine remembers that a request waits for a key. The client does not tell the engine when a request ends. So after this
 /// time, the engine forgets the key and reports it as changed. A request that still waits then makes another attempt, and the engine
 /// remembers the key again.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+const FORGET_AWAITED_KEY_AFTER: Duration = Duration::from_secs(5);
 /// After a session ends, the engine reports its locks as changed for at most this long. The client checks each reported lock, and tells its
 /// holder that the lock is lost.
 const REPORT_LOSSES_FOR: Duration = Duration::from_secs(5);
@@ -216,7 +216,7 @@ impl<S: Session> SessionLocks<S> {
             true => Reply::Granted { fence: None },
             false => Reply::Refused(KeyState::new(match owners.next() {
                 Some(Owner::OtherSession { label, .. }) => {
-                    KeyHolder::Token(Cow::Owned(display_token(&label)))
+                    KeyHolder::Token(Cow::Owned(token_for_display(&label)))
                 }
                 _ => KeyHolder::Unknown,
             })),
@@ -379,7 +379,7 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Unlocks names whose leases have ended. Returns the keys for which requests should make another attempt. A key is returned if its
-    /// lock is free, or if [`RETRY_AFTER`] has passed since the last attempt.
+    /// lock is free, or if [`FORGET_AWAITED_KEY_AFTER`] has passed since the last attempt.
     fn check_changes(&mut self) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -396,7 +396,7 @@ impl<S: Session> SessionLocks<S> {
         let names: Vec<S::Name> = keys.iter().map(|key| self.session.name(key)).collect();
         let owners = self.session.owners(&names, DEFAULT_REPLY_TIMEOUT)?;
         let changed = keys.into_iter().zip(owners).filter(|(key, owner)| {
-            let needs_retry = now >= self.awaited_keys[key] + RETRY_AFTER;
+            let needs_retry = now >= self.awaited_keys[key] + FORGET_AWAITED_KEY_AFTER;
             needs_retry || *owner == Owner::Nobody
         });
         let changed: Vec<Bytes> = changed.map(|(key, _)| key).collect();
@@ -434,7 +434,7 @@ impl<S: Session> Engine for SessionLocks<S> {
     }
 
     fn max_batch(&self) -> usize {
-        MAX_NAMES
+        MAX_NAMES_PER_STATEMENT
     }
 
     fn execute(&mut self, commands: &[Command<'_>], limit: Duration) -> Replies {
@@ -482,7 +482,7 @@ impl<S: Session> Engine for SessionLocks<S> {
                 fence: None,
             },
             (_, Owner::OtherSession { label, .. }) => KeyInfo {
-                tokens: vec![display_token(&label).into()],
+                tokens: vec![token_for_display(&label).into()],
                 ..KeyInfo::default()
             },
             _ => KeyInfo::default(),
@@ -592,7 +592,7 @@ fn new_token(command: &Command<'_>) -> Bytes {
 }
 
 /// Creates a token that is only used to show who holds a lock. `label` describes the holder's session. No client owns this token.
-fn display_token(label: &str) -> Vec<u8> {
+fn token_for_display(label: &str) -> Vec<u8> {
     let label = escape(label.as_bytes(), usize::MAX);
     Token::new(&label, 0, &[0; 16], 0).as_bytes().to_vec()
 }

@@ -28,7 +28,7 @@ const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
 /// At shutdown, how long the client waits in total for the server to confirm all releases.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
 /// The shortest and the longest pause while the client polls for replies at shutdown. The pause doubles after each check.
-const CHECK_PAUSES: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
+const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
 
 /// The background task of a client. The driver reads replies, renews locks, handles timeouts and reconnects. Spawn this future on a
 /// runtime.
@@ -242,8 +242,8 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
                 continue;
             }
             let deadline = state.machine.deadline(now).unwrap_or(Tick::MAX);
-            let wake_by = std::mem::replace(&mut state.wake_by, Tick::MAX);
-            let due = deadline.min(wake_by);
+            let requested_wake_time = std::mem::replace(&mut state.requested_wake_time, Tick::MAX);
+            let due = deadline.min(requested_wake_time);
             let mut due = due.min(state.watchers.take_due_wakers(now, wakers));
             if state.machine.leases().holds_any() {
                 due = due.min(now + CLOCK_CHECK_INTERVAL);
@@ -297,7 +297,7 @@ impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
         self.shared.change_state(|state, now, _| state.close(now));
         self.shared.wait_for_releases();
         let driver_waker = self.shared.change_state(|state, now, wakers| {
-            state.end_releases(now, is_observed, wakers);
+            state.report_releases_unconfirmed(now, is_observed, wakers);
             wakers.extend(state.reading_caller_waker.take());
             state.driver_waker.take()
         });
@@ -314,7 +314,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     pub(super) fn wait_for_releases(&self) {
         let latest_end = Instant::now() + MAX_TOTAL_WAIT;
         let (mut awaited, mut give_up_at) = (None, latest_end);
-        let [mut pause, longest_pause] = CHECK_PAUSES;
+        let [mut pause, longest_pause] = REPLY_POLL_DELAY_RANGE;
         loop {
             while self.receive() {}
             let missing_replies = self.lock().machine.replies_needed_before_close();

@@ -190,7 +190,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
                     slot.and_then(|slot| slot.take_if(|present| Arc::ptr_eq(present, lock_state)));
                 }
                 if state.driver_ended {
-                    state.end_releases(now, is_observed, wakers);
+                    state.report_releases_unconfirmed(now, is_observed, wakers);
                 }
             });
         if end_action == EndAction::Drop {

@@ -105,7 +105,7 @@ impl<S: Stream> TlsStream<S> {
     }
 
     /// Calls [`flush`](TlsStream::flush). If flushing fails, saves the error for the next read to return.
-    fn flush_quietly(&mut self) {
+    fn flush_deferring_error(&mut self) {
         match self.flush() {
             Err(error) if error.kind() != ErrorKind::WouldBlock => {
                 self.pending_error.get_or_insert(error);
@@ -172,7 +172,7 @@ impl<S: Stream> TlsStream<S> {
         let processed = self.tls.process_new_packets();
         // Send the replies that the TLS protocol requires. If the inner stream does not accept these replies now, the driver sends them
         // later.
-        self.flush_quietly();
+        self.flush_deferring_error();
         match processed {
             Ok(_) => Poll::Ready(Ok(())),
             Err(error) => Poll::Ready(Err(explain::explain_error(&error, None))),
@@ -200,7 +200,7 @@ impl<S: Stream> Stream for TlsStream<S> {
         self.flush()?;
         let written = self.tls.writer().write(bytes)?;
         // The data counts as written even if sending fails now, because some of the data may already have been sent.
-        self.flush_quietly();
+        self.flush_deferring_error();
         Ok(written)
     }
 

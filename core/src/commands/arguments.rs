@@ -30,7 +30,7 @@ impl Exchange {
             on_command(args);
         };
         let (tokens, form) = (command.tokens, self.form);
-        let (key, ms) = (Arg::Bytes(command.key), whole_ms(command.ttl));
+        let (key, ms) = (Arg::Bytes(command.key), ms_rounded_up(command.ttl));
         let (set, get, px) = ("SET".into(), "GET".into(), "PX".into());
         match (form, command.action) {
             (CommandForm::SetGet | CommandForm::Set, Action::Acquire { attempt, .. }) => {
@@ -140,7 +140,7 @@ fn script_arguments(
     );
     let [queue, waiter_leases, fence_counter] =
         [&queue, &waiter_leases, &fence_counter].map(|parts| Arg::Parts(parts));
-    let ([eval, text], key, ms) = (script, Arg::Bytes(command.key), whole_ms(command.ttl));
+    let ([eval, text], key, ms) = (script, Arg::Bytes(command.key), ms_rounded_up(command.ttl));
     let key_count = Arg::Int;
     match command.action {
         Action::Swap {
@@ -251,7 +251,7 @@ fn script_arguments(
                 AfterRelease::KeepTaken(left) => {
                     placeholder = tokens.placeholder();
                     let placeholder = Arg::Bytes(placeholder.as_bytes());
-                    args.extend([key_count(1), key, placeholder, whole_ms(left)]);
+                    args.extend([key_count(1), key, placeholder, ms_rounded_up(left)]);
                 }
                 AfterRelease::HandOver {
                     waiter_lease,
@@ -310,6 +310,6 @@ fn waiting_us(waiter: Option<Waiter>) -> Arg<'static> {
 }
 
 /// Returns a duration in whole milliseconds, rounded up.
-fn whole_ms(duration: Duration) -> Arg<'static> {
+fn ms_rounded_up(duration: Duration) -> Arg<'static> {
     Arg::Int(micros(duration).div_ceil(1000))
 }

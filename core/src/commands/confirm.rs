@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn s16_on_disk_covers_the_primary_and_the_replicas() {
+    fn s16_disk_confirmation_needs_both_the_primary_and_the_replicas() {
         let failure_of_bytes = |bytes: &[u8]| failure_of(true, crate::resp::read(bytes));
         assert_eq!(failure_of_bytes(b"*2\r\n:1\r\n:2\r\n"), None);
         let unconfirmed =

@@ -183,23 +183,23 @@ impl Exchange {
             let is_granted = matches!(meaning, ReplyMeaning::Reply(store::Reply::Granted { .. }));
             !(is_granted && self.replicas.is_some())
         });
-        let (known_reply, maybe_executed, sent_at) = match earlier_reply {
+        let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
             // The result of the operation is known. Only replies to additional commands are missing.
             Some((ReplyMeaning::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
             // The reply says that the client has to send the operation in another form. So the server has not executed the operation.
             Some((ReplyMeaning::Resend(form), sent_at)) => {
-                (form.known_reply(op.kind), false, sent_at)
+                (form.fallback_reply(op.kind), false, sent_at)
             }
             None => {
                 leases.handle_reply_part(op.id, ReplyPart::ErrorText(&[]));
-                (form.known_reply(op.kind), maybe_executed, now)
+                (form.fallback_reply(op.kind), maybe_executed, now)
             }
         };
         let unanswered = store::Reply::Unanswered {
             maybe_executed,
             failure,
         };
-        leases.handle_reply(now, &op, sent_at, known_reply.unwrap_or(unanswered));
+        leases.handle_reply(now, &op, sent_at, fallback_reply.unwrap_or(unanswered));
     }
 
     /// Whether the operation, when successful, writes a token or a TTL. A release does not count as a write.
@@ -343,7 +343,7 @@ impl Exchange {
         {
             let force_release_note = value.as_bytes().unwrap_or_default();
             leases.handle_reply_part(op.id, ReplyPart::ForceReleaseNote(force_release_note));
-            return form.known_reply(op.kind).map(ReplyMeaning::Reply);
+            return form.fallback_reply(op.kind).map(ReplyMeaning::Reply);
         }
         if op.kind == OpKind::Clear {
             return self.parse_release(reply, leases, capabilities, details);

@@ -15,11 +15,11 @@ use crate::time::Tick;
 
 /// The client reads a token only up to this byte index. Without a limit, the reply could be very large if another program has stored its
 /// data under the key.
-const LAST_TOKEN_BYTE: u64 = 255;
+const LAST_TOKEN_BYTE_INDEX: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
 /// The client reads the fence counter only up to this byte index.
-const LAST_COUNTER_DIGIT: u64 = 19;
+const LAST_COUNTER_DIGIT_INDEX: u64 = 19;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
 /// connection ends before the last reply, call [`Queries::handle_no_reply`].
@@ -79,7 +79,7 @@ impl QueryExchange {
                     let fence_counter = queries.names().helper_parts(key, FENCE_SUFFIX);
                     let (key, fence_counter) = (Arg::Bytes(key), Arg::Parts(&fence_counter));
                     let (getrange, start) = ("GETRANGE".into(), Arg::Int(0));
-                    on_command(&[getrange, key, start, Arg::Int(LAST_TOKEN_BYTE)]);
+                    on_command(&[getrange, key, start, Arg::Int(LAST_TOKEN_BYTE_INDEX)]);
                     // The key of a shared lock is a sorted set. Members with a positive score are tokens of holders.
                     let (zrangebyscore, positive_score, max_score) =
                         (Arg::Bytes(b"ZRANGEBYSCORE"), "(0".into(), "+inf".into());
@@ -93,7 +93,12 @@ impl QueryExchange {
                         start,
                         holders,
                     ]);
-                    on_command(&[getrange, fence_counter, start, Arg::Int(LAST_COUNTER_DIGIT)]);
+                    on_command(&[
+                        getrange,
+                        fence_counter,
+                        start,
+                        Arg::Int(LAST_COUNTER_DIGIT_INDEX),
+                    ]);
                     on_command(&["PTTL".into(), key]);
                 }
             }

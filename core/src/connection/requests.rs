@@ -25,7 +25,7 @@ pub(super) struct Requests<T> {
     /// The time at which the unsent bytes were last offered to the transport.
     offered_at: Tick,
     /// The earliest time at which a reply can become overdue. `None` if no reply is expected.
-    earliest_due: Option<Tick>,
+    earliest_reply_deadline: Option<Tick>,
 }
 
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl<T: Copy> Requests<T> {
             unsent: Buffer::new(),
             unsent_position: 0,
             offered_at: Tick::ZERO,
-            earliest_due: None,
+            earliest_reply_deadline: None,
         }
     }
 
@@ -111,8 +111,8 @@ impl<T: Copy> Requests<T> {
             self.started_end_position = entry.end_position;
             self.started_count += 1;
             let due_at = self.offered_at + entry.timeout;
-            self.earliest_due = Some(
-                self.earliest_due
+            self.earliest_reply_deadline = Some(
+                self.earliest_reply_deadline
                     .map_or(due_at, |earliest| earliest.min(due_at)),
             );
         }
@@ -145,7 +145,7 @@ impl<T: Copy> Requests<T> {
             self.queue.pop_front();
             self.started_count -= 1;
             if self.started_count == 0 {
-                self.earliest_due = None;
+                self.earliest_reply_deadline = None;
             }
         }
         Some(answered)
@@ -173,7 +173,7 @@ impl<T: Copy> Requests<T> {
 
     /// Returns when to call [`is_overdue`](Requests::is_overdue).
     pub(super) fn deadline(&self) -> Deadline {
-        match self.earliest_due {
+        match self.earliest_reply_deadline {
             Some(at) => Deadline::At(at, DeadlineReason::ReplyOverdue),
             None => Deadline::Never,
         }
@@ -181,13 +181,13 @@ impl<T: Copy> Requests<T> {
 
     /// Whether a reply is overdue.
     pub(super) fn is_overdue(&mut self, now: Tick) -> bool {
-        if self.earliest_due.is_none_or(|at| now < at) {
+        if self.earliest_reply_deadline.is_none_or(|at| now < at) {
             return false;
         }
-        // `earliest_due` can belong to a request that has received its reply in the meantime. So compute the earliest time again.
+        // `earliest_reply_deadline` can belong to a request that has received its reply in the meantime. So compute the earliest time again.
         let due_at = |entry: &QueuedRequest<T>| entry.sent_at + entry.timeout;
-        self.earliest_due = self.queue.iter().take(self.started_count).map(due_at).min();
-        self.earliest_due.is_some_and(|at| now >= at)
+        self.earliest_reply_deadline = self.queue.iter().take(self.started_count).map(due_at).min();
+        self.earliest_reply_deadline.is_some_and(|at| now >= at)
     }
 
     /// Removes all requests and passes them to `on_unanswered`, in the order in which they were submitted.
@@ -204,6 +204,6 @@ impl<T: Copy> Requests<T> {
             self.started_end_position,
             self.unsent_position,
         ) = (0, 0, 0);
-        self.earliest_due = None;
+        self.earliest_reply_deadline = None;
     }
 }

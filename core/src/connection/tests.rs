@@ -353,7 +353,7 @@ fn sent_at_is_the_last_transmit_call_before_the_first_byte_was_sent() {
 }
 
 #[test]
-fn overdue_reply_is_found_among_requests_with_other_timeouts() {
+fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
     let ms = Duration::from_millis;
     let mut connection = ready_connection();
     for (tag, timeout) in [(1, ms(500)), (2, ms(100)), (3, ms(900))] {
@@ -521,7 +521,7 @@ fn password_is_cut_from_the_text_of_server_errors() {
 }
 
 #[test]
-fn too_long_string_is_skipped_however_it_is_split() {
+fn oversized_string_is_skipped_no_matter_how_it_is_split() {
     let string_len = 300_000;
     let mut bytes = std::format!("${string_len}\r\n").into_bytes();
     bytes.extend(std::iter::repeat_n(b'x', string_len));

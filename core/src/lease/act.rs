@@ -22,7 +22,7 @@ impl Lease {
             Outcome::Refused {
                 own_attempt: Some(seen_attempt),
                 ..
-            } if self.is_token_of_hold(kind, seen_attempt) => {
+            } if self.is_attempt_of_held_lock(kind, seen_attempt) => {
                 // The key has the token of an operation whose reply was lost. This proves that the server has executed that operation.
                 self.confirmed_attempt = seen_attempt;
                 self.attempts_on_server.remove(seen_attempt);
@@ -220,7 +220,7 @@ impl Lease {
             self.perform(*act, (from, input), now);
         }
         if self.state == State::Ending {
-            self.clear_or_end(now);
+            self.clean_up_or_end(now);
         }
     }
 
@@ -241,7 +241,7 @@ impl Lease {
     }
 
     /// Starts a clean-up if a token may be left on the server. Otherwise, ends the lease.
-    pub(super) fn clear_or_end(&mut self, now: Tick) {
+    pub(super) fn clean_up_or_end(&mut self, now: Tick) {
         if self.attempts_on_server.is_empty()
             || self.all_tokens_expired_at.is_some_and(|at| at <= now)
         {

@@ -14,7 +14,7 @@ pub(crate) struct CompactHold {
     validity_start: Tick,
     next_action_at: Option<Tick>,
     /// The earliest time for the next read of the key, in microseconds after `validity_start`.
-    read_pause_us: u32,
+    earliest_read_offset_us: u32,
     seq: u32,
     attempt: u32,
     confirmed_attempt: u32,
@@ -51,7 +51,7 @@ impl Lease {
         Some(CompactHold {
             validity_start: hold.validity_start,
             next_action_at: self.next_action_at,
-            read_pause_us: u32::try_from(micros(read_pause)).ok()?,
+            earliest_read_offset_us: u32::try_from(micros(read_pause)).ok()?,
             seq: self.seq,
             attempt: self.attempt,
             confirmed_attempt: self.confirmed_attempt,
@@ -66,7 +66,7 @@ impl Lease {
         let seed = next_action_at.as_micros() ^ u64::from(compact.seq) << 48;
         let (start, read_pause) = (
             Tick::ZERO,
-            Duration::from_micros(u64::from(compact.read_pause_us)),
+            Duration::from_micros(u64::from(compact.earliest_read_offset_us)),
         );
         // The time of the grant matters only for locks with a minimum or maximum hold time. Such locks have no compact form.
         let hold = Hold::new(compact.validity_start, compact.validity_start);

@@ -477,7 +477,7 @@ impl Lease {
         {
             self.attempts_on_server.remove(attempt);
             if self.state == State::Ending {
-                self.clear_or_end(now);
+                self.clean_up_or_end(now);
             }
         }
     }

@@ -59,7 +59,7 @@ impl Lease {
     /// - It is an earlier rotation whose reply was lost.
     /// - It is the rotation that was just refused. If a proxy sends a rotation twice, the first copy writes the token, and the server
     ///   refuses the second copy.
-    pub(crate) fn is_token_of_hold(&self, kind: OpKind, seen_attempt: u32) -> bool {
+    pub(crate) fn is_attempt_of_held_lock(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_token_of_op =
             matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
         self.state.is_held()

@@ -9,7 +9,7 @@ use crate::time::Tick;
 /// After this many consecutive notifications about unchanged keys, the client assumes that the server's table of tracked keys is full.
 const MAX_NEEDLESS_NOTIFICATIONS: u32 = 100;
 /// Two notifications count as consecutive if the time between them is shorter than this.
-const MAX_NEEDLESS_GAP: Duration = Duration::from_secs(1);
+const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
 /// The tolerance for comparing two expiry times of a key. Within the tolerance, the client assumes that the lease was not renewed.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
@@ -46,7 +46,7 @@ impl LeaseTable {
     fn count_needless_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         if self
             .last_flush
-            .is_some_and(|at| now < at + MAX_NEEDLESS_GAP)
+            .is_some_and(|at| now < at + MAX_NOTIFICATION_GAP)
         {
             // Do not count a notification right after a flush. The server also reports flushes of its other databases, which leave the
             // locks unchanged.
@@ -68,13 +68,13 @@ impl LeaseTable {
             Outcome::Granted { .. } | Outcome::Failed { .. } | Outcome::NoReply { .. } => return,
             _ => false,
         };
-        let is_consecutive = now < self.last_needless_at + MAX_NEEDLESS_GAP;
+        let is_consecutive = now < self.needless_count_updated_at + MAX_NOTIFICATION_GAP;
         self.needless_notifications = match is_needless {
             true if is_consecutive => self.needless_notifications.saturating_add(1),
             true => 1,
             false => 0,
         };
-        self.last_needless_at = now;
+        self.needless_count_updated_at = now;
     }
 
     /// Handles a notification about this key: a waiter tries to acquire the lock, and a holder reads the key. If the key has not changed,

@@ -166,7 +166,7 @@ pub struct LeaseTable {
     /// How many notifications in a row came although the key had not changed.
     needless_notifications: u32,
     /// The time at which `needless_notifications` was last updated.
-    last_needless_at: Tick,
+    needless_count_updated_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     last_flush: Option<Tick>,
     /// The settings of the most recently compacted lease. Leases with equal settings share this copy.
@@ -198,7 +198,7 @@ impl LeaseTable {
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
             missed_notification: false,
             needless_notifications: 0,
-            last_needless_at: Tick::ZERO,
+            needless_count_updated_at: Tick::ZERO,
             last_flush: None,
             cached_settings: None,
         }
@@ -282,21 +282,21 @@ impl LeaseTable {
     /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. The
     /// timeout leaves time for a second attempt before a lock is lost.
     pub fn max_connect_time(&self, now: Tick) -> Duration {
-        self.shortest_of_held(|lease| lease.max_connect_time(now))
+        self.shortest_among_held_locks(|lease| lease.max_connect_time(now))
     }
 
     /// Returns the shortest reply timeout of all held locks.
     pub fn shortest_reply_timeout(&self) -> Duration {
-        self.shortest_of_held(|lease| lease.timing().reply_timeout())
+        self.shortest_among_held_locks(|lease| lease.timing().reply_timeout())
     }
 
     /// Returns the shortest safety margin of all held locks.
     pub fn shortest_margin(&self) -> Duration {
-        self.shortest_of_held(|lease| lease.timing().lease() - lease.timing().validity())
+        self.shortest_among_held_locks(|lease| lease.timing().lease() - lease.timing().validity())
     }
 
     /// Returns the shortest result of `time_of` for all held locks, or `Duration::MAX` if no lock is held.
-    fn shortest_of_held(&self, time_of: impl Fn(&Lease) -> Duration) -> Duration {
+    fn shortest_among_held_locks(&self, time_of: impl Fn(&Lease) -> Duration) -> Duration {
         let held = self.slots.iter().filter(|slot| slot.state.is_held());
         let times = held.map(|slot| time_of(&slot.lease));
         times.min().unwrap_or(Duration::MAX)

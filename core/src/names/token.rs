@@ -45,14 +45,14 @@ pub(super) const TOKEN_PREFIX: &[u8] = b"tn1:";
 const SECRET_DIGITS: usize = 32;
 
 /// The number of bytes before the timestamp in a token: the prefix, the kind and a colon.
-const LEN_BEFORE_TIME: usize = TOKEN_PREFIX.len() + 2;
+const TIMESTAMP_OFFSET: usize = TOKEN_PREFIX.len() + 2;
 /// The maximum number of digits in a token's timestamp.
 const MAX_TIME_DIGITS: usize = 20;
 /// The maximum number of bytes that are written after the label: a dot, the secret, a dot, and the attempt.
 const MAX_LEN_AFTER_LABEL: usize = 1 + SECRET_DIGITS + 1 + decimal::BUFFER_LEN;
 /// The size of the buffer of a [`Token`]. The buffer is longer than the longest token, because digits are written in groups of eight.
 const BUFFER_LEN: usize =
-    LEN_BEFORE_TIME + MAX_TIME_DIGITS + 1 + MAX_LABEL_LENGTH + MAX_LEN_AFTER_LABEL;
+    TIMESTAMP_OFFSET + MAX_TIME_DIGITS + 1 + MAX_LABEL_LENGTH + MAX_LEN_AFTER_LABEL;
 
 /// The token that an attempt writes under the key of a lock. `Debug` shows only its label.
 #[derive(Clone)]
@@ -99,7 +99,7 @@ impl Token {
             bytes: [0; BUFFER_LEN],
             len: 0,
         };
-        let (head, after_head) = token.bytes.split_at_mut(LEN_BEFORE_TIME);
+        let (head, after_head) = token.bytes.split_at_mut(TIMESTAMP_OFFSET);
         head[..TOKEN_PREFIX.len()].copy_from_slice(TOKEN_PREFIX);
         head[TOKEN_PREFIX.len()..].copy_from_slice(&[kind.letter(), b':']);
         let Some(time_buffer) = after_head.first_chunk_mut() else {
@@ -120,8 +120,8 @@ impl Token {
             return token;
         };
         let attempt_len = decimal::write(attempt.into(), attempt_buffer);
-        token.len =
-            (LEN_BEFORE_TIME + end + MAX_LEN_AFTER_LABEL - decimal::BUFFER_LEN + attempt_len) as u8;
+        token.len = (TIMESTAMP_OFFSET + end + MAX_LEN_AFTER_LABEL - decimal::BUFFER_LEN
+            + attempt_len) as u8;
         token
     }
 

@@ -28,17 +28,17 @@ impl RedisClient {
     /// Checks the eviction policy of a server before the client uses this server.
     pub(super) fn check_eviction(&mut self, info: ServerInfo) {
         self.server_checks.unchecked_server = Some(info);
-        self.submit_info(InfoSection::Memory);
+        self.submit_info_command(InfoSection::Memory);
     }
 
     /// Encodes the next request for a section of `INFO`, if there is one.
     pub(super) fn submit_check(&mut self) {
         if let Some(section) = self.server_checks.pending_sections.pop() {
-            self.submit_info(section);
+            self.submit_info_command(section);
         }
     }
 
-    fn submit_info(&mut self, section: InfoSection) {
+    fn submit_info_command(&mut self, section: InfoSection) {
         let timeout = self.config.reply_timeout;
         self.connection
             .submit(RequestTag::Check(section), timeout, |out| {

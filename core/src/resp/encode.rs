@@ -292,7 +292,7 @@ fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
 fn put_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
     if number < 1_000_000 {
         if let Some(target) = out.first_chunk_mut::<12>() {
-            let (digits, len) = decimal::short_digits(number as u32);
+            let (digits, len) = decimal::digits_of_small_number(number as u32);
             target[..4].copy_from_slice(&[b'$', b'0' + len as u8, b'\r', b'\n']);
             // The number has at most six digits, so the digits and CR LF fit into one `u64`.
             let line_end = u64::from(u16::from_le_bytes(*b"\r\n")) << (8 * len);

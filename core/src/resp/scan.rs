@@ -157,10 +157,10 @@ impl Scanner {
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, ProtocolError> {
         if self.position == 0 {
             self.count_read_bytes(bytes.len().min(6));
-            if let Some((_, len)) = self.common_reply(bytes) {
+            if let Some((_, len)) = self.scan_common_reply(bytes) {
                 return Ok(Some(len));
             }
-            if let Some(string) = self.short_string(bytes) {
+            if let Some(string) = self.scan_short_string(bytes) {
                 return Ok(Some(string.end + 2));
             }
         }
@@ -179,10 +179,10 @@ impl Scanner {
     /// Returns the value and the length of the next frame, if it is one of the most common replies. Servers send these replies when a lock
     /// is granted, renewed or released.
     ///
-    /// This method and [`short_string`](Self::short_string) are faster than [`scan`](Self::scan), but find only a few kinds of frames. For
+    /// This method and [`scan_short_string`](Self::scan_short_string) are faster than [`scan`](Self::scan), but find only a few kinds of frames. For
     /// all other frames, and for invalid bytes, they return `None`.
     #[inline]
-    pub(crate) fn common_reply(&mut self, bytes: &[u8]) -> Option<(Value<'static>, usize)> {
+    pub(crate) fn scan_common_reply(&mut self, bytes: &[u8]) -> Option<(Value<'static>, usize)> {
         let (value, len) = match *bytes {
             [b'_', b'\r', b'\n', ..] => (Value::Null, 3),
             [b':', digit @ b'0'..=b'9', b'\r', b'\n', ..] => (Value::Int((digit - b'0').into()), 4),
@@ -194,7 +194,7 @@ impl Scanner {
     }
 
     /// Returns the position of the payload, if the next frame is a complete string of less than 1,000 bytes.
-    pub(crate) fn short_string(&mut self, bytes: &[u8]) -> Option<Range<usize>> {
+    pub(crate) fn scan_short_string(&mut self, bytes: &[u8]) -> Option<Range<usize>> {
         let number = |digits: &[u8]| {
             let append_digit = |number, digit: &u8| 10 * number + usize::from(digit - b'0');
             digits.iter().fold(0, append_digit)

@@ -12,7 +12,7 @@ const PAGE: &str = "docs/architecture.md";
 const BEGIN: &str = "<!-- states -->\n";
 const END: &str = "<!-- to here -->\n";
 
-fn section() -> String {
+fn states_section() -> String {
     let mut section = String::from(
         "This section is generated from the transition table in `core/src/lease/table.rs`, which is what runs. After a change, run\n\
          `TENURE_BLESS=1 cargo test -p tenure-core --lib diagram`. An input that is not listed for a state is ignored: it can only be a late\n\
@@ -93,7 +93,7 @@ fn state_diagram_in_the_docs_is_up_to_date() {
     let page = std::fs::read_to_string(&path).expect(PAGE);
     let (before, rest) = page.split_once(BEGIN).expect(BEGIN);
     let (stored, after) = rest.split_once(END).expect(END);
-    let section = section();
+    let section = states_section();
     if std::env::var_os("TENURE_BLESS").is_some_and(|value| value == "1") {
         let page = format!("{before}{BEGIN}{section}{END}{after}");
         std::fs::write(&path, page).expect("the docs can be written");

@@ -425,7 +425,7 @@ fn op(kind: OpKind) -> Op {
 }
 
 #[test]
-fn permission_error_for_one_key_does_not_stop_reads_of_others() {
+fn permission_error_for_one_key_does_not_stop_reads_of_other_keys() {
     let mut capabilities = Capabilities::of(&ServerInfo {
         server_kind: ServerKind::Valkey,
         ..ServerInfo::default()

@@ -154,7 +154,7 @@ fn s14_fence_continues_from_the_server_clock_after_data_loss() {
 }
 
 #[test]
-fn s14_unusable_fence_counter_or_minimum_is_refused_without_a_write() {
+fn s14_invalid_fence_counter_or_lower_bound_is_refused_without_a_write() {
     for (fence_above, counter, expected) in [
         (DAY * 2, None, FenceFault::FenceAboveTooHigh),
         (

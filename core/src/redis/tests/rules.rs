@@ -359,7 +359,7 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_wait("a", timing(ms(30_000)));
     // The client sends a release, and the connection closes. The release reaches the server four seconds later.
-    world.late_delivery = Some(ms(4_000));
+    world.late_delivery_delay = Some(ms(4_000));
     world.latency = ms(2);
     world.release(first);
     world.disconnect();
@@ -368,7 +368,7 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
         world.events_of(first).last(),
         Some(&&EventKind::Released { confirmed: true })
     );
-    world.late_delivery = None;
+    world.late_delivery_delay = None;
     let second = world.acquire_and_wait("a", timing(ms(30_000)));
     let token = world.stored_token("a");
     let deletion_count = world.server.count_commands("DELEX");
@@ -404,12 +404,12 @@ fn s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
-    world.late_delivery = Some(ms(3_000));
+    world.late_delivery_delay = Some(ms(3_000));
     world.latency = ms(2);
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.disconnect();
     world.run(ms(50));
-    world.late_delivery = None;
+    world.late_delivery_delay = None;
     assert!(world.is_held(id));
     assert_eq!(
         world.stored_token("a").unwrap().rsplit('.').next(),
@@ -530,7 +530,7 @@ fn s6_unanswered_cleanup_is_repeated() {
 }
 
 #[test]
-fn s6_cleanup_ends_one_lease_and_margin_after_the_connection_failed() {
+fn s6_cleanup_without_a_connection_ends_once_the_key_must_have_expired() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_wait("a", timing(ms(3_000)));
     world.connect_result = ConnectResult::Refused;

@@ -507,7 +507,7 @@ fn s10_temporary_error_does_not_end_the_wait_but_is_reported_at_its_timeout() {
 }
 
 #[test]
-fn failure_shows_its_own_text_and_not_an_older_one() {
+fn failure_does_not_show_the_text_of_an_earlier_error() {
     let mut world = World::new(Server::redis());
     world.server.command_error = Some("LOADING the dataset");
     let id = world.acquire("a", timing(ms(3_000)), Wait::For(ms(500)));

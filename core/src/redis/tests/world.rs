@@ -115,7 +115,7 @@ pub(super) struct World {
     /// The maximum number of bytes that the transport accepts in one write.
     pub(super) write_limit: usize,
     /// The delay after which commands in transit still reach the server when the connection closes. If `None`, these commands are lost.
-    pub(super) late_delivery: Option<Duration>,
+    pub(super) late_delivery_delay: Option<Duration>,
     pub(super) events: Vec<(Tick, LeaseId, EventKind)>,
     pub(super) query_results: Vec<(Tick, QueryResult)>,
     pub(super) connection_events: Vec<(Tick, ConnectionEvent)>,
@@ -163,7 +163,7 @@ impl World {
             loses_replies: false,
             sends_replies_separately: false,
             write_limit: usize::MAX,
-            late_delivery: None,
+            late_delivery_delay: None,
             events: Vec::new(),
             query_results: Vec::new(),
             connection_events: Vec::new(),
@@ -316,7 +316,7 @@ impl World {
         Some(String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `late_delivery` is set.
+    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `late_delivery_delay` is set.
     pub(super) fn disconnect(&mut self) {
         if let Some(connection) = &mut self.connection {
             connection.to_client.clear();
@@ -557,7 +557,8 @@ impl World {
     }
 
     fn close_connection(&mut self) {
-        if let (Some(delay), Some(connection)) = (self.late_delivery, self.connection.take()) {
+        if let (Some(delay), Some(connection)) = (self.late_delivery_delay, self.connection.take())
+        {
             let arrives_at = self.now + delay;
             let bytes = connection
                 .to_server

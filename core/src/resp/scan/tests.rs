@@ -97,11 +97,11 @@ proptest! {
             Some(error) => Err(error),
             None => slow_scanner.scan_parts(&bytes),
         };
-        if let Some((value, len)) = scanner.clone().common_reply(&bytes) {
+        if let Some((value, len)) = scanner.clone().scan_common_reply(&bytes) {
             prop_assert_eq!(expected, Ok(Some(len)));
             prop_assert_eq!(read(&bytes[..len]), value);
         }
-        if let Some(string) = scanner.clone().short_string(&bytes) {
+        if let Some(string) = scanner.clone().scan_short_string(&bytes) {
             prop_assert_eq!(expected, Ok(Some(string.end + 2)));
             prop_assert_eq!(read(&bytes[..string.end + 2]), Value::Bulk(&bytes[string]));
         }
