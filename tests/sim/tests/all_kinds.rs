@@ -1,0 +1,130 @@
+//! Random histories in which writers, readers, permits, lock sets and leaders compete for the same names.
+//!
+//! The checker of the other histories follows single requests, but `acquire_all` and `lead` make several. So here a witness compares each
+//! new holder with all others.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tenure_client::{Config, Error, Held, LockOptions, Locks};
+use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+const LEASE: Duration = Duration::from_secs(1);
+const CLIENTS: usize = 5;
+/// How many pieces of work each client has to do.
+const ROUNDS: usize = 6;
+
+#[test]
+fn s20_all_kinds_of_locks_exclude_each_other_without_deadlocks() {
+    for (seed, server_model) in (0..100).zip(ServerModel::ALL.into_iter().cycle()) {
+        println!("seed {seed}");
+        let mut sim = Sim::new(seed);
+        sim.block_on(history(sim.world(), server_model));
+    }
+}
+
+async fn history(world: World, server_model: ServerModel) {
+    let server = world.server("db", server_model);
+    let witness = Arc::new(Witness::default());
+    let clients = [(); CLIENTS].map(|()| world.client());
+    for client in &clients {
+        let config = Config::from_url("redis://db").unwrap();
+        let locks = client.connect_config(&config).await.unwrap();
+        let locks = locks.with_defaults(LockOptions::new().lease(LEASE));
+        let (world, witness) = (world.clone(), Arc::clone(&witness));
+        client.spawn(async move {
+            for _ in 0..ROUNDS {
+                while let Err(error) = work_under_random_lock(&world, &locks, &witness).await {
+                    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+                }
+            }
+            *witness.finished_clients.lock().unwrap() += 1;
+        });
+    }
+    for _ in 0..6 {
+        world.sleep(world.up_to(LEASE)).await;
+        let client = &clients[world.below(CLIENTS as u64) as usize];
+        inject_fault(&world, &server, client).await;
+    }
+    while *witness.finished_clients.lock().unwrap() < CLIENTS {
+        assert!(world.now() < 300 * LEASE, "a deadlock");
+        world.sleep(LEASE).await;
+    }
+}
+
+async fn work_under_random_lock(
+    world: &World,
+    locks: &Locks,
+    witness: &Witness,
+) -> Result<(), Error> {
+    let name = || NAMES[world.below(NAMES.len() as u64) as usize];
+    let work = || world.sleep(world.up_to(LEASE / 2));
+    let request = locks.lock(name());
+    let (request, limit) = match world.below(5) {
+        0 => (request, 1),
+        1 => (request.limit(2), 2),
+        2 => (request.shared(), usize::MAX),
+        3 => {
+            let set = locks.acquire_all([name(), name(), name()]).await?;
+            set.locks()
+                .iter()
+                .for_each(|lock| witness.add_holder(lock, 1));
+            work().await;
+            return Ok(());
+        }
+        _ => {
+            let leading = request.lead(pending::<()>(), |held| {
+                witness.add_holder(&held, 1);
+                work()
+            });
+            return leading.await.map(drop);
+        }
+    };
+    let lock = request.acquire().await?;
+    witness.add_holder(&lock, limit);
+    work().await;
+    Ok(())
+}
+
+/// Injects a fault that can cost locks, but breaks no assumption.
+async fn inject_fault(world: &World, server: &ServerHandle, client: &Client) {
+    let outage = world.sleep(world.up_to(2 * LEASE));
+    match world.below(4) {
+        0 => client.cut(server),
+        1 => {
+            client.pause();
+            outage.await;
+            client.resume();
+        }
+        2 => {
+            client.link(server, |link| link.silent = true);
+            outage.await;
+            client.link(server, |link| link.silent = false);
+        }
+        _ => {
+            server.stop();
+            outage.await;
+            server.start(true);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Witness {
+    /// Each holder, with the number of holders that it accepts.
+    holders: Mutex<Vec<(Held, usize)>>,
+    finished_clients: Mutex<usize>,
+}
+
+impl Witness {
+    fn add_holder(&self, new: &Held, limit: usize) {
+        let mut holders = self.holders.lock().unwrap();
+        holders.push((new.clone(), limit));
+        holders.retain(|(held, _)| held.is_held());
+        let same_name = || holders.iter().filter(|(held, _)| held.name() == new.name());
+        let count = same_name().count();
+        assert!(same_name().all(|(_, limit)| count <= *limit), "{holders:?}");
+    }
+}
