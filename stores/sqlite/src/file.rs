@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, OpenFlags, OptionalExtension};
+use rusqlite::{Connection, OpenFlags};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 
@@ -56,7 +56,7 @@ pub(crate) fn open(path: &Path, table: &Table, limit: Duration) -> Result<OpenFi
     loop {
         match try_open(path, table, limit) {
             // The first client creates the tables. Some of these steps fail at once if another client uses the file.
-            Err(trouble) if trouble.fault == StoreFault::Busy && Instant::now() < until => {
+            Err(error) if error.fault == StoreFault::Busy && Instant::now() < until => {
                 std::thread::sleep(RETRY_DELAY);
             }
             opened => return opened,
@@ -80,7 +80,7 @@ fn try_open(path: &Path, table: &Table, limit: Duration) -> Result<OpenFile, Sto
         .map_err(|error| error::of_opening(&error, path))?;
     set_up(&conn, table, limit).map_err(|error| match error {
         SetupError::Sqlite(error) => error::of_opening(&error, path),
-        SetupError::Other(trouble) => trouble,
+        SetupError::Other(error) => error,
     })?;
     Ok(OpenFile {
         conn,
@@ -117,18 +117,20 @@ fn set_up(conn: &Connection, table: &Table, limit: Duration) -> Result<(), Setup
         conn.execute_batch("commit")?;
         return Ok(());
     }
-    let pragma = |name| conn.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
-    let any: Option<i64> = conn
-        .query_row("select 1 from sqlite_schema limit 1", [], |row| row.get(0))
-        .optional()?;
-    match (pragma("application_id")?, pragma("user_version")?) {
+    // Read all three values in one statement, because another client could create the tables between two statements.
+    let (application, version, is_empty): (i64, i64, bool) = conn.query_row(
+        "select application_id, user_version, not exists (select 1 from sqlite_schema) from pragma_application_id, pragma_user_version",
+        [],
+        |row| row.try_into(),
+    )?;
+    match (application, version) {
         (APPLICATION, version) if version > VERSION => {
             return Err(unusable(
                 "use a newer version of Tenure, which created this file, or another path",
             ));
         }
         (APPLICATION, _) => {}
-        (0, 0) if any.is_none() => {}
+        (0, 0) if is_empty => {}
         _ => {
             return Err(unusable(
                 "use another path: this file is the database of another program, or set `table` to share it",

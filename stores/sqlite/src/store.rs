@@ -176,8 +176,8 @@ impl Sqlite {
 
     /// Checks that the path still leads to the file that was opened. If the file was deleted, other clients do not see its locks.
     fn check_identity(&self) -> Result<(), StoreError> {
-        if let (None, Some(trouble)) = (&self.open, &self.open_error) {
-            return Err(trouble.clone());
+        if let (None, Some(error)) = (&self.open, &self.open_error) {
+            return Err(error.clone());
         }
         let identity = self.open.as_ref().map(|open| open.file.identity);
         match identity == Identity::at(&self.path) {
@@ -218,7 +218,7 @@ impl Engine for Sqlite {
     fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
         self.open = None;
         let file = file::open(&self.path, &self.table, limit)
-            .inspect_err(|trouble| self.open_error = Some(trouble.clone()))?;
+            .inspect_err(|error| self.open_error = Some(error.clone()))?;
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
         let _ = self.table.sweep(&file.conn, self.now());
         if let (Some(uptime), false) = ((self.uptime)(), self.table.is_dotnet()) {
@@ -320,7 +320,7 @@ mod tests {
         let clocks: (WallClock, fn() -> Option<Uptime>) = (Box::new(|| 0), || None);
         let mut store = Sqlite::new(&path, None, clocks);
         let limit = Duration::from_secs(1);
-        let trouble = store.open(limit).unwrap_err();
-        assert_eq!(store.prepare(limit), Err(trouble));
+        let error = store.open(limit).unwrap_err();
+        assert_eq!(store.prepare(limit), Err(error));
     }
 }

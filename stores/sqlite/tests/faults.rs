@@ -202,6 +202,18 @@ fn a3_deleting_the_file_ends_its_locks_and_a_new_file_is_created() {
 }
 
 #[test]
+fn clients_can_create_the_file_at_the_same_time() {
+    for _ in 0..200 {
+        let (_folder, path) = folder();
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| connect(&path).unwrap());
+            }
+        });
+    }
+}
+
+#[test]
 fn s10_damaged_file_is_reported() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
