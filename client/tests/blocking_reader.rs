@@ -172,6 +172,13 @@ fn s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
 #[test]
 #[cfg(unix)]
 fn s18_forked_process_sends_nothing_and_holds_no_lock() {
+    // Without a pending request, a caller would write to the socket itself. With one, it would leave the write to the driver.
+    fork_and_check(false);
+    fork_and_check(true);
+}
+
+#[cfg(unix)]
+fn fork_and_check(has_pending_request: bool) {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use fork::{Fork, fork, waitpid};
@@ -179,13 +186,17 @@ fn s18_forked_process_sends_nothing_and_holds_no_lock() {
     let mut client = TestClient::start();
     let locks = (client.lock("a"), client.lock("spare"));
     let mut acquiring = pin!(client.acquire("b"));
-    assert!(poll(&mut acquiring).is_pending());
+    if has_pending_request {
+        assert!(poll(&mut acquiring).is_pending());
+    }
     let parent_id = std::process::id();
     match fork().unwrap() {
         Fork::Child => {
             let check = AssertUnwindSafe(|| {
+                let sent_before = client.sent();
                 let result = poll(&mut acquiring);
                 assert!(matches!(result, Poll::Ready(Err(Error::Forked { .. }))));
+                assert_eq!(client.sent(), sent_before);
                 check_forked_process(parent_id, client, locks);
             });
             // The forked process must exit without returning to the test runner.

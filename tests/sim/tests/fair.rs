@@ -265,7 +265,8 @@ fn s19_try_acquire_does_not_overtake_waiters() {
 /// The attempt and the read that starts notifications arrive separately. The lock is released between them.
 #[test]
 fn s19_lock_handed_over_while_notifications_start_is_not_missed() {
-    for window in (1_900..2_500).step_by(8) {
+    // One of these windows ends between the script and the `GET` that subscribes. The range is wide, so that the script can change.
+    for window in (1_000..10_000).step_by(32) {
         simulate(1, move |test| async move {
             let processes: [Process; 2] = test.processes().await;
             let held = processes[0].acquire(LONG).await;

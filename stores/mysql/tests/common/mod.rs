@@ -202,6 +202,8 @@ fn program(kind: ServerVersion, data: &Path) -> Command {
         .arg(format!("--basedir={}", base(&entry).display()))
         .arg(format!("--lc-messages-dir={}", share(&entry).display()))
         .arg(format!("--datadir={}", data.display()))
+        // When a server starts, it deletes all temporary tables in this folder, including those of other servers.
+        .arg(format!("--tmpdir={}", data.parent().unwrap().display()))
         .args(["--user=root", "--innodb-buffer-pool-size=32M"])
         // Commits survive a killed server, but not a crash of the machine.
         .arg("--innodb-flush-log-at-trx-commit=2");
