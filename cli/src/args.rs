@@ -86,7 +86,7 @@ pub(crate) struct RunArgs {
     pub(crate) shared: bool,
 
     /// Let up to N processes hold the lock at the same time
-    #[arg(hide_short_help = true, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(hide_short_help = true, long, value_name = "N", value_parser = parse_holder_limit)]
     pub(crate) limit: Option<u32>,
 
     /// Whether this run is `tenure lead`, which waits until this host leads. If the lock is lost, `tenure lead` waits again, and then
@@ -356,6 +356,11 @@ impl RunArgs {
         let names = self.also.iter().chain([&self.name]);
         names.map(OsString::as_os_str).collect()
     }
+}
+
+fn parse_holder_limit(text: &str) -> Result<u32, &'static str> {
+    let limit = text.parse().ok().filter(|limit| *limit > 0);
+    limit.ok_or("expected a whole number, 1 or more; for no limit, use --shared")
 }
 
 fn parse_wait(text: &str) -> Result<WaitLimit, String> {

@@ -58,10 +58,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
         eprintln!("tenure: no locks are held");
     }
     if listed.more {
-        eprintln!(
-            "tenure: there are more than {} locks; use --limit to see more",
-            args.limit
-        );
+        eprintln!("tenure: more locks are held; raise --limit to see them");
     }
     Ok(exit::SUCCESS)
 }

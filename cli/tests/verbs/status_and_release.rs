@@ -152,7 +152,7 @@ fn list_prints_locks_in_aligned_columns() {
         assert_eq!(names, ["order:\x1b[31m", "order:1", "other"]);
         let (_, out, err) = output_of(&mut tenure_on(&server.url(), &["list", "--limit", "1"]));
         assert_eq!(out.lines().count(), 2);
-        assert!(err.contains("more than 1"), "{err}");
+        assert!(err.contains("more locks are held"), "{err}");
         let (_, value) = json_output(&mut tenure_on(&server.url(), &["list", "--limit", "1"]));
         assert_eq!(value["more"], true);
     });
