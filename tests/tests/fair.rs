@@ -150,6 +150,24 @@ fn s19_try_acquire_succeeds_only_if_nobody_waits() -> Outcome {
     })
 }
 
+#[test]
+fn s19_try_acquire_leaves_a_free_lock_to_the_first_waiter() -> Outcome {
+    on_each_server(1, |server, clients, client| {
+        let proxy = Proxy::start(server.addr())?;
+        let slow = TestClient::start(&proxy.url(), without_polling)?;
+        client.ok(&["SET", "lock:a", "foreign", "PX", "300000"])?;
+        let waiter = start_waiter(&slow, fair(&slow))?;
+        wait_for_queue_length(client, 1)?;
+        // The lock becomes free, but the waiter does not get the notification.
+        proxy.black_hole(true);
+        client.del("lock:a")?;
+        let attempt = clients[0].wait(fair(&clients[0]).try_acquire())??;
+        assert!(matches!(attempt, Attempt::Held(_)), "{attempt:?}");
+        waiter.abort();
+        Ok(())
+    })
+}
+
 /// A waiter that times out or is dropped leaves the queue at once, even if the lock was just handed over to it.
 #[test]
 fn s19_waiter_that_gives_up_leaves_the_queue() -> Outcome {

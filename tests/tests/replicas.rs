@@ -175,8 +175,9 @@ fn s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcome {
         let plain = LockOptions::new().lease(LEASE).wait(SOON);
         let next = other.wait(other.locks().lock("a").options(plain).acquire())??;
         server.thaw()?;
-        assert!(next.is_held() && !waiting.is_finished());
-        waiting.abort();
+        let result = tenure.wait_at_most(2 * SOON, waiting)??;
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+        assert!(next.is_held());
         Ok(())
     })
 }

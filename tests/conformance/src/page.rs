@@ -36,7 +36,7 @@ Redis8, Valkey9 and Redis7 are simulated servers of `tenure-sim`. The other stor
 const SCENARIOS: &str = "
 ## Scenarios
 
-A number says on how many runtimes the scenario runs. `-` means that the store lacks something that the scenario needs. A name that begins
+Each cell shows how many runtimes run the scenario. `-` means that the store lacks something that the scenario needs. A name that begins
 with `s` and a number belongs to that [rule](safety.md#rules).
 
 ";

@@ -179,6 +179,23 @@ fn dropped_tables_end_their_locks_and_are_created_again() {
     });
 }
 
+#[test]
+fn clients_can_create_the_tables_at_the_same_time() {
+    on_each_database(|_, database| {
+        let url = database.url();
+        for _ in 0..3 {
+            let tables = "tenure_locks, tenure_holders, tenure_queue, tenure_transactions";
+            let drop_tables = format!("drop table if exists {tables}");
+            database.run(&drop_tables).unwrap();
+            thread::scope(|scope| {
+                for name in ["a", "b", "c", "d", "e", "f"] {
+                    scope.spawn(|| assert!(is_acquired(&connect_to(&url), name)));
+                }
+            });
+        }
+    });
+}
+
 /// Connects through a proxy. The client does not check its locks in the background, so it sends only the commands of the test.
 fn connect_through_proxy(kind: Database, database: &InDatabase) -> (Proxy, Locks) {
     let url = database.url();

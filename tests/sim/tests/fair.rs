@@ -231,8 +231,11 @@ fn s19_waiter_keeps_its_place_by_sending_heartbeats() {
         let processes: [Process; 4] = test.processes().await;
         let held = processes[0].acquire(ms(300)).await;
         let first = processes[1].wait(ms(300), ms(5));
-        test.world.sleep(Duration::from_secs(5)).await;
-        assert_eq!(test.keys(":queue"), 1);
+        // If a heartbeat were late, the queue would expire together with its only waiter.
+        for _ in 0..500 {
+            test.world.sleep(ms(10)).await;
+            assert_eq!(test.keys(":queue"), 1);
+        }
         let second = processes[2].wait(ms(300), ms(5));
         test.world.sleep(Duration::from_secs(5)).await;
         held.release().await.unwrap();
