@@ -265,8 +265,8 @@ impl Args {
 
     /// Returns the definition of the command line.
     ///
-    /// `--help` prints the same short help as `-h`, which fits on a screen. `tenure help SUBCOMMAND` and the manual page describe all
-    /// options.
+    /// `-h` and `--help` both print the short help, which fits on one screen. The full list of options is in `tenure help SUBCOMMAND` and
+    /// in the manual page.
     pub(crate) fn definition() -> Command {
         let help_option = || {
             let option = Arg::new("help").short('h').long("help");

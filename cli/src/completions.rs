@@ -24,13 +24,12 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<u8, ExitError> {
     Ok(exit::SUCCESS)
 }
 
-/// Adds completions for the command that `tenure run` starts. The shell then completes this command as it would without `tenure run`. The
-/// script from `clap_complete` does not contain these completions.
+/// Extends the script from `clap_complete`, so that the shell also completes the command after `tenure run NAME`, including its arguments.
 fn add_command_completions(shell: Shell, script: String) -> String {
     match shell {
         Shell::Bash => script + include_str!("completions/command.bash"),
         Shell::Fish => script + include_str!("completions/command.fish"),
-        // With `*:::` instead of `*::`, zsh completes the words after the lock name as a separate command.
+        // Changing `*::` to `*:::` tells zsh to treat the words after the lock name as a new command line.
         Shell::Zsh => script.replace("'*::command -- ", "'*:::command -- "),
         _ => script,
     }

@@ -36,12 +36,12 @@ pub(crate) const NOT_FOUND: u8 = 127;
 pub(crate) enum Ending {
     /// `tenure` exits with this status.
     Status(u8),
-    /// `tenure` dies of this signal. Either the command has died of the same signal, or `tenure` has received the signal itself.
+    /// `tenure` terminates itself with this signal. The signal either killed the command or was sent to `tenure`.
     Signal(i32),
-    /// A key such as Ctrl-C has sent this signal to the command. `tenure` dies of the same signal.
+    /// The command was killed by this signal from the keyboard, for example by Ctrl-C. `tenure` terminates itself with the same signal.
     ///
-    /// The terminal has signalled only the command's process group. So `tenure` also signals its own group, to end a script that has called
-    /// `tenure`.
+    /// The terminal sends the signal only to the command's process group. `tenure` forwards it to its own group, so that a calling script
+    /// stops too.
     KeyboardSignal(Signal),
 }
 
@@ -76,8 +76,8 @@ impl Ending {
     /// Ends this process.
     pub(crate) fn exit_process(self) -> ! {
         if let Ending::KeyboardSignal(signal) = self {
-            // A shell script may have called `tenure`. After Ctrl-C, the shell ends the script only if the shell receives INT and `tenure`
-            // dies of INT. So send the signal to the process group, which contains both.
+            // Ctrl-C should also stop a shell script that called `tenure`. A shell stops its script only if it receives INT and its child
+            // is killed by INT. So send the signal to the process group, which contains both the shell and `tenure`.
             let _ = kill_current_process_group(signal);
         }
         if let Some(signal) = self.signal() {
@@ -87,10 +87,11 @@ impl Ending {
     }
 }
 
-/// Ends this process with `signal`. An exit status is no substitute, because a parent such as systemd treats the two differently.
+/// Terminates this process with `signal`. Exiting with a status would not be the same: parent processes such as systemd check whether a
+/// child was killed by a signal.
 ///
-/// Does nothing in the first process of a container, because a process with ID 1 cannot end itself with a signal. Also does nothing for
-/// KILL, because the parent would assume that another process has killed `tenure`.
+/// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with a signal. Also does nothing if `signal`
+/// is KILL, because the parent would think that another process had killed `tenure`.
 fn die_of_signal(signal: i32) {
     if getpid().is_init() || signal == SIGKILL {
         return;
@@ -126,7 +127,7 @@ impl From<Error> for ExitError {
         let (status, reason) = match &error {
             Error::TimedOut { .. } => (REFUSED, "refused"),
             Error::Denied(_) => (DENIED, "denied"),
-            // `Config` and `Input` mean an invalid option or URL. All other reasons come from the settings of the server.
+            // `Config` and `Input` mean that an option or the URL is invalid. Any other `Reason` means that the server is misconfigured.
             Error::Misconfigured(Reason::Config(_) | Reason::Input(_)) => (USAGE, "usage"),
             Error::Misconfigured(_)
             | Error::Unavailable(_)

@@ -1,5 +1,5 @@
-//! The locks that outer `tenure run` processes hold for this process. Each `tenure run` lists these locks for its command in an environment
-//! variable.
+//! Detects nested runs, in which the command of one `tenure run` calls `tenure` again. The outer `tenure run` lists its locks in an
+//! environment variable, which the inner process inherits.
 
 use std::env;
 use std::time::UNIX_EPOCH;
@@ -10,12 +10,12 @@ use tenure::blocking::Lock;
 /// The environment variable that contains the list of locks. The list contains only hashes, so that it does not reveal names or tokens.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
-/// Returns whether an outer `tenure run` has acquired at least one lock for this process.
+/// Returns whether this process was started by a `tenure run`, directly or indirectly.
 pub(crate) fn runs_under_any_lock() -> bool {
     !inherited_list().is_empty()
 }
 
-/// Returns whether the holder in `inspection` is an outer `tenure run` that has started this process.
+/// Returns whether the lock is held by the `tenure run` that started this process, directly or indirectly.
 ///
 /// Compares the lock name, the time of acquisition and the label. Does not compare the store, because one store can have many URLs. Returns
 /// `false` if the lock was lost or released after this process had started.

@@ -165,7 +165,7 @@ impl LockStatus<'_> {
 }
 
 impl Availability {
-    /// Returns the name of the state in the output.
+    /// Returns the name that is printed for this state.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Availability::Free => "free",
@@ -194,7 +194,7 @@ fn add_holder(json: &mut Map<String, Value>, label: Option<&str>, since: Option<
     }
 }
 
-/// Returns the name of a warning in tables and in JSON.
+/// Returns the name that is printed for a warning, in tables and in JSON.
 fn warning_name(warning: Warning) -> &'static str {
     match warning {
         Warning::NeverExpires => "endless",

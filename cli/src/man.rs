@@ -136,7 +136,7 @@ pub(crate) fn man(args: &ManArgs) -> Result<u8, ExitError> {
     let command = match &args.verb {
         None => tenure,
         Some(verb) => {
-            // After `build`, the subcommand has the name of its manual page, such as `tenure-run`.
+            // `build` has given each subcommand the name for its manual page, such as `tenure-run`.
             let subcommand = tenure.find_subcommand(verb).cloned();
             subcommand.ok_or_else(|| {
                 ExitError::usage(format!("there is no command `{}`", verb.escape_debug()))
@@ -213,7 +213,7 @@ fn add_entries(page: &mut Roff, entries: &[Definition]) {
     }
 }
 
-/// Joins the lines of a help text. The line breaks suit a terminal, but not a manual page.
+/// Joins the lines of a help text into one, because `man` wraps the text itself.
 fn join_lines(text: &str) -> Inline {
     let words: Vec<&str> = text.split_whitespace().collect();
     roman(words.join(" "))

@@ -8,12 +8,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{SigSet, Signal};
 
-/// Writes lines on a separate thread. If a program reads these lines slowly, only that thread has to wait.
+/// Writes lines on a separate thread, so that a slow reader does not block the caller.
 pub(crate) struct LineWriter {
     commands: Sender<WriterCommand>,
 }
 
-/// What the thread of a [`LineWriter`] has to do.
+/// A message to the thread of a [`LineWriter`].
 enum WriterCommand {
     Write(String),
     /// Sends back the first write error, or `Ok` if all earlier lines were written.
@@ -57,14 +57,14 @@ impl LineWriter {
 
 /// Executes the commands of a [`LineWriter`] until the writer is dropped.
 fn execute_commands(mut out: impl Write, commands: &Receiver<WriterCommand>) {
-    // Block SIGTTOU. If the terminal has the setting `tostop`, this signal suspends a background process that writes to the terminal.
+    // Block SIGTTOU. Otherwise, with `stty tostop`, writing to the terminal from the background would suspend this process.
     let _ = SigSet::from(Signal::SIGTTOU).thread_block();
     let mut first_error: Option<io::Error> = None;
     for command in commands {
         match command {
             WriterCommand::Write(mut line) => {
                 line.push('\n');
-                // Write each line in one call, so that the lines of other processes cannot split it.
+                // Write the whole line in one call, so that it is not interleaved with the output of other processes.
                 let result = out.write_all(line.as_bytes()).and_then(|()| out.flush());
                 first_error = first_error.or(result.err());
             }

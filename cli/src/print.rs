@@ -41,7 +41,7 @@ pub(crate) struct TextTable {
     rows: Vec<(Style, Vec<String>)>,
 }
 
-/// Writes text to standard output. If the program that reads the output has ended, this process dies of SIGPIPE, as most programs do.
+/// Writes text to standard output. If the reader has closed the pipe, this process is terminated by SIGPIPE, like most Unix programs.
 ///
 /// # Errors
 /// Fails if the text cannot be written.
@@ -72,8 +72,8 @@ fn json_line(value: &Value) -> String {
     let mut line = String::new();
     for c in value.to_string().chars() {
         match c.is_control() {
-            // In JSON on one line, control characters occur only in strings. All control characters are below U+0100, so an escape sequence
-            // with four digits is enough.
+            // In compact JSON, a control character can only be inside a string, where a `\u` escape is valid. Four digits are enough,
+            // because all control characters are below U+0100.
             true => drop(write!(line, "\\u{:04x}", u32::from(c))),
             false => line.push(c),
         }

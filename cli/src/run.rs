@@ -60,11 +60,11 @@ enum RunEvent {
 struct FinalWorkResult {
     /// The result of the release. `None` if there was no release, or if the release did not finish in time.
     released: Option<Result<Released, Error>>,
-    /// The signal that has interrupted the work, or `None` if no signal has interrupted it.
+    /// The signal that made `tenure` stop waiting for the cleanup, if any.
     interrupted_by: Option<i32>,
 }
 
-/// How a run ended, and the `reason` for the `exit` event.
+/// How a run ended. `reason` is reported in the `exit` event.
 struct RunResult {
     ending: Ending,
     reason: &'static str,
@@ -73,15 +73,15 @@ struct RunResult {
     should_lead_again: bool,
 }
 
-/// How long to wait until messages and events are written. This timeout prevents a slow reader from blocking `tenure`.
+/// How long to wait until messages and events are written. Without a timeout, a program that reads them slowly could block `tenure`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Before it exits, `tenure` has this much time to release its locks or to cancel a pending lock request. After this time, `tenure` exits
-/// anyway, and the lock stays taken until its lease expires.
+/// How long `tenure` waits at exit for its locks to be released, or for a pending request to be cancelled. After this timeout, `tenure`
+/// exits anyway, and the locks stay taken until their leases expire.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for closing a client that holds no lock and waits for none.
+/// The timeout for closing a client that has no locks and no pending requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The shorter timeout that [`do_final_work`] uses after a signal. A signal that ends the command can also reach `tenure`, which then still
-/// needs time to release the lock.
+/// The timeout of [`do_final_work`] after a signal. `tenure` does not exit at once, because the signal may be the same one that ended the
+/// command. In that case, the lock should still be released.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &RunArgs) -> Ending {
@@ -105,7 +105,7 @@ pub(crate) fn run(args: &RunArgs) -> Ending {
     result.ending
 }
 
-/// Acquires the lock and runs the command. If the lock is lost, `tenure lead` repeats both steps.
+/// Acquires the lock and runs the command. `tenure lead` starts over whenever it loses the lock.
 fn run_with_lock(
     args: &RunArgs,
     messages: &Messages,
@@ -179,8 +179,8 @@ fn run_once(
     }
 }
 
-/// Runs the last step of a run, such as closing the client, on a separate thread. Waits until the work is done or the timeout ends. A
-/// signal shortens the timeout to [`RELEASE_TIMEOUT_AFTER_SIGNAL`].
+/// Runs the cleanup, such as closing the client, on a separate thread, and waits up to `timeout` for it. A signal shortens the timeout to
+/// [`RELEASE_TIMEOUT_AFTER_SIGNAL`].
 fn do_final_work(
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
@@ -208,7 +208,7 @@ fn do_final_work(
                 result.interrupted_by = None;
                 break;
             }
-            // Ignore all other events. A late `RequestFinished` can contain a granted lock, and dropping the event releases the lock.
+            // Ignore all other events. If a late `RequestFinished` event contains a lock, dropping the event releases that lock.
             Ok(_) => {}
             Err(_) => break,
         }
@@ -229,7 +229,7 @@ fn lock_options(args: &RunArgs) -> LockOptions {
     if let Some(count) = args.max_waiters {
         options = options.max_waiters(count);
     }
-    // `tenure lead` always passes a fencing token, so that each new leader has a higher number than the previous one.
+    // `tenure lead` always requests a fencing token, so that each new leader gets a higher token than the previous leader.
     if args.fenced || args.is_lead {
         options = options.fenced();
     }

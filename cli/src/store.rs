@@ -163,10 +163,10 @@ fn check_open_file_limit() -> Result<(), ExitError> {
     }
 }
 
-/// Adds the host name and the process ID to the label, and shortens a label that is too long. Like the default label, the result identifies
-/// the process.
+/// Appends the host name and the process ID to the user's label, so that the label identifies this process. Shortens the label if it is too
+/// long.
 fn full_label(label: &str) -> String {
-    // Escaping turns one byte into three (`%XX`). It applies to `%`, spaces, and all bytes that are not printable ASCII.
+    // `%`, spaces and all bytes outside printable ASCII are escaped as `%XX`, which takes three bytes.
     let escaped_length = |c: char| match c {
         '!'..='~' if c != '%' => 1,
         _ => 3 * c.len_utf8(),
@@ -228,7 +228,7 @@ mod tests {
             let config = Config::in_memory().label(&full);
             assert!(memory_config(&config).is_ok(), "{full}");
         }
-        // Labels are not shortened more than necessary.
+        // A shortened label uses the full allowed length.
         assert_eq!(full_label(&"x".repeat(500)).len(), MAX_LABEL_LENGTH);
         assert!(full_label("nightly").starts_with("nightly@"));
     }

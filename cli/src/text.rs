@@ -20,7 +20,7 @@ pub(crate) fn readable(bytes: &[u8]) -> String {
 /// Returns whether a character can be printed without escaping. A character is printable if `escape_debug` does not change it. Quotes and
 /// backslashes are also printable, although `escape_debug` escapes them.
 fn is_printable(c: char) -> bool {
-    // At the start of a string, `escape_debug` also escapes combining characters. To avoid this, put an `a` before the character.
+    // `escape_debug` escapes a combining character only at the start of a string. The leading `a` prevents that.
     matches!(c, '"' | '\'' | '\\') || format!("a{c}").escape_debug().count() == 2
 }
 

@@ -307,7 +307,7 @@ impl Change {
             None => serde_json::Map::new(),
         };
         if let (Some((_, inspection)), "freed") = (&self.lock, self.event) {
-            // `LockStatus` adds no holder for a free lock. Add the last holder, so that the user sees who has released the lock.
+            // The JSON of a free lock has no `holder` field. Add the previous holder, so that the user can see who held the lock.
             json.insert(
                 "holder".into(),
                 inspection.label.as_deref().map(raw_label).into(),

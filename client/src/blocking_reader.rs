@@ -1,12 +1,12 @@
 //! Lets a caller's thread read the reply to its own request.
 //!
-//! A thread that waits for a reply can wait on the socket and read the reply itself. Reading directly saves a switch from the driver's
-//! thread to the caller's thread. Any thread can read, because reading never blocks and happens while the client's mutex is locked. This
-//! module decides which thread *waits* on the socket.
+//! A thread that waits for a reply can read it from the socket itself. This avoids a context switch from the driver's thread to the
+//! caller's thread. Any thread can read, because reads never block and are protected by the client's mutex. This module decides which
+//! thread *waits* on the socket.
 //!
-//! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit for the one command that it is
-//! about to send. As soon as a second command is in flight, the permit ends and the driver waits again. So a caller never depends on
-//! another caller's thread to read its reply. The other thread might not be running when the reply arrives.
+//! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit for its next command. As soon as a
+//! second command is in flight, the permit is revoked and the driver takes over. Otherwise the second caller would depend on the first
+//! caller's thread, which might not be running when the reply arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,8 +21,8 @@ use crate::lock_state::LockState;
 ///
 /// - Before the request, the thread calls [`acquire_permit`](BlockingReader::acquire_permit) to get a read permit.
 /// - The thread polls the future of the request once. Then it calls [`may_continue`](BlockingReader::may_continue).
-/// - While `may_continue` and `read_available` return `true`, the thread waits on the socket, calls
-///   [`read_available`](BlockingReader::read_available) and polls the future again.
+/// - If the result is `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls the future
+///   again. It repeats this step until `read_available` returns `false`.
 /// - To stop waiting while the permit is still valid, the thread calls [`return_permit`](BlockingReader::return_permit).
 ///
 /// The streams of the runtime must implement [`try_read`](crate::runtime::Stream::try_read). The driver's thread can call
@@ -49,21 +49,22 @@ impl BlockingReader {
     /// Returns a read permit for the command that the calling thread is about to send. Returns `None` if a command is in flight or another
     /// thread has a permit.
     ///
-    /// The client does not wake the driver for a command that is sent with a permit. This method never blocks. In a forked process, this
-    /// method can still return a permit, but the client refuses the request that follows. A forked process must then call only
-    /// [`return_permit`](BlockingReader::return_permit).
+    /// The caller reads the reply itself, so sending the command does not wake the driver. This method never blocks.
+    ///
+    /// In a forked process, this method can still return a permit, but the request then fails. The only method that the forked process may
+    /// call afterwards is [`return_permit`](BlockingReader::return_permit).
     pub fn acquire_permit(&self) -> Option<ReadPermit> {
         self.shared.acquire_permit()
     }
 
-    /// Call this after the first poll of the request. Returns whether the caller should now wait on the socket. If the request sent no
-    /// command, or if other commands are in flight, ends the permit and returns `false`.
+    /// Returns whether the caller should now wait on the socket. Call this after the first poll of the request. If the request sent no
+    /// command, or if other commands are in flight, revokes the permit and returns `false`.
     pub fn may_continue(&self, permit: ReadPermit) -> bool {
         self.shared.may_continue(permit)
     }
 
     /// Reads and processes the data that has arrived, without waiting. Unlocks the client's mutex before it calls any wakers. Returns
-    /// whether the caller should continue to wait on the socket. If the result is `false`, the permit has ended.
+    /// whether the caller should keep waiting on the socket. If the result is `false`, the permit is no longer valid.
     pub fn read_available(
         &self,
         permit: ReadPermit,
@@ -72,16 +73,16 @@ impl BlockingReader {
         self.shared.read_available(permit, reusable_buffers)
     }
 
-    /// Gives back a permit, because the calling thread no longer waits on the socket.
+    /// Gives back a permit. Call this when the thread stops waiting on the socket.
     pub fn return_permit(&self, permit: ReadPermit) {
         self.shared.return_permit(permit);
     }
 
-    /// Pauses the driver's reading if possible, and returns whether this succeeded. If the result is `true`, the driver's thread can sleep
-    /// without waiting on the socket. Call this before each sleep.
+    /// Tries to pause the driver's reading. Returns `true` if the driver's thread can sleep without watching the socket. Call this before
+    /// each sleep.
     ///
-    /// If the driver must read the reply to a new command, the client wakes the driver. If no command is in flight, the driver's thread
-    /// must check the socket again after a short time.
+    /// The client wakes the driver when a new command needs the driver to read its reply. While no command is in flight, the driver must
+    /// sleep only briefly and then check the socket again.
     pub fn pause_reading(&self) -> bool {
         !self.uses_second_connection.load(Ordering::Acquire) && self.shared.pause_reading()
     }
@@ -89,7 +90,7 @@ impl BlockingReader {
 
 opaque_debug! { BlockingReader }
 
-/// The shared state of a client, without its type parameters.
+/// A type-erased view of the client's shared state.
 pub(crate) trait SharedReader: Send + Sync {
     fn may_continue(&self, permit: ReadPermit) -> bool;
     fn read_available(&self, permit: ReadPermit, reusable_buffers: &mut ReusableBuffers) -> bool;
@@ -106,7 +107,7 @@ pub(crate) struct ReaderSelector {
     permit: Option<ReadPermit>,
     /// How many permits have been issued.
     permits_issued: u64,
-    /// Whether a caller has got a permit since the driver last called `pause_reading`.
+    /// Whether a permit was issued since the driver last called `pause_reading`.
     was_permit_issued: bool,
     /// Whether the driver has stopped waiting on the socket.
     is_paused: bool,
@@ -123,8 +124,8 @@ impl ReaderSelector {
         self.permit
     }
 
-    /// Returns whether the permit is still valid, so that its owner continues to wait on the socket. Ends the permit unless exactly one
-    /// command is in flight. With several commands, the next reply can belong to another request. Without a command, no reply will arrive.
+    /// Returns whether the owner of the permit should keep waiting on the socket. The permit stays valid only while exactly one command is
+    /// in flight. If there are more, the next reply may be for another request. If there are none, no reply will arrive.
     pub(crate) fn may_continue(&mut self, permit: ReadPermit, in_flight: Option<usize>) -> bool {
         if in_flight != Some(1) {
             self.return_permit(permit);
@@ -136,13 +137,14 @@ impl ReaderSelector {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Ends the permit after the driver has read data. The driver may have read the reply that the permit's owner waits for.
+    /// Revokes the permit after the driver has read from the socket. Otherwise the permit's owner could wait for a reply that was already
+    /// read.
     pub(crate) fn end_permit(&mut self) {
         self.permit = None;
     }
 
-    /// Pauses the driver's reading if possible, and returns whether this succeeded. The driver can also pause for a short time between two
-    /// requests, unless a waiter depends on notifications from the server.
+    /// Tries to pause the driver's reading, and returns `true` on success. The driver can pause while a caller has a permit, and briefly
+    /// afterwards. It skips that brief pause if a waiter needs notifications from the server (`awaits_change`).
     pub(crate) fn pause_reading(&mut self, in_flight: Option<usize>, awaits_change: bool) -> bool {
         let was_permit_issued = std::mem::take(&mut self.was_permit_issued);
         self.is_paused = match in_flight {
@@ -153,15 +155,15 @@ impl ReaderSelector {
         self.is_paused
     }
 
-    /// Ends the permit if more than one command is in flight, because the next reply can then belong to another request. The client calls
-    /// this method after each step that can send commands.
+    /// Revokes the permit if more than one command is in flight, because the next reply may then be for another request. The client calls
+    /// this whenever it may have sent a command.
     pub(crate) fn handle_sent(&mut self, in_flight: impl FnOnce() -> Option<usize>) {
         if self.permit.is_some() && in_flight().is_none_or(|count| count > 1) {
             self.permit = None;
         }
     }
 
-    /// Returns whether the driver has paused reading but must read again.
+    /// Returns whether the paused driver must resume reading.
     pub(crate) fn needs_driver(
         &self,
         in_flight: impl FnOnce() -> Option<usize>,
@@ -239,7 +241,7 @@ mod tests {
         assert!(reader_selector.needs_driver(|| Some(2), false));
         // The driver has read the reply for the slow caller. The driver must keep reading, because a second caller still waits for a reply.
         assert!(!reader_selector.pause_reading(Some(1), false));
-        // The slow caller returns its permit late. The late return must not end the permit that another caller has got in the meantime.
+        // Another caller gets the next permit. That permit must stay valid when the slow caller finally returns the old one.
         let next_permit = acquire_permit(&mut reader_selector);
         reader_selector.return_permit(slow_permit);
         assert!(!reader_selector.may_continue(slow_permit, Some(1)));
@@ -251,7 +253,7 @@ mod tests {
         let mut reader_selector = ReaderSelector::default();
         let slow_permit = acquire_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
-        // The driver reads the reply. In the same step, the driver sends the next command, which can belong to another caller.
+        // The driver reads the slow caller's reply and immediately sends the next command, possibly for another caller.
         reader_selector.end_permit();
         reader_selector.handle_sent(|| Some(1));
         assert!(!reader_selector.pause_reading(Some(1), false));
@@ -285,7 +287,7 @@ mod tests {
         // The caller that waits on the socket also receives notifications.
         assert!(reader_selector.pause_reading(Some(1), true));
         assert!(!reader_selector.needs_driver(|| Some(1), true));
-        // After this caller has stopped, the driver must read again, because no other thread receives notifications.
+        // When the caller stops reading, the driver must take over. Otherwise no thread would receive notifications.
         assert!(!reader_selector.may_continue(permit, Some(0)));
         assert!(reader_selector.needs_driver(|| Some(0), true));
         assert!(!reader_selector.needs_driver(|| Some(0), false));

@@ -1,4 +1,4 @@
-//! Detects that the store's clock was set to another time.
+//! Detects jumps of the store's clock.
 
 use std::fmt;
 use std::time::Duration;
@@ -30,19 +30,19 @@ impl fmt::Display for ClockStep {
     }
 }
 
-/// The smallest margin that a lease can have.
+/// The smallest safety margin of any lease. Smaller clock jumps are never reported.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
-/// How far the store's clock is ahead of the client's clock, in microseconds. This offset follows gradual corrections of the store's clock,
-/// so they are not reported as a [`ClockStep`].
+/// How far the store's clock is ahead of the client's clock, in microseconds. Each comparison updates this offset, so slow drift never adds
+/// up to a [`ClockStep`].
 #[derive(Debug, Default)]
 pub(crate) struct ClockComparison(Option<i128>);
 
 impl ClockComparison {
-    /// Compares the store's clock with the client's clock. The caller reads the client's clock just before and just after the store's
-    /// clock. Returns a [`ClockStep`] if the difference between the clocks has changed by more than `margin`.
+    /// Returns a [`ClockStep`] if the offset between the store's clock and the client's clock has changed by more than `margin`. The caller
+    /// takes three readings in a row: the client's clock (`before`), the store's clock, and the client's clock again (`after`).
     ///
-    /// `margin` is a slow function, because it checks every lock. So this method calls it only if the change is larger than [`MIN_MARGIN`].
+    /// Computing `margin` is slow, because it checks every lock. It is computed only if the offset has changed by more than [`MIN_MARGIN`].
     pub(crate) fn compare(
         &mut self,
         (before, store_us, after): (Tick, u64, Tick),

@@ -111,8 +111,8 @@ impl Config {
             .database()
             .is_some_and(DatabaseUrl::has_session_locks)
         {
-            // Programs that do not use Tenure lock the plain name, without a prefix. Unless the URL sets a prefix, Tenure also locks the
-            // plain name, so that Tenure and these programs exclude each other.
+            // Other programs use session locks without a prefix and without escaping. Do the same by default, so that a name refers to the
+            // same lock in Tenure and in those programs.
             config.prefix.clear();
             config.plain_keys = true;
         }
@@ -170,7 +170,7 @@ impl Config {
         self
     }
 
-    /// Stores the locks in a table of the .NET library DistributedLock. This client and the .NET program then exclude each other.
+    /// Stores the locks in a table of the .NET library DistributedLock, so that this client and a .NET program can use the same locks.
     ///
     /// `table` is the name of the .NET program's table, such as `__distributed_locks`. This setting applies only to locks in a file. Tenure
     /// writes lock names as DistributedLock does: unchanged and without a prefix. Tenure stores queues, fences and forced releases in
@@ -195,7 +195,7 @@ impl Config {
         self
     }
 
-    /// Does not escape the lock names in keys, so that other lock libraries can use the same keys.
+    /// Uses lock names in keys without escaping them, so that other lock libraries can use the same keys.
     pub fn plain_keys(mut self) -> Config {
         self.plain_keys = true;
         self
@@ -247,8 +247,8 @@ impl Config {
         self
     }
 
-    /// Sets how long a waiter waits for a notification. If none arrives in this time, the waiter makes another attempt anyway, because a
-    /// notification can get lost. Default: 10 s.
+    /// Sets how long a waiter waits for a notification before it tries to acquire the lock again. Polling is needed because notifications
+    /// can get lost. Default: 10 s.
     ///
     /// [`Duration::MAX`] disables this polling. The waiter still makes an attempt when the holder's lease ends.
     pub fn max_poll_interval(mut self, limit: Duration) -> Config {
@@ -276,15 +276,14 @@ impl Config {
     /// Disables the check for server settings that can cause the loss of locks. The client then sends no `INFO` command and reports no
     /// [`Event::Risk`](crate::Event::Risk).
     ///
-    /// Use this if the server does not permit this client to send `INFO`, and logs every refused command. With
+    /// Use this if the client is not allowed to send `INFO` and you want to keep the refused commands out of the server's log. With
     /// [`strict_server`](Config::strict_server), the client still checks the eviction policy.
     pub fn no_server_checks(mut self) -> Config {
         self.redis.check_server_settings = false;
         self
     }
 
-    /// Makes the client refuse a server that could evict locks. The client also refuses a server that does not let it read the eviction
-    /// policy.
+    /// Makes the client refuse servers that may evict locks, or whose eviction policy cannot be read.
     ///
     /// If the server is refused, every request fails with [`Error::Misconfigured`], which says what to change. Without this setting, the
     /// client uses the server anyway, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
@@ -347,7 +346,7 @@ impl Config {
         }
     }
 
-    /// Returns the kind of store, for observers.
+    /// Returns the kind of store, as it is reported to observers.
     pub(crate) fn store_name(&self) -> &'static str {
         match self.location {
             StoreLocation::Memory => "memory",
@@ -417,7 +416,7 @@ fn host_label() -> String {
     let mut host = shorten_label(&host);
     loop {
         let label = format!("{host}:{}", std::process::id());
-        // Shorten the host name and not the process ID, because the ID identifies the process.
+        // If the label is too long, shorten the host name. The process ID must stay complete.
         if shorten_label(&label) == label || host.pop().is_none() {
             return label;
         }

@@ -1,4 +1,4 @@
-//! A macro that implements `Debug` for types. The output shows only the name of the type.
+//! A macro for `Debug` implementations that print only the name of the type.
 
 macro_rules! opaque_debug {
     ($($name:ident)*) => { $(

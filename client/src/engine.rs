@@ -1,10 +1,11 @@
 //! Lets you add a store that has a blocking interface, such as an embedded database or a blocking database driver. This module may change
 //! before version 1.0.
 //!
-//! An [`Engine`] stores the locks. [`tenure_core::store`] says what the engine must do for each command. The engine gets complete commands,
-//! executes each command as one atomic step, and returns complete replies. The methods of an engine are allowed to block. They run on a
-//! worker thread, or on a caller's thread that has to wait for the reply anyway. The client does not lock its mutex during these calls, so
-//! other threads can still use the client.
+//! An [`Engine`] stores the locks. It receives commands, executes each command atomically, and returns the replies. [`tenure_core::store`]
+//! specifies what each command must do.
+//!
+//! The methods of an engine are allowed to block. They run on a worker thread, or on the thread of a blocking caller. The client does not
+//! hold its mutex during these calls, so other threads can still use the client.
 //!
 //! ```
 //! use std::time::Duration;

@@ -10,21 +10,22 @@ use tenure_core::time::Tick;
 
 /// Why a request or a query failed, or why a lock was lost.
 ///
-/// If another client holds the lock, `try_acquire` returns [`Attempt::Held`](crate::Attempt::Held), not an error. No message contains a
-/// password or the secret part of a token.
+/// If another client holds the lock, `try_acquire` returns [`Attempt::Held`](crate::Attempt::Held), not an error. Error messages never
+/// contain a password or the secret part of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
     /// The wait ended while another client still held the lock.
     ///
-    /// If the server grants the lock too late, when the wait has already ended, the client releases it in the background.
+    /// If the server grants the lock after the timeout, the client releases the lock in the background.
     TimedOut {
         /// The last known holder.
         holder: Holder,
     },
     /// The server cannot be reached, does not reply, or refuses writes at the moment. A retry can help.
     ///
-    /// If the server has granted the lock but the reply was lost, the client releases the lock as soon as it can reach the server again.
+    /// The server may have granted the lock although no reply arrived. In that case, the client releases the lock as soon as the server is
+    /// reachable again.
     Unavailable(Reason),
     /// The user name or the password is wrong, or this user lacks a permission on the server. A retry does not help.
     Denied(Reason),
@@ -34,13 +35,13 @@ pub enum Error {
     Protocol(Reason),
     /// A forced release was sent, but no reply arrived. It is not known whether the lock was released.
     ///
-    /// The client does not try again, because another client could hold the lock by now. Before you try again,
+    /// The client does not retry, because a second forced release could remove the lock of a new holder. Before you try again,
     /// [inspect](crate::Locks::inspect) the lock.
     OutcomeUnknown(Reason),
     /// The lock was held and then lost.
     Lost(Lost),
-    /// The work of [`run`](crate::Request::run) finished, but the lock was lost before its release. So another process may have worked at
-    /// the same time. [`RunError`](crate::RunError) contains the result of the work.
+    /// The work passed to [`run`](crate::Request::run) finished, but the lock was lost before it could be released. The work may have
+    /// overlapped with the work of another holder. [`RunError`](crate::RunError) contains the result of the work.
     FinishedAfterLoss(Lost),
     /// The lock was already released or abandoned.
     NotHeld,
@@ -83,7 +84,7 @@ pub enum Reason {
     Failure {
         /// The kind of failure.
         failure: Failure,
-        /// The escaped text of the server's error reply or of the operating system's error. `None` if there is no text.
+        /// The error message from the server or the operating system, if there is one. Special characters are escaped.
         text: Option<Box<str>>,
     },
 }
@@ -104,7 +105,7 @@ impl Error {
     pub(crate) fn from_failure(failure: Failure, text: Option<Box<str>>) -> Error {
         use ServerError::{Denied, NoAuth, NoPerm, WrongPass};
 
-        // If TLS is refused, the usual cause is a wrong certificate, so return `Error::Misconfigured`. The client still keeps trying to
+        // A permanent TLS error usually means a wrong certificate, so report it as `Error::Misconfigured`. The client still keeps trying to
         // connect, in case somebody replaces the certificate.
         let is_tls_refused = text.as_ref().is_some_and(|text| text.contains(TLS_REFUSED));
         let reason = Reason::Failure { failure, text };
@@ -131,9 +132,9 @@ impl Error {
     }
 }
 
-/// Marks the message of a permanent TLS error. A marker is needed because TLS errors reach this module only as text.
+/// The prefix for the message of a permanent TLS error. This module receives TLS errors only as text, and recognizes them by their prefix.
 pub(crate) const TLS_REFUSED: &str = "TLS refused: ";
-/// Marks the message of a temporary TLS error.
+/// The prefix for the message of a temporary TLS error.
 pub(crate) const TLS_FAILED: &str = "TLS failed: ";
 
 pub(crate) fn is_tls_error(text: &str) -> bool {
@@ -190,7 +191,7 @@ impl std::error::Error for Error {
 }
 
 impl Reason {
-    /// Returns what has failed, for error messages: the store or the lock server.
+    /// Returns the name of the failed component for an error message: "the store" or "the lock server".
     fn failed_component(&self) -> &'static str {
         match self {
             Reason::Failure {
@@ -215,7 +216,7 @@ impl fmt::Display for Reason {
                 failure.fmt(f)?;
                 match (failure, text) {
                     (_, None) => Ok(()),
-                    // Some stores are files, so the message must not say that the text comes from a server.
+                    // Leave out "the server says", because the store may be a local file.
                     (Failure::Connection(ConnectionFault::Store(_)), Some(text)) => {
                         write!(f, " ({text})")
                     }
@@ -236,8 +237,7 @@ impl Lost {
         }
     }
 
-    /// Returns the loss that is reported when the client is closed. The work has no time left to stop, because another client could already
-    /// hold the lock.
+    /// Creates a `Lost` with [`Cause::Closed`]. The stop window is zero, because another client could already hold the lock.
     pub(crate) fn closed() -> Lost {
         Lost {
             cause: Cause::Closed,

@@ -3,9 +3,10 @@
 //! A fencing token, or fence, is a number that is higher for each new holder of a lock. Request it with
 //! [`fenced`](crate::LockOptions::fenced), read it with [`Held::fence`](crate::Held::fence), and send it with every write.
 //!
-//! A lock alone cannot prevent every late write: a process can check [`is_held`](crate::Held::is_held), be paused until it has lost the
-//! lock, and then write. Only the storage can refuse this write. The storage must remember the highest fence that it has seen, and refuse
-//! every write with a lower fence. `docs/safety.md` says what can happen without a fence.
+//! A lock alone cannot prevent every late write. For example, a process checks [`is_held`](crate::Held::is_held) and is then paused. The
+//! lock expires during the pause, but the process still writes when it resumes. Only the storage can refuse this write. The storage must
+//! remember the highest fence that it has seen, and refuse every write with a lower fence. `docs/safety.md` says what can happen without a
+//! fence.
 //!
 //! How to compare the fence depends on where the data is:
 //!
@@ -13,8 +14,8 @@
 //! - In keys on the Redis or Valkey server that stores the lock: use [`FencedWrite`].
 //! - In another service: send the header [`HEADER`], and let the service compare it.
 //!
-//! As soon as you have the lock, write its fence to the storage, even if the data does not change yet. After this write, earlier holders
-//! cannot change the data.
+//! As soon as you have the lock, write its fence to the storage, even if you have no data to write yet. From then on, the storage refuses
+//! the writes of earlier holders.
 
 use tenure_core::error::ConfigError;
 use tenure_core::names::{FENCE_SUFFIX, Names};
@@ -36,14 +37,14 @@ use tenure_core::names::{FENCE_SUFFIX, Names};
 /// ```
 pub const HEADER: &str = "Fence";
 
-/// A script for Redis or Valkey that writes a value only if the lock is still held with the writer's fence. The script also refuses the
-/// write if a later holder has already written.
+/// A script for Redis or Valkey that writes a value only if the writer's fence belongs to the current holder of the lock. The script also
+/// refuses the write if the data already has a higher fence.
 ///
-/// The server checks and writes in one step. If the data is on the same server as the lock, only the current holder can write it, no matter
-/// how long processes are paused or how clocks differ.
+/// The data must be on the same server as the lock. The check and the write are one atomic step, so only the current holder can write.
+/// Process pauses and clock differences do not affect this guarantee.
 ///
-/// The data is a hash with the fields `value` and `fence`. Send the script with any Redis client, as `EVAL text 3 keys.. arguments..`. The
-/// reply is an integer, which [`WriteResult::of`] converts.
+/// The data is a hash with the fields `value` and `fence`. Send the script with any Redis client, as `EVAL text 3 keys.. arguments..`. Pass
+/// the integer reply to [`WriteResult::of`].
 ///
 /// ```
 /// use tenure_client::fence::{FencedWrite, WriteResult};
@@ -75,15 +76,17 @@ pub struct FencedWrite {
 pub enum WriteResult {
     /// The value was written.
     Done,
-    /// Nothing was written. Either the writer no longer holds the lock, or the fence counter has expired, which happens after a day.
+    /// Nothing was written. Either the writer no longer holds the lock, or the lock's fence counter has expired. The counter expires after
+    /// one day.
     NotHeld,
     /// Nothing was written, because a later holder has already written.
     Outdated,
 }
 
-/// The source code of the script. The writer still holds the lock if two conditions are true: the lock's token is marked as fenced, and the
-/// fence counter still equals the writer's fence. Every new holder with a fence increases the counter. Every new holder without a fence
-/// writes a token without this mark.
+/// The source code of the script. Two checks detect that the lock has a new holder:
+///
+/// - The fence counter must still equal the writer's fence. A new holder that uses fencing increases the counter.
+/// - The lock's token must start with `tn1:f:` (fenced). A new holder that does not use fencing writes a token with another prefix.
 const WRITE_SCRIPT: &str = "\
 local v=redis.call('GET',KEYS[1]) \
 if not v or string.sub(v,1,6)~='tn1:f:' or redis.call('GET',KEYS[2])~=ARGV[1] then return 0 end \
@@ -94,8 +97,8 @@ redis.call('HSET',KEYS[3],'fence',ARGV[1],'value',ARGV[2]) return 1";
 impl FencedWrite {
     /// Creates a script that writes `value` to the hash `data`. The writer must hold the lock `name` with the given `fence`.
     ///
-    /// `prefix` is the prefix of the lock's keys, which is `lock:` by default. On a cluster, `data` must be in the same slot as the lock.
-    /// To ensure this, begin `data` with the key of the lock in braces, as in `{lock:ledger}:total`.
+    /// `prefix` is the client's key prefix, which is `lock:` by default. On a cluster, `data` must be in the same slot as the lock. To
+    /// ensure this, put the lock's key in braces at the start of `data`, as in `{lock:ledger}:total`.
     ///
     /// # Errors
     /// Returns [`ConfigError::Prefix`] or [`ConfigError::Name`] if the prefix or the name is invalid.

@@ -7,7 +7,7 @@ use tenure_core::queries::{self, Warning};
 
 /// Who holds a lock. Returned by [`Locks::inspect`](crate::Locks::inspect).
 ///
-/// When you read this information, the lock could already have another holder. The text from `Display` is for people, and may change.
+/// This is a snapshot: the lock may already have another holder. The `Display` output is meant for humans, and its format may change.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -24,11 +24,11 @@ use tenure_core::queries::{self, Warning};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// The escaped label of the holder. [`Config::label`](crate::Config::label) sets it. By default, the label consists of the host name
-    /// and the process ID. `None` if another program wrote the key. Tenure never shows the content of such a key.
+    /// The holder's [label](crate::Config::label), with special characters escaped. By default, the label consists of the host name and the
+    /// process ID. `None` if the key was not written by Tenure. Tenure never shows the content of such a key.
     pub label: Option<Box<str>>,
-    /// When the holder requested the lock, according to the holder's own clock. Do not calculate with this time, because the clocks of two
-    /// machines differ.
+    /// When the holder requested the lock, according to the holder's own clock. Use this time only for display, because that clock can
+    /// differ from yours.
     pub since: Option<SystemTime>,
     /// The remaining lease time. The next renewal extends it. `None` if the key does not expire.
     pub remaining: Option<Duration>,
@@ -68,7 +68,7 @@ pub struct Listed {
 /// The former holder of a lock that was released by force. Returned by [`Locks::force_release`](crate::Locks::force_release) and
 /// [`Locks::release_by_token`](crate::Locks::release_by_token).
 ///
-/// The text from `Display` is for people, and may change.
+/// The `Display` output is meant for humans, and its format may change.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -88,7 +88,7 @@ pub struct Removed {
     pub label: Option<Box<str>>,
     /// When the holder requested the lock. See [`Inspection::since`].
     pub since: Option<SystemTime>,
-    /// Set if a program that does not use Tenure wrote the key. That program is not notified of the release.
+    /// A warning if the key was written by a program that does not use Tenure. That program is not notified of the release.
     pub warning: Option<Warning>,
 }
 
@@ -118,7 +118,8 @@ pub struct StoreInfo {
     pub facts: Vec<(Box<str>, Box<str>)>,
     /// The time on the server's clock.
     pub clock: Option<SystemTime>,
-    /// The facts that the server refused to report, such as `memory` or `TIME`, each with the server's error message. Both are escaped.
+    /// The facts that the server refused to report. Each entry is a name, such as `memory` or `TIME`, and the server's error message.
+    /// Special characters are escaped in both strings.
     pub refused: Vec<(Box<str>, Box<str>)>,
 }
 
@@ -285,7 +286,7 @@ mod tests {
             let time = UNIX_EPOCH + Duration::from_secs(secs);
             assert_eq!(rfc3339(time).to_string(), text);
         }
-        // Another program can write any number to the server, so a huge number must not cause a panic.
+        // The timestamp comes from a key that any program can write, so even a huge value must not cause a panic.
         let far_future = time_from_ms(Some(u64::MAX)).map(|time| rfc3339(time).to_string());
         assert!(far_future.is_none_or(|text| text.ends_with('Z')));
     }

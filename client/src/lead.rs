@@ -13,16 +13,15 @@ use crate::locks::Request;
 impl Request {
     /// Runs `work` while this process is the leader. The other processes wait to take over.
     ///
-    /// The leader is the process that holds the lock. Each process waits for the lock without a limit and then runs `work`. When the work
-    /// returns, the lock is released and the next process leads at once. If the lock is lost, the work is cancelled as in
+    /// The leader is the process that holds the lock. Each process waits for the lock without a time limit and then runs `work`. When the
+    /// work returns, the lock is released and the next process becomes the leader at once. If the lock is lost, the work is cancelled as in
     /// [`run`](Request::run), and this process waits for the lock again.
     ///
-    /// When `stop` is ready, this process stops waiting for the lock. Work that has started is not affected. For a clean shutdown, the work
-    /// should watch the same signal as `stop`, and return when the signal arrives. This process is still the leader until the work returns.
+    /// When the future `stop` completes, this process stops waiting for the lock. `stop` does not cancel running work: this process remains
+    /// the leader until the work returns. For a clean shutdown, make both `stop` and the work react to your shutdown signal.
     ///
-    /// `work` gets a read-only view of the lock. The time for which a process leads is called a term. The [`fence`](Held::fence) of the
-    /// lock is the number of the term, and is higher for each new term. To find out who leads, call
-    /// [`Locks::inspect`](crate::Locks::inspect).
+    /// `work` gets a read-only view of the lock. Each period of leadership is called a term. The lock's [`fence`](Held::fence) increases
+    /// with every term, so you can use it as the term number. To find the current leader, call [`Locks::inspect`](crate::Locks::inspect).
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -50,7 +49,7 @@ impl Request {
     /// result is dropped, and this process waits for the lock again.
     ///
     /// # Errors
-    /// Returns an error that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] or [`Error::Closed`].
+    /// Returns errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`].
     ///
     /// # Cancellation
     /// Dropping the future drops the work and releases the lock. Tasks that the work has spawned keep running. To cancel them as well, keep
@@ -75,13 +74,13 @@ impl Request {
             let lock = match acquired.await {
                 Ok(Some(lock)) => lock,
                 Ok(None) => return Ok(None),
-                // A request fails with `Unavailable` if too many of its attempts got no reply. `lead` waits without a limit, so start a new
-                // request.
+                // Even with `Wait::Forever`, a request fails if too many of its attempts get no reply. `lead` must keep waiting, so start a
+                // new request.
                 Err(Error::Unavailable(_)) => continue,
                 Err(error) => return Err(error),
             };
             let held = lock.held();
-            // Inside the `async` block, `work` is called only after `while_held` has checked that the lock is still held.
+            // The `async` block delays the call of `work` until `while_held` has checked that the lock is still held.
             let work_result = lock.while_held(pin!(async { work(held).await })).await;
             if let Ok(result) = lock.release_after_work(work_result).await {
                 return Ok(Some(result));

@@ -1,4 +1,4 @@
-//! The locks of Tenure, for every async runtime and every store.
+//! Tenure's lock client, which works with any async runtime and any store.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
@@ -10,8 +10,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! This crate starts no task and opens no socket itself. A runtime crate, such as `tenure-tokio`, does both. Most programs use the crate
-//! `tenure`, which contains this crate and a runtime crate.
+//! This crate needs a runtime crate, such as `tenure-tokio`, to spawn tasks and open sockets. Most programs use the crate `tenure`, which
+//! contains this crate and a runtime crate.
 //!
 //! # Locks
 //!
@@ -25,15 +25,14 @@
 //! # Errors
 //!
 //! - [`Attempt`] is the result of `try_acquire`. If the lock is taken, the result is [`Attempt::Held`], not an error.
-//! - [`Error`] says what went wrong, and [`Error::is_retryable`] whether a retry can help.
+//! - [`Error`] says what went wrong. [`Error::is_retryable`] says whether a retry can help.
 //! - [`Lost`] and its [`Cause`] say why a lock was lost. [`RunError`] says what happened to the work of [`Request::run`].
 //! - [`Reason`] has the details of an error: a [`ConfigError`], or a [`Failure`] such as a [`ServerError`] or a [`ConnectionFault`].
 //!
 //! # Observing and operating
 //!
 //! - [`telemetry`] writes metrics and traces. To write your own logs or metrics, implement [`Observer`], which receives every [`Event`].
-//! - [`Locks::inspect`] returns an [`Inspection`], which shows who holds a lock. [`Locks::list`] returns the [`Listed`] locks and their
-//!   holders.
+//! - [`Locks::inspect`] shows who holds a lock ([`Inspection`]). [`Locks::list`] lists the locks and their holders ([`Listed`]).
 //! - [`Locks::force_release`] releases a lock that another process holds. [`Locks::store_info`] shows what the server reports about itself.
 //!
 //! # For authors of stores and runtimes

@@ -25,10 +25,10 @@ use crate::token::OwnerToken;
 /// Dropping the guard releases the lock, even during a panic or outside a runtime. The drop sends the release to the server but does not
 /// wait for the reply. If the socket does not accept the data at once, the driver sends it later.
 ///
-/// A drop can block only if the guard is the last handle of its client: see [`Locks`](crate::Locks).
+/// Dropping the guard does not block while another `Lock` or `Locks` of the same client exists. See [`Locks`](crate::Locks).
 ///
 /// Rust does not drop static variables when the process ends. If a static variable contains your [`Locks`](crate::Locks), call
-/// [`close`](crate::Locks::close) before the process ends. Otherwise, the last releases can get lost.
+/// [`close`](crate::Locks::close) before the process ends. Otherwise, the last releases may never reach the server.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -49,7 +49,7 @@ pub struct Lock {
     has_ended: bool,
 }
 
-/// A read-only view of a lock. The view is cheap to clone, and can still be used after the lock has ended.
+/// A read-only view of a lock. The view is cheap to clone, and can still be used after the lock is released or lost.
 #[derive(Clone)]
 pub struct Held {
     lock_state: Arc<LockState>,
@@ -78,8 +78,7 @@ impl Lock {
         self.held.clone()
     }
 
-    /// Releases the lock, and waits for the reply of the server. By default, the wait ends after 5 s, or after the lease duration if that
-    /// is shorter.
+    /// Releases the lock, and waits for the reply of the server. The default timeout is 5 s or the lease duration, whichever is shorter.
     ///
     /// The release begins at the first poll. From then on, [`Held::is_held`] returns `false`. Dropping the future also releases the lock,
     /// even if the future was never polled.
@@ -147,7 +146,7 @@ impl Held {
         until.is_some_and(|until| self.store.now() < until)
     }
 
-    /// Returns `Ok` if the lock is held now, and otherwise the reason why it is not.
+    /// Checks that the lock is held now.
     ///
     /// # Errors
     /// Returns [`Error::Lost`] with the cause if the lock was lost, and [`Error::NotHeld`] if it was released or abandoned. Returns
@@ -170,8 +169,7 @@ impl Held {
 
     /// Returns how much longer the lock stays valid if it is not renewed again. Returns zero if the lock is not held.
     ///
-    /// If no further renewal succeeds, the client reports the loss before the remaining time reaches zero, so that the work can stop in
-    /// time.
+    /// If renewals keep failing, the client reports the lock as lost before the lease expires. This gives the work time to stop.
     pub fn remaining(&self) -> Duration {
         let (now, until) = (self.store.now(), self.lock_state.valid_until());
         until.map_or(Duration::ZERO, |until| until.saturating_since(now))
@@ -180,7 +178,7 @@ impl Held {
     /// Returns the fencing token, if the [request asked for it](crate::LockOptions::fenced).
     ///
     /// The fencing token, or fence, is a number below 2^53. It is higher than the fence of every earlier holder of this lock. The fence
-    /// does not change while the lock is held. This method still returns the fence after the lock has ended.
+    /// does not change while the lock is held. This method still returns the fence after the lock is released or lost.
     ///
     /// Send the fence with every write to the data that the lock protects. The storage must refuse a write if it has already seen a higher
     /// fence. The data is then safe even if a process checks the lock, loses it during a pause, and writes afterwards.
@@ -227,15 +225,15 @@ impl Held {
 
     /// Waits until the lock is lost, and returns the cause.
     ///
-    /// If the lock is released or abandoned instead, the future is never ready. So wait for this future and for the work in one `select!`,
-    /// or abort the waiting task when the work is done. Dropping the future does not affect the lock.
+    /// If the lock is released or abandoned, the future never completes. To avoid waiting forever, use `select!` on this future and your
+    /// work. If a separate task awaits the future, abort that task when the work is done. Dropping the future does not affect the lock.
     ///
     /// If no renewal is confirmed in time, the client reports the loss before the lease expires. Other clients cannot acquire the lock
     /// until the lease has expired, so the work has [time to stop](Held::stop_window).
     ///
     /// If the key is deleted or replaced on the server, the work has no time to stop, because another client could already hold the lock.
-    /// If the server sends notifications, the client reports this kind of loss within two round trips. In the first 100 ms after a grant or
-    /// a renewal, the report can take 100 ms longer. Without notifications, the client reports the loss at its next renewal.
+    /// If the server sends notifications, the client detects the change within two round trips. Detection can take 100 ms longer if the
+    /// lock was acquired or renewed less than 100 ms earlier. Without notifications, the client detects the change at its next renewal.
     pub fn lost(&self) -> WaitLost {
         WaitLost {
             lock_state: Arc::clone(&self.lock_state),
@@ -270,7 +268,7 @@ impl Held {
     }
 }
 
-/// Removes the waker of [`Held::renew_now`] when its future is dropped.
+/// Unregisters the waker when the future returned by [`Held::renew_now`] is dropped.
 struct RenewalWatch<'a> {
     held: &'a Held,
     watcher_id: Option<u32>,
@@ -278,7 +276,7 @@ struct RenewalWatch<'a> {
 
 impl Drop for RenewalWatch<'_> {
     fn drop(&mut self) {
-        // In a forked process, do not use the lock state, because its mutex could stay locked forever.
+        // Skip this in a forked process: if the mutex of `lock_state` was locked during the fork, it stays locked forever.
         if self.watcher_id.is_some() && self.held.store.forked_error().is_none() {
             self.held.lock_state.unwatch(self.watcher_id);
         }
@@ -309,7 +307,7 @@ impl Future for Release {
 impl Drop for Release {
     fn drop(&mut self) {
         let Held { lock_state, store } = &self.0.held;
-        // In a forked process, do not use the lock state, because its mutex could stay locked forever.
+        // Skip this in a forked process: if the mutex of `lock_state` was locked during the fork, it stays locked forever.
         if self.0.has_ended && store.forked_error().is_none() && lock_state.is_ending() {
             store.flush();
         }
@@ -326,8 +324,8 @@ pub struct WaitLost {
 }
 
 impl WaitLost {
-    /// Returns whether the code runs in a forked process. In a forked process, the client counts as closed. Do not use the lock state
-    /// there, because its mutex could stay locked forever.
+    /// Returns whether this is a forked process. If so, treat the client as closed and do not use `lock_state`. A mutex that was locked
+    /// during the fork stays locked forever.
     fn is_forked(&self) -> bool {
         !self
             .owner_process
@@ -388,7 +386,8 @@ mod tests {
 
     use super::*;
 
-    /// A writer that forks the process while the state of a lock is printed. At that moment, the mutex of the state is locked.
+    /// A writer that forks the process while the mutex of a `LockState` is locked. This works because `LockState` holds its mutex while it
+    /// writes its `Debug` output.
     struct ForkingWriter(Option<WaitLost>);
 
     impl Write for ForkingWriter {

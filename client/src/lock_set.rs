@@ -37,11 +37,11 @@ impl Locks {
         self.lock_all(names).acquire().await
     }
 
-    /// Returns a request for all these locks. A name that occurs twice counts once.
+    /// Returns a request for all these locks. Duplicate names are ignored.
     ///
     /// Set options on the request, then call [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire).
     ///
-    /// Requests for several locks cannot deadlock each other, because every request acquires its locks in the order of their names.
+    /// Requests for several locks cannot deadlock each other, because they all acquire their locks in the same order, sorted by name.
     pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> RequestAll {
         let names = names.into_iter().map(|name| name.as_ref().into());
         RequestAll {
@@ -76,9 +76,9 @@ impl RequestAll {
     /// Waits until all these locks are acquired. The limit set by [`wait`](RequestAll::wait) applies to the whole request, not to each
     /// lock.
     ///
-    /// The client acquires the locks one after the other, each with the option [`fair`](LockOptions::fair). Without `fair`, requests for a
-    /// single lock could keep overtaking a `RequestAll`. If a lock is lost before all locks are acquired, the client releases the other
-    /// locks and starts again.
+    /// The client acquires the locks one after the other. It always uses the option [`fair`](LockOptions::fair), so that requests for
+    /// single locks cannot starve this request. If a lock is lost before all locks are acquired, the client releases the other locks and
+    /// starts again.
     ///
     /// # Errors
     /// See [`Request::acquire`]. After an error, none of the locks is held.
@@ -157,7 +157,7 @@ impl RequestAll {
     }
 }
 
-/// The locks acquired so far. If this value is dropped before all locks are acquired, the locks are released without a minimum hold time.
+/// The locks that a [`RequestAll`] has acquired so far. Dropping this value releases them at once, ignoring the minimum hold time.
 struct AcquiredSoFar(Vec<Lock>);
 
 impl AcquiredSoFar {
@@ -176,7 +176,7 @@ impl Drop for AcquiredSoFar {
 
 /// A guard for several locks. Dropping the guard releases all locks.
 ///
-/// If one lock is lost, the client keeps the other locks until you release them, because the work may need them to clean up.
+/// If one lock is lost, the other locks stay held until you release them. Your code may still need them for cleanup.
 #[derive(Debug)]
 #[must_use = "the locks are released at once; to hold them, write `let locks = ..` or `let _locks = ..`, not `let _ = ..`"]
 pub struct LockSet(Vec<Lock>);

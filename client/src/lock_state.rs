@@ -24,10 +24,10 @@ const NOT_HELD: u64 = 0;
 pub struct LockState {
     name: Box<[u8]>,
     id: AtomicU64,
-    /// The time until which the lock is valid, stored as microseconds + 1. Zero is reserved for `NOT_HELD`.
+    /// The time until which the lock is valid, in microseconds. Stored as time + 1, because zero means `NOT_HELD`.
     valid_until: AtomicU64,
     fence: AtomicU64,
-    /// How many renewals have succeeded or failed. It changes only while `inner` is locked.
+    /// The number of finished renewals, including failed ones. Change this counter only while `inner` is locked.
     finished_renewals: AtomicU32,
     inner: Mutex<MutableLockState>,
 }
@@ -35,11 +35,11 @@ pub struct LockState {
 /// The part of the state that is behind the mutex.
 struct MutableLockState {
     phase: LockPhase,
-    /// The waker of the caller's future, which first acquires and later releases the lock.
+    /// Wakes the caller that is waiting for the result of `acquire` or `release`.
     caller_waker: Option<Waker>,
-    /// The time of the grant if the lock was acquired, otherwise the time of the request.
+    /// When the request started. Once the lock is acquired, this field holds the time of the grant instead.
     began_at: Tick,
-    /// Data that most locks do not need, so it is allocated separately.
+    /// Fields that most locks do not need. They are allocated on first use, to save memory.
     extras: Option<Box<LockExtras>>,
 }
 
@@ -48,7 +48,7 @@ struct LockExtras {
     /// The futures that wait for a renewal or for the end of the lock.
     watchers: Watchers,
     renewal_error: Option<Error>,
-    /// The details of this lock that events pass to observers. Set only if the client has observers.
+    /// Information about this lock for observers. `None` if the client has no observers.
     details: Option<Arc<LockDetails>>,
 }
 
@@ -57,7 +57,7 @@ impl MutableLockState {
         self.extras.get_or_insert_default()
     }
 
-    /// Moves the wakers of the futures that wait for `reason` to `wakers`.
+    /// Takes the waker of each future that waits for `reason`, and adds it to `wakers`.
     fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Vec<Waker>) {
         if let Some(extras) = &mut self.extras {
             extras.watchers.take_wakers(reason, wakers);
@@ -65,7 +65,7 @@ impl MutableLockState {
     }
 }
 
-/// The phase of a request or lock. Large variants are boxed, because every held lock contains a `LockPhase`.
+/// The phase of a request or lock. Large variants are boxed to reduce the memory that each lock needs.
 #[derive(Clone, Debug)]
 enum LockPhase {
     Pending,
@@ -85,21 +85,22 @@ enum LockPhase {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Transition {
-    /// When the lock was granted. If the lock had not been granted before this event, when the request started.
+    /// When the lock was granted, if that happened before this event. Otherwise, the time at which the request started.
     pub began_at: Tick,
-    /// Whether the store can forget the lock.
+    /// Whether the request or lock is finished, so that the store can drop its [`LockState`].
     pub has_ended: bool,
 }
 
-/// What [`LockState::begin_release`] has ended. The `Tick` is the time at which the request or the lock began.
+/// The result of [`LockState::begin_release`]: the phase that the request or lock was in before the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// A request that was still waiting for its result.
+    /// The request was still waiting. Contains the time at which it started.
     Request(Tick),
+    /// The lock was held. Contains the time at which it was granted.
     Lock(Tick),
-    /// A lock that was already lost.
+    /// The lock was already lost.
     Lost,
-    /// Nothing, because the lock had already ended.
+    /// The request or lock had already ended in another way.
     Nothing,
 }
 
@@ -121,12 +122,12 @@ impl LockState {
         }
     }
 
-    /// Sets the details of this lock that events pass to observers.
+    /// Sets the information that observers receive about this lock.
     pub(crate) fn set_details(&self, details: LockDetails) {
         self.inner().extras().details = Some(Arc::new(details));
     }
 
-    /// Calls `report` with the observers' view of this lock. Does nothing if there are no observers.
+    /// Calls `report` with an [`ObservedLock`] for this lock. Does nothing if there are no observers.
     pub(crate) fn with_observed_lock(&self, report: impl FnOnce(ObservedLock<'_>)) {
         let details = self
             .inner()
@@ -151,7 +152,7 @@ impl LockState {
         }
     }
 
-    /// Records the ID of the lease, and that the store accepted the request at `now`.
+    /// Records the lease ID when the store accepts the request. `now` becomes the start time of the request.
     pub fn set_id(&self, id: LeaseId, now: Tick) {
         self.inner().began_at = now;
         self.id.store(id.to_bits(), Ordering::Release);
@@ -201,7 +202,7 @@ impl LockState {
                 inner.phase = LockPhase::Failed(Box::new(fault.clone().into()))
             }
             EventKind::Renewed { valid_until } => {
-                // After the release has been sent, the lock is no longer held, so ignore a late renewal.
+                // Ignore a renewal that is confirmed after the release has begun. It must not make the lock valid again.
                 if matches!(inner.phase, LockPhase::Held) {
                     self.set_valid_until(*valid_until);
                     self.finished_renewals.fetch_add(1, Ordering::Release);
@@ -218,14 +219,14 @@ impl LockState {
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 return transition(false);
             }
-            // The event `Lost` follows, with the reason.
+            // Only mark the lock as not held. A `Lost` event will follow and report the cause.
             EventKind::NoLongerHeld => {
                 self.valid_until.store(NOT_HELD, Ordering::Release);
                 return transition(false);
             }
             EventKind::Lost { lost, by } => {
                 self.valid_until.store(NOT_HELD, Ordering::Release);
-                // If the lock was held, the caller still has its guard. The store must not forget the lock until this guard is dropped.
+                // If the lock was held, the caller still has the guard. The store must keep this `LockState` until the guard is dropped.
                 let has_ended = !matches!(inner.phase, LockPhase::Held);
                 inner.phase = LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())));
                 wakers.extend(inner.caller_waker.take());
@@ -243,7 +244,7 @@ impl LockState {
         transition(true)
     }
 
-    /// Marks the lock as no longer held, because the caller releases or drops it. Returns what this call has ended.
+    /// Marks the lock as no longer held when the caller releases or drops it. Returns the phase that the lock was in before.
     pub(crate) fn begin_release(&self, wakers: &mut Vec<Waker>) -> Ended {
         let mut inner = self.inner();
         self.valid_until.store(NOT_HELD, Ordering::Release);
@@ -251,7 +252,7 @@ impl LockState {
             LockPhase::Pending => Ended::Request(inner.began_at),
             LockPhase::Held => {
                 inner.phase = LockPhase::Ending;
-                // Wake the futures that wait for a renewal, because no renewal will be reported from now on.
+                // No more renewals will be reported. Wake the futures that wait for one, or they would wait forever.
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 Ended::Lock(inner.began_at)
             }
@@ -283,7 +284,7 @@ impl LockState {
         Some(self.fence.load(Ordering::Acquire)).filter(|fence| *fence != NO_FENCE)
     }
 
-    /// Waits for the result of the request. Returns `None` if the lock was acquired, and the current holder if another holder has the lock.
+    /// Waits for the result of the request. Returns `None` if the lock was acquired, or the current holder if the request was refused.
     pub(crate) fn poll_acquired(
         &self,
         cx: &mut Context<'_>,
@@ -297,7 +298,7 @@ impl LockState {
             }
             LockPhase::Refused(holder) => Ok(Some(Holder::clone(holder))),
             LockPhase::Failed(error) => Err(Error::clone(error)),
-            // If the lock is already lost when the caller polls, return the guard anyway. The guard reports the loss.
+            // The lock was acquired. Report success even if it has been lost since then, because the guard will report the loss.
             _ => Ok(None),
         })
     }
@@ -317,7 +318,7 @@ impl LockState {
         })
     }
 
-    /// Returns `Ok` if the lock is held at `now`, and otherwise the reason why it is not.
+    /// Checks that the lock is held at `now`. If not, the error gives the reason.
     pub(crate) fn check(&self, now: Tick) -> Result<(), Error> {
         let inner = self.inner();
         match (&inner.phase, self.valid_until()) {
@@ -332,7 +333,7 @@ impl LockState {
                     stop_by: until,
                 }))
             }
-            // The key was deleted or has another token. The event `Lost` will report the exact cause.
+            // The key was deleted or replaced on the server. Report `Gone` until the `Lost` event arrives with the exact cause.
             (LockPhase::Held, None) => Err(Error::Lost(Lost {
                 cause: Cause::Gone,
                 by: None,
@@ -365,8 +366,8 @@ impl LockState {
         self.finished_renewals.load(Ordering::Acquire)
     }
 
-    /// Waits until the number of finished renewals differs from `renewals_before`, or until the lock has ended. Returns the result of the
-    /// last renewal.
+    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `renewals_before` is the value of
+    /// `finished_renewals` at the start of the wait.
     pub(crate) fn poll_renewed(
         &self,
         renewals_before: u32,

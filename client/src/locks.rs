@@ -29,10 +29,10 @@ use crate::token::OwnerToken;
 ///
 /// # Dropping the last handle
 ///
-/// Every `Locks` and every [`Lock`] is a handle of the client. With `tenure-smol` and `tenure-blocking`, dropping the last handle blocks
-/// until the releases are certain to reach the server. Without this wait, the process could end before the background thread has sent the
-/// releases. The drop stops waiting after 1 s without a reply, and after 5 s in any case. To avoid blocking a thread of your executor,
-/// [`close`](Locks::close) the client first.
+/// Every `Locks` and every [`Lock`] is a handle to the client. With `tenure-smol` and `tenure-blocking`, a background thread may still have
+/// releases to send when the process is about to exit. For this reason, dropping the last handle blocks until the releases are
+/// certain to reach the server. The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. To avoid blocking a
+/// thread of your executor, [`close`](Locks::close) the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -104,8 +104,8 @@ impl Locks {
 
     /// Waits for the lock.
     ///
-    /// By default, the wait has no limit. To set a limit, use [`Request::wait`]. A lock is not reentrant: if a task requests a lock that it
-    /// already holds, the task waits for itself.
+    /// By default, the wait has no limit. To set a limit, use [`Request::wait`]. A lock is not reentrant: a task deadlocks if it waits for
+    /// a lock that it already holds.
     ///
     /// Keep the lock in a named variable. `let _ = ..` drops the lock, which releases it at once.
     ///
@@ -154,8 +154,8 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if the server does not reply within the connect timeout plus the reply timeout. By default, their sum
-    /// is 10 s. [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`] are returned at once.
+    /// Returns [`Error::Unavailable`] if the server does not reply within the connect timeout plus the reply timeout (10 s in total by
+    /// default). [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`] are returned at once.
     /// `docs/operations.md` lists the permissions that the user needs on the server.
     pub fn inspect(&self, name: impl AsRef<[u8]>) -> Inspect {
         Inspect(QueryFuture::new(
@@ -183,8 +183,7 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// See [`inspect`](Locks::inspect). For this query, [`Error::Unavailable`] means that no further page arrived within the connect
-    /// timeout plus the reply timeout.
+    /// See [`inspect`](Locks::inspect). The timeout that causes [`Error::Unavailable`] applies to each page, not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
         List(QueryFuture::new(
             &self.store,
@@ -199,8 +198,8 @@ impl Locks {
     /// already hold the lock. The holder gets [`Lost`](crate::Lost) with [`Cause::Forced`](crate::Cause::Forced) and the label of this
     /// client.
     ///
-    /// The key of the lock is removed even if a program that does not use Tenure wrote the key. Dropping the future cancels the release
-    /// only if no byte of the command has been sent.
+    /// This method also removes a key that was not written by Tenure. Dropping the future cancels the release only if the client has not
+    /// started to send the command.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -215,9 +214,9 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns the same errors as [`inspect`](Locks::inspect). After any of those errors, the lock was not released. One more error is
-    /// possible: [`Error::OutcomeUnknown`] means that the command was sent but no reply arrived. It is then not known whether the lock was
-    /// released, and the client does not try again.
+    /// Returns [`Error::OutcomeUnknown`] if the command was sent but no reply arrived. The lock may or may not have been released, and the
+    /// client does not try again. All other errors are the same as for [`inspect`](Locks::inspect), and mean that the lock was not
+    /// released.
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> ForceRelease {
         ForceRelease(QueryFuture::new(
             &self.store,
@@ -278,22 +277,22 @@ impl Locks {
     /// Waits until the client is connected, or the first attempt to connect has failed.
     ///
     /// # Errors
-    /// Returns the error of the last attempt to connect, if no attempt has succeeded yet. The client keeps trying. After the first
-    /// successful attempt, this method returns `Ok`.
+    /// If the client has never connected, returns the most recent connection error. The client keeps trying in the background. Once it has
+    /// connected, this method returns `Ok`.
     pub fn ready(&self) -> Ready {
         Ready(WakerRegistration::new(&self.store))
     }
 
     /// Closes this client and all its clones, and waits until all locks are released.
     ///
-    /// New and waiting requests fail with [`Error::Closed`]. Locks that are still held are reported as lost, so that the work under these
-    /// locks stops.
+    /// New and waiting requests fail with [`Error::Closed`]. Locks that are still held are reported as lost, so that their holders stop
+    /// working.
     ///
-    /// The future is ready when the server has confirmed every release, or the leases have expired. If the server does not reply, or if a
-    /// [`Lock`] is not dropped, closing can take one lease, which is 30 s by default. To set a limit, use
+    /// The future completes when the server has confirmed every release, or the leases have expired. Closing can take a full lease duration
+    /// (30 s by default) if the server does not reply or your code keeps a [`Lock`] alive. To set a limit, use
     /// [`close_within`](Locks::close_within).
     ///
-    /// Closing begins with the call, not with the first poll. Dropping the future does not stop the closing.
+    /// The client starts to close as soon as you call this method, and continues even if you drop the future.
     pub fn close(&self) -> Close {
         self.store.close();
         Close(WakerRegistration::new(&self.store))
@@ -304,7 +303,7 @@ impl Locks {
     /// Returns whether all locks were released in time. If the result is `false`, the client keeps trying to release the remaining locks
     /// while the runtime runs. A lock that the client cannot release stays taken until its lease expires.
     ///
-    /// Closing begins with the call, not with the first poll. Dropping the future does not stop the closing.
+    /// The client starts to close as soon as you call this method, and continues even if you drop the future.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -327,8 +326,8 @@ impl Locks {
             if let Poll::Ready(all_released) = closing.poll_closed(cx) {
                 return Poll::Ready(all_released);
             }
-            // Locks with replicas have a separate store. Once the main store is closed, `closing` waits for the separate store. The main
-            // store's driver no longer wakes the future of `close_within`, so register the timeout with the separate store.
+            // `closing` waits first for the main store, and then for the store for replicated locks. A closed store no longer fires
+            // timeouts, so move the timeout to the store that `closing` is now waiting for.
             if !Arc::ptr_eq(&timeout.registration.store, &closing.store) {
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
@@ -346,7 +345,7 @@ impl<L> Attempt<L> {
         }
     }
 
-    /// Replaces the lock with the result of `change`. [`Attempt::Held`] stays as it is.
+    /// Applies `change` to the lock if it was acquired. Returns [`Attempt::Held`] unchanged.
     pub fn map<T>(self, change: impl FnOnce(L) -> T) -> Attempt<T> {
         match self {
             Attempt::Acquired(lock) => Attempt::Acquired(change(lock)),
@@ -354,7 +353,7 @@ impl<L> Attempt<L> {
         }
     }
 
-    /// Returns the holder if the lock was taken.
+    /// Returns the current holder if the attempt was refused.
     pub fn holder(&self) -> Option<&Holder> {
         match self {
             Attempt::Acquired(_) => None,
@@ -390,16 +389,16 @@ impl Request {
     /// client releases it.
     ///
     /// # Errors
-    /// Returns [`Error::TimedOut`] if the lock is still taken when the wait ends, and [`Error::Unavailable`] if the server cannot be used
-    /// when the wait ends. Errors that waiting cannot fix are returned at once: [`Error::Denied`], [`Error::Misconfigured`],
-    /// [`Error::Protocol`] and [`Error::Closed`].
+    /// When the time limit is reached, returns [`Error::TimedOut`] if the lock is still taken, or [`Error::Unavailable`] if the server is
+    /// unavailable. Permanent errors are returned at once: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and
+    /// [`Error::Closed`].
     pub fn acquire(self) -> Acquire {
         Acquire(TryAcquire::new(self))
     }
 
     /// Makes exactly one attempt to acquire the lock, and ignores [`wait`](Request::wait).
     ///
-    /// If the server does not reply, the attempt fails after the connect timeout plus the reply timeout. By default, their sum is 10 s.
+    /// If the server does not reply, the attempt fails after the connect timeout plus the reply timeout (10 s in total by default).
     /// Dropping the future cancels the attempt. If the server has already granted the lock, the client releases it.
     ///
     /// # Errors
@@ -416,7 +415,7 @@ pub struct Acquire(TryAcquire);
 /// The future returned by [`Request::try_acquire`]. If the future is dropped, the attempt is cancelled.
 #[must_use = "futures do nothing unless polled"]
 pub struct TryAcquire {
-    /// The request, until the first poll sends it.
+    /// The request to send. `None` after the first poll.
     request: Option<Request>,
     /// The state of the request, from the first poll until the result is known.
     pending: Option<(Arc<LockState>, Arc<dyn Store>)>,
@@ -457,7 +456,7 @@ impl Future for TryAcquire {
             self.pending = Some((lock_state, store));
         }
         let Some((lock_state, store)) = self.pending.take() else {
-            // The future was polled again after it was ready, which is a mistake of the caller.
+            // The caller has polled the future again after it completed, which is not allowed.
             return Poll::Ready(Err(Error::NotHeld));
         };
         let result = match store.reads_own_reply(&|| lock_state.is_pending(), cx)? {
@@ -491,7 +490,7 @@ pub struct Ready(WakerRegistration);
 #[must_use = "the closing has begun; await it to know that every release is confirmed"]
 pub struct Close(WakerRegistration);
 
-/// The registration of a waiting future with a store, so that the store can wake the future. Dropping this value removes the registration.
+/// Keeps the waker of a future registered with a store. Dropping this value unregisters the waker.
 struct WakerRegistration {
     store: Arc<dyn Store>,
     watcher_id: Option<u32>,
@@ -505,8 +504,8 @@ impl WakerRegistration {
         }
     }
 
-    /// Waits until the store is closed. If locks with replicas have a separate store, also waits until that store is closed. Returns
-    /// whether all locks were released.
+    /// Waits until both the main store and the store for replicated locks (if there is one) are closed. Returns whether all locks were
+    /// released.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let all_released = ready!(self.store.poll_closed(&mut self.watcher_id, cx));
         match self.store.store_for_replicated_locks() {
@@ -525,7 +524,7 @@ impl Drop for WakerRegistration {
     }
 }
 
-/// A timeout that uses the client's clock. The driver wakes the future that waits for the timeout.
+/// A timeout that uses the client's clock. The driver wakes the waiting task at the deadline.
 pub(crate) struct Timeout {
     registration: WakerRegistration,
     deadline: Tick,

@@ -1,4 +1,4 @@
-//! The state machine of a client, which the client's mutex protects.
+//! The state machine of a client. It is protected by the client's mutex.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -29,20 +29,19 @@ pub(crate) trait Machine: Send + 'static {
     fn needs_random(&self) -> bool;
     /// Provides the random bytes for the new token. `random_bytes` is `None` if the system could not provide any.
     fn provide_random(&mut self, random_bytes: Option<[u8; 16]>);
-    /// Sends or executes commands without waiting, until there is a result or an event to report. Returns `None` if nothing is left to
-    /// report, and no further command can be sent or executed now.
+    /// Sends or executes commands until there is an event to return. Never blocks. Returns `None` if there is nothing more to do for now.
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent>;
-    /// Processes received data, and registers the current task, so that new data wakes the task.
+    /// Processes received data, and registers the current task to be woken when more data arrives.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {
         let _ = cx;
         self.receive()
     }
-    /// Processes received data, without registering a task.
+    /// Processes received data like `poll_receive`, but does not register a waker.
     fn receive(&mut self) -> Received {
         Received::default()
     }
-    /// Reads the reply to the only command in flight. If the reply has not arrived yet, registers the current task, so that new data wakes
-    /// the task. Returns `None` if the driver must read, because other requests use the connection too.
+    /// Lets the calling task read its own reply, if only one command is in flight. If the reply has not arrived yet, the task is woken when
+    /// data arrives. Returns `None` if reading must be left to the driver, for example because other requests share the connection.
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<Received> {
         let _ = cx;
         None
@@ -60,25 +59,25 @@ pub(crate) trait Machine: Send + 'static {
     fn needs_driver(&self) -> bool {
         false
     }
-    /// Returns how many replies must arrive before the connection can be closed safely. Returns `None` if the connection can be closed now,
-    /// or if only the driver can read the replies.
+    /// Returns how many replies the caller must read before it can safely close the connection. Returns `None` if the caller should not
+    /// wait: either closing is already safe, or only the driver can read from the socket.
     fn replies_needed_before_close(&self) -> Option<usize> {
         None
     }
     /// Closes the connection. The driver calls this when all requests and locks have ended.
     fn shut_down(&mut self);
-    /// Returns the queue of slow jobs, if the state machine has one.
+    /// Returns the runner for blocking jobs. Only the state machine of an engine has one.
     fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
         None
     }
 }
 
-/// Executes slow jobs while the client's state is unlocked. The state machine processes their results.
+/// Executes the blocking jobs of an engine without holding the client's mutex. The state machine processes the results later.
 pub(crate) trait JobRunner: Send + Sync {
     /// Starts a thread that executes the jobs and wakes the driver, unless such a thread is already running.
     fn spawn_worker(self: Arc<Self>);
-    /// Executes the next job on the caller's thread. If another thread is executing a job, `wait` decides whether this call waits for the
-    /// other thread or returns at once. Returns whether this call has executed a job.
+    /// Executes the next job on the caller's thread, and returns whether a job was executed. If another thread is executing a job and
+    /// `wait` is `false`, returns `false` instead of blocking.
     fn run_one_job(&self, wait: bool) -> bool;
 }
 
@@ -87,7 +86,7 @@ pub(crate) trait JobRunner: Send + Sync {
 pub(crate) struct Received {
     /// The time at which the last data was processed. `None` if nothing has arrived.
     pub(crate) received_at: Option<Tick>,
-    /// Whether there could be more data, so that the caller should read again.
+    /// Whether more data may be available. If `true`, the caller should read again.
     pub(crate) may_have_more: bool,
 }
 
@@ -100,7 +99,7 @@ pub(crate) enum MachineEvent {
     ClockStepped(ClockStep),
 }
 
-/// Ends a request or a lock in the lease table. Used by the store in memory, and by all stores that implement
+/// Ends a request or a lock in the lease table. Used by the in-memory store, and by all stores that implement
 /// [`Engine`](crate::engine::Engine).
 pub(crate) fn end_lease(leases: &mut LeaseTable, now: Tick, id: LeaseId, end_action: EndAction) {
     match end_action {

@@ -1,4 +1,4 @@
-//! The store in memory, for tests and for locks within one process. No server is needed.
+//! The in-memory store, for tests and for locks within one process. No server is needed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::shared_state::create_shared;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
-/// Creates locks in the memory of this process, with the clock of `runtime`. The caller must run the returned driver, which handles
+/// Creates a client that stores its locks in memory and uses the clock of `runtime`. The caller must run the returned driver, which handles
 /// renewals and timeouts.
 ///
 /// The store behaves like a server that replies immediately. Names, leases, renewals, waiting and `max_hold` work as on a server.
@@ -34,7 +34,7 @@ pub fn memory_with<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Dr
     open(config, shared, None)
 }
 
-/// The lease table of a client, and the store in memory, which replaces a server.
+/// The state machine of an in-memory client. It executes commands on a [`MemoryStore`] instead of sending them to a server.
 #[derive(Debug)]
 pub(crate) struct Memory {
     leases: LeaseTable,
@@ -119,7 +119,7 @@ impl Machine for Memory {
                     self.leases.handle_reply(now, &op, now, reply);
                 }
             }
-            // Every command is executed immediately, so there is no unsent command to withdraw.
+            // Ignore cancellations. Commands are executed immediately, so there is never a queued command to cancel.
             while self.leases.poll_cancelled().is_some() {}
             if let Some(id) = self.queries.poll_step() {
                 if let Some(key) = self.store.execute_query_step(now, &mut self.queries, id) {

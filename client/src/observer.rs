@@ -18,13 +18,13 @@ use crate::error::{Error, Lost};
 ///
 /// When an event arrives, the change that it reports has already happened. The events of one lock arrive in order.
 ///
-/// The client calls [`event`](Observer::event) on any thread that uses the client, so do not use thread-local data in this method. For
-/// example, the current tracing span can be the span of another request. Only [`request_started`](Observer::request_started) always runs on
-/// the thread that makes the request.
+/// [`event`](Observer::event) can run on any thread that uses the client, so it must not rely on thread-local data. For example, the
+/// current tracing span may belong to another request. Only [`request_started`](Observer::request_started) always runs on the thread that
+/// makes the request.
 ///
-/// An observer must not block. An observer can call the methods of [`Locks`](crate::Locks), but should not store a `Locks`, because the
-/// client does not end while a `Locks` exists. Panics in an observer are caught. A client that uses
-/// [replicas](crate::LockOptions::replicas) has two connections, and reports the events of both connections.
+/// An observer must not block. It can call the methods of [`Locks`](crate::Locks), but should not store a `Locks`: the reference cycle
+/// would keep the client alive. Panics in an observer are caught. A client that uses [replicas](crate::LockOptions::replicas) has two
+/// connections, and reports the events of both connections.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -44,7 +44,7 @@ pub trait Observer: Send + Sync {
     /// Called for every event.
     fn event(&self, event: &Event<'_>);
 
-    /// Called when a request starts, before anything is sent. The task or thread that makes the request calls this method.
+    /// Called when a request starts, before anything is sent. Runs on the task or thread that makes the request.
     ///
     /// The client attaches the returned value to this lock. In later events of the lock, get the value with [`ObservedLock::context`].
     ///
@@ -82,7 +82,7 @@ pub struct ObservedLock<'a> {
     details: &'a LockDetails,
 }
 
-/// The details of a lock that events pass to observers.
+/// The information that observers receive about a lock, in addition to its name.
 pub(crate) struct LockDetails {
     pub(crate) store: &'static str,
     pub(crate) metric_name: Option<&'static str>,
@@ -100,7 +100,7 @@ impl<'a> ObservedLock<'a> {
         self.name
     }
 
-    /// The name for metrics, if the request [sets such a name](crate::LockOptions::metric_name).
+    /// The [metric name](crate::LockOptions::metric_name) of the lock, if the request has set one.
     pub fn metric_name(&self) -> Option<&'static str> {
         self.details.metric_name
     }
@@ -110,7 +110,7 @@ impl<'a> ObservedLock<'a> {
         self.details.store
     }
 
-    /// The value of type `T` that an observer has returned from [`request_started`](Observer::request_started).
+    /// Returns the value that [`request_started`](Observer::request_started) attached to this lock, if there is one of type `T`.
     pub fn context<T: Any>(&self) -> Option<&'a T> {
         let mut contexts = self.details.contexts.iter();
         contexts.find_map(|context| context.downcast_ref())
@@ -144,24 +144,24 @@ pub enum Event<'a> {
     ConnectFailed {
         /// Why the attempt failed.
         fault: ConnectionFault,
-        /// The error message of the server or the operating system, escaped.
+        /// The error message from the server or the operating system. Special characters are escaped.
         text: Option<&'a str>,
     },
     /// The connection was lost. The client reconnects.
     Disconnected(ConnectionFault),
-    /// The server does not notify clients when a lock is released, so waiters poll a few times per second. The client does not report the
-    /// same reason twice in a row.
+    /// The server does not notify clients when a lock is released, so waiters poll a few times per second. The event contains the reason,
+    /// and is not repeated while the reason stays the same.
     NoNotifications(&'a NoNotifications),
     /// A setting of the server can cause the loss of locks. For example, the server evicts locks when its memory is full, or loses them
     /// when it restarts. The client reports a setting again only after the setting has changed.
     ///
-    /// The client cannot report this event if its server account has no permission to read the settings. With
+    /// The client can detect a risk only if it has permission to read the server's settings. With
     /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server that can evict locks.
     Risk(&'a Risk),
     /// The clock of the store has jumped, by more than the [safety margin](crate::LockOptions::margin) of a held lock. The client then
     /// renews all its locks immediately.
     ///
-    /// Only stores that use the clock of this machine, such as a file, report this event.
+    /// This event occurs only if the store uses the local system clock, as a file store does.
     ClockStepped(&'a ClockStep),
     /// A lock was acquired.
     #[non_exhaustive]
@@ -171,7 +171,7 @@ pub enum Event<'a> {
         /// The time since the request started.
         waited: Duration,
     },
-    /// Another holder had the lock, and the request was not allowed to wait.
+    /// The lock was already taken, and the request was set not to wait, as with `try_acquire`.
     #[non_exhaustive]
     HeldByOther {
         /// The lock.
@@ -204,13 +204,13 @@ pub enum Event<'a> {
     Renewed {
         /// The lock.
         lock: ObservedLock<'a>,
-        /// How much later than planned the renewal was confirmed. Usually about one round trip.
+        /// The time from when the renewal was due until it was confirmed. Usually about one round trip.
         delay: Duration,
         /// The planned time between renewals. Zero if the lock is not renewed automatically. If `delay` is longer than this interval, at
         /// least one renewal was missed.
         interval: Duration,
     },
-    /// A renewal failed. The lock is still held, and the client tries again until the lock counts as lost.
+    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.
     #[non_exhaustive]
     RenewalFailed {
         /// The lock.

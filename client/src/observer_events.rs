@@ -16,7 +16,7 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 pub(crate) enum ObserverEvent {
     Connection(ConnectionEvent),
     ClockStepped(ClockStep),
-    /// An event of the lease table. The duration is the request's waiting time or the lock's hold time.
+    /// An event from the lease table. The duration says how long the request waited or, after the grant, how long the lock was held.
     Lease(Arc<LockState>, EventKind, Duration),
     Renewed {
         lock_state: Arc<LockState>,
@@ -25,9 +25,9 @@ pub(crate) enum ObserverEvent {
     },
     /// A request that failed before the client added it to the lease table.
     Failed(Arc<LockState>, Error),
-    /// A guard that was dropped, and how long its lock was held.
+    /// A guard was dropped. Contains how long the lock was held.
     Dropped(Arc<LockState>, Duration),
-    /// A request whose future was dropped, and how long it waited.
+    /// The future of a request was dropped. Contains how long the request waited.
     Cancelled(Arc<LockState>, Duration),
 }
 
@@ -40,8 +40,8 @@ pub(crate) fn request_started(
 }
 
 impl ObserverEvent {
-    /// Delivers the event to each observer. Catches panics of observers. Otherwise, such a panic would end the driver, or abort a process
-    /// that is already panicking. The message of the panic is not lost, because Rust prints it before the panic is caught.
+    /// Delivers the event to each observer, and catches any panic. An uncaught panic would stop the driver, or abort the process if the
+    /// thread is already panicking. Rust still prints the panic message.
     pub(crate) fn notify(&self, observers: &[Arc<dyn Observer>]) {
         let deliver = |event: Event<'_>| {
             for observer in observers {
@@ -113,7 +113,7 @@ fn deliver_lease_event(
             let error = &fault.clone().into();
             deliver(Event::RenewalFailed { lock, error });
         }
-        // `ObserverEvent::Renewed` reports renewals. `NoLongerHeld` needs no report, because the event `Lost` follows.
+        // Nothing to deliver: renewals are reported through `ObserverEvent::Renewed`, and `NoLongerHeld` is followed by `Lost`.
         EventKind::Renewed { .. } | EventKind::NoLongerHeld => {}
         EventKind::Lost { lost, by } => {
             let lost = &Lost::new(*lost, by.clone());

@@ -1,4 +1,4 @@
-//! Connects the parts of a client: its store, its driver and its handle.
+//! Assembles a client from its store, its driver and its handle.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -15,8 +15,8 @@ use crate::shared_state::handle::{Handle, StoreForReplicatedLocks};
 
 /// Creates the handle and the driver of a client.
 ///
-/// `shared_for_replicated_locks` is the state for the locks that replicas must confirm. While the server waits for replicas, it processes
-/// no other commands of the same connection. So locks with replicas need a separate connection.
+/// `shared_for_replicated_locks` is the state for the locks that replicas must confirm. These locks need their own connection, because
+/// waiting for replicas blocks all other commands on a connection.
 pub(crate) fn open<M: Machine, B: Runtime>(
     config: &Config,
     shared: Arc<Shared<M, B>>,

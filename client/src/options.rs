@@ -28,11 +28,11 @@ pub struct LockOptions {
     pub(crate) wait: Wait,
     pub(crate) options: Options,
     pub(crate) metric_name: Option<&'static str>,
-    /// Whether the lease is the default, because the caller has set none.
+    /// `true` until the caller sets a lease.
     has_default_lease: bool,
 }
 
-/// Defines the methods of a request that set its options. `$field` is the field of the request that contains the [`LockOptions`].
+/// Defines the option setters of a request type. `$field` names the field that contains the [`LockOptions`].
 ///
 /// Runtime crates use this macro too, so that their requests have the same options.
 #[doc(hidden)]
@@ -73,7 +73,7 @@ macro_rules! request_options {
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 impl LockOptions {
-    /// Returns the default options: a lease of 30 s that is renewed automatically, and no limit to the wait.
+    /// Returns the default options: wait for the lock without a time limit, and use a lease of 30 s that is renewed automatically.
     pub const fn new() -> LockOptions {
         LockOptions {
             lease: LeaseConfig::new(DEFAULT_LEASE),
@@ -93,7 +93,7 @@ impl LockOptions {
 
     /// Sets the lease: how long the lock stays taken if this process dies. Allowed: 20 ms to 30 days. Default: 30 s.
     ///
-    /// While the lock is held, the client renews the lease. So the work can take longer than one lease.
+    /// The client renews the lease while the lock is held, so your work can take longer than the lease.
     pub const fn lease(mut self, lease: Duration) -> LockOptions {
         self.has_default_lease = false;
         self.lease = self.lease.lease(lease);
@@ -106,8 +106,8 @@ impl LockOptions {
         self
     }
 
-    /// Sets the safety margin. The client subtracts the margin from the lease, and so stops relying on the lock before the lock expires on
-    /// the server. Default: a tenth of the lease, at least 2 ms.
+    /// Sets the safety margin. The client subtracts it from the lease, so the lock expires on the client before it expires on the server.
+    /// Default: a tenth of the lease, at least 2 ms.
     ///
     /// The margin is needed because the clocks of client and server can run at different speeds.
     pub const fn margin(mut self, margin: Duration) -> LockOptions {
@@ -123,27 +123,27 @@ impl LockOptions {
 
     /// Sets how long the client waits for a confirmed renewal before it reports the lock as lost. Default: two thirds of the lease.
     ///
-    /// After the loss is reported, the work still has time to stop. The deadline is one [margin](LockOptions::margin) before the lease
-    /// ends.
+    /// When the lock is reported as lost, your work still has time to stop. It must stop at least one [margin](LockOptions::margin) before
+    /// the lease ends.
     pub const fn give_up_after(mut self, after: Duration) -> LockOptions {
         self.lease = self.lease.give_up_after(after);
         self
     }
 
-    /// Sets how long the client waits for the reply to a renewal before it reconnects. Default: a fifth of the difference between
-    /// [`give_up_after`](LockOptions::give_up_after) and [`renew_every`](LockOptions::renew_every). Maximum: a third of this difference.
+    /// Sets how long the client waits for the reply to a renewal before it reconnects. Default:
+    /// ([`give_up_after`](LockOptions::give_up_after) - [`renew_every`](LockOptions::renew_every)) / 5, at most 5 s. Maximum:
+    /// `(give_up_after - renew_every) / 3`.
     ///
-    /// The renewal timeout is also never longer than the [`reply_timeout`](crate::Config::reply_timeout) of the client, which is 5 s by
-    /// default.
+    /// If the client's own [`reply_timeout`](crate::Config::reply_timeout) (5 s by default) is shorter, that timeout applies instead.
     pub const fn reply_timeout(mut self, limit: Duration) -> LockOptions {
         self.lease = self.lease.reply_timeout(limit);
         self
     }
 
-    /// Sets the maximum hold time. The client stops renewing early enough for the last lease to end within `max_hold`. Default: no maximum.
+    /// Sets the maximum hold time. The client stops renewing early enough that the lock expires within `max_hold`. Default: no maximum.
     ///
-    /// The maximum hold time must be at least one lease. If you set no lease, and the maximum hold time is shorter than 30 s, the client
-    /// uses the maximum hold time as the lease.
+    /// `max_hold` must be at least as long as the lease. If you do not set a lease, it defaults to 30 s or `max_hold`, whichever is
+    /// shorter.
     pub const fn max_hold(mut self, max_hold: Duration) -> LockOptions {
         self.lease = self.lease.max_hold(max_hold);
         if self.has_default_lease {
@@ -154,16 +154,16 @@ impl LockOptions {
         self
     }
 
-    /// Sets the minimum hold time, at most 30 days. If the lock is released or dropped earlier, no other request gets it until `min_hold`
-    /// has passed since the grant.
+    /// Sets the minimum hold time, at most 30 days. The lock stays taken for `min_hold` after it was acquired, even if you release or drop
+    /// it earlier.
     ///
     /// Use this if many machines try to start the same periodic task. The task then runs only once per period, even if it ends quickly.
     /// After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`.
     /// Waiters get the lock when the minimum hold time has passed.
     ///
-    /// The minimum also applies to a lock that was lost because no renewal was confirmed. In that case, the key must still exist when the
-    /// [`Lock`](crate::Lock) is dropped. If the process dies or calls [`Lock::abandon`](crate::Lock::abandon), the minimum does not apply,
-    /// and the lock becomes free when its lease expires.
+    /// If the lock is lost because its renewals were not confirmed, dropping the [`Lock`](crate::Lock) still applies the minimum hold time,
+    /// provided that the key still exists. If the process dies or calls [`Lock::abandon`](crate::Lock::abandon), the minimum does not
+    /// apply, and the lock becomes free when its lease expires.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -183,7 +183,7 @@ impl LockOptions {
         self
     }
 
-    /// Requests a fencing token: a number that is higher than the number of every earlier holder of this lock.
+    /// Requests a fencing token: a number that is higher than any number given to an earlier holder of this lock.
     ///
     /// [`Held::fence`](crate::Held::fence) returns the number. With this number, a storage system can refuse writes from a process that has
     /// lost its lock. `docs/guide.md` shows how.
@@ -208,9 +208,10 @@ impl LockOptions {
 
     /// Requests a fencing token above `floor`. Pass the highest fencing token that your storage system has seen.
     ///
-    /// With this option, each new fencing token is higher than all earlier ones, even if the lock server loses its data. A fencing token is
-    /// also a Unix time in microseconds. If `floor` is more than a day ahead of the server's clock, the request fails with
-    /// [`Error::Misconfigured`](crate::Error::Misconfigured).
+    /// With this option, each new fencing token is higher than all earlier ones, even if the lock server loses its data.
+    ///
+    /// Fencing tokens are based on the server's clock (Unix time in microseconds). If `floor` is more than a day ahead of that clock, the
+    /// request fails with [`Error::Misconfigured`](crate::Error::Misconfigured).
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -250,8 +251,8 @@ impl LockOptions {
     /// Sets how long a waiting process keeps its place in the queue without a heartbeat, and enables [`fair`](LockOptions::fair). Default:
     /// 5 s.
     ///
-    /// A waiting process sends three heartbeats per waiter lease. A dead process delays the other waiters by at most twice the waiter
-    /// lease.
+    /// A waiting process sends three heartbeats during each `lease`. If the process dies, it delays the other waiters by at most
+    /// `2 * lease`.
     ///
     /// ```
     /// use std::time::Duration;
@@ -270,10 +271,10 @@ impl LockOptions {
     /// Sets the maximum number of waiters, and enables [`fair`](LockOptions::fair). If `count` requests are already waiting, a new request
     /// fails at once with [`Error::QueueFull`](crate::Error::QueueFull).
     ///
-    /// With `1`, one request holds the lock, a second request waits, and all further requests are refused.
+    /// For example, with `max_waiters(1)`, one request holds the lock, a second request waits, and all further requests are refused.
     ///
-    /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the waiting clients,
-    /// but not a client that already holds the lock.
+    /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the clients that are
+    /// waiting and do not already hold the lock.
     ///
     /// Every fair request counts as a waiter, but only requests that set `max_waiters` can be refused. A process that has died while
     /// waiting still counts as a waiter until its [`waiter_lease`](LockOptions::waiter_lease) ends.
@@ -301,9 +302,9 @@ impl LockOptions {
     /// For a read-write lock, set this option for readers but not for writers. A request without this option gets the lock only when nobody
     /// else holds it.
     ///
-    /// Waiting requests get the lock in the order in which they were made, so new readers do not overtake a waiting writer. Requests that
-    /// hold the lock at the same time have the same [fence](LockOptions::fenced). A shared lock has no [minimum hold
-    /// time](LockOptions::min_hold). All other options work as for an exclusive lock.
+    /// Waiting requests are served in order, so new readers do not overtake a waiting writer. Requests that hold the lock at the same time
+    /// have the same [fencing token](LockOptions::fenced). A shared lock has no [minimum hold time](LockOptions::min_hold). All other
+    /// options work as for an exclusive lock.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -326,8 +327,8 @@ impl LockOptions {
     ///
     /// Use this to limit the number of workers, or the number of simultaneous requests to a service.
     ///
-    /// If requests for the same lock have different limits, for example during a deployment, the lowest limit among the current holders
-    /// applies. `limit(1)` is an exclusive lock. All other options work as for a [`shared`](LockOptions::shared) lock.
+    /// Requests for the same lock can have different limits, for example during a deployment. The lowest limit among the current holders
+    /// then applies. `limit(1)` is an exclusive lock. All other options work as for a [`shared`](LockOptions::shared) lock.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -348,15 +349,15 @@ impl LockOptions {
 
     /// Requires that `count` replicas confirm the grant and each renewal. Allowed: 1 to 15 replicas.
     ///
-    /// The server waits up to `within` for the replicas. `within` must be less than a quarter of the lease. If the replicas do not confirm
+    /// `within` is how long the server waits for the replicas. It must be less than a quarter of the lease. If the replicas do not confirm
     /// the grant, the request fails with [`Error::Unavailable`](crate::Error::Unavailable). If the replicas do not confirm renewals, the
     /// lock is lost after [`give_up_after`](LockOptions::give_up_after).
     ///
-    /// Set `count` to the number of all replicas that can become the primary. Then a failover to one of these replicas never gives a held
-    /// lock to another client. `docs/operations.md` describes the limits of this guarantee.
+    /// Set `count` to the number of replicas that can become the primary. After a failover to one of them, the new primary knows that the
+    /// lock is held, and does not grant it to another client. `docs/operations.md` describes the limits of this guarantee.
     ///
-    /// While the server waits for replicas, it processes no other commands of the same connection. So the client uses a separate connection
-    /// for locks with replicas. The first request with this option opens that connection.
+    /// Waiting for replicas blocks all other commands on a connection, so these locks use a second connection. The first request with this
+    /// option opens that connection.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;
@@ -377,8 +378,8 @@ impl LockOptions {
     /// Requires that the server and the replicas have written the grant and each renewal to disk. Use this together with
     /// [`replicas`](LockOptions::replicas).
     ///
-    /// The client sends the command `WAITAOF`, which needs Redis 7.2 or Valkey, with an append-only file on each server. In `replicas`, set
-    /// `within` to more than a second, because a replica reports only once a second what it has on disk.
+    /// The client sends the command `WAITAOF`, which needs Redis 7.2 or Valkey, with an append-only file on each server. A replica reports
+    /// its disk writes only once per second, so pass a timeout of more than one second to `replicas`.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;
@@ -395,7 +396,7 @@ impl LockOptions {
         self
     }
 
-    /// Sets the name under which metrics count this lock. Default: none. All locks without such a name are counted together.
+    /// Sets the name that this lock has in metrics. Default: none. All locks without a metric name are counted together.
     ///
     /// Many metrics backends keep a time series for every name, so give locks of one kind the same name: `order:{id}`, not `order:42`.
     ///
@@ -415,8 +416,7 @@ impl LockOptions {
     const fn current_replicas(&self) -> Replicas {
         match self.options.replicas {
             Some(replicas) => replicas,
-            // If the caller uses `on_disk` without `replicas`, the count stays zero, and the request is refused when its options are
-            // checked.
+            // If the caller uses `on_disk` without `replicas`, the count stays zero, and the request fails validation.
             None => Replicas {
                 count: 0,
                 within_ms: 0,
@@ -447,8 +447,8 @@ impl LockOptions {
         self
     }
 
-    /// Disables automatic renewal, so the lock is held for one lease at most. By default, the client reports the loss two
-    /// [margins](LockOptions::margin) before the lease ends, so that the work can stop in time.
+    /// Disables automatic renewal, so the lock is held for one lease at most. The client reports the lock as lost early, so that your work
+    /// can stop in time. By default, this happens two [margins](LockOptions::margin) before the lease ends.
     pub const fn no_renew(mut self) -> LockOptions {
         self.lease = self.lease.no_renew();
         self

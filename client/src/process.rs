@@ -4,9 +4,9 @@
 ///
 /// Runtime crates use this type, which may change before version 1.0.
 ///
-/// A forked process has a copy of all objects, and shares the sockets and the poller (for example `epoll`) with its parent. A forked
-/// process must not use or close these sockets. [`is_current`](OwnerProcess::is_current) detects a forked process without a system call,
-/// because a handler of `pthread_atfork` counts the forks.
+/// A forked child has a copy of all objects, and shares the sockets and the poller (for example `epoll`) with its parent. The child must
+/// not use or close these sockets. [`is_current`](OwnerProcess::is_current) detects a fork without a system call: it reads a counter that a
+/// `pthread_atfork` handler increments.
 ///
 /// ```
 /// use tenure_client::runtime::OwnerProcess;
@@ -32,7 +32,7 @@ impl OwnerProcess {
     /// Returns whether the calling process is the owner. Returns `false` in a process that was forked after
     /// [`current`](OwnerProcess::current) was called.
     pub fn is_current(&self) -> bool {
-        // A `forkguard::Guard` reports each fork only once. So check a clone, and keep the original unchanged.
+        // A `forkguard::Guard` reports each fork only once. Check a clone, so that later calls also detect the fork.
         !self.fork_detector.clone().detected_fork()
     }
 

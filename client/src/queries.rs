@@ -1,4 +1,4 @@
-//! Futures for queries that do not belong to a lock, such as `inspect` and `list`.
+//! Futures for queries such as `inspect` and `list`, which work without holding a lock.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use crate::error::Error;
 use crate::inspection::{Inspection, Listed, Removed, StoreInfo};
 use crate::store::{PendingQuery, Store};
 
-/// The default limit for the number of listed names.
+/// The maximum number of names that `list` returns by default.
 pub(crate) const DEFAULT_LIST_LIMIT: usize = 10_000;
 
-/// The future of any query. The query is sent at the first poll.
+/// The implementation that all query futures share. The first poll sends the query.
 pub(crate) struct QueryFuture {
     store: Arc<dyn Store>,
     /// The query, until the first poll sends it.
@@ -62,7 +62,7 @@ impl QueryFuture {
         let Some(pending_query) = &self.pending_query else {
             return Poll::Ready(Err(Error::NotHeld));
         };
-        // Do not lock the mutex of the query in a forked process, where it could stay locked forever.
+        // Check for a fork first, because locking the query's mutex could block forever in a forked child.
         if let Some(error) = self.store.forked_error() {
             return Poll::Ready(Err(error));
         }
@@ -82,8 +82,7 @@ impl Drop for QueryFuture {
     }
 }
 
-/// Defines the future of each query. Each entry contains the name of the future, the variant of `Answer` that the future expects, the
-/// output type, and an expression that creates the output.
+/// Defines a future type for each query. An entry has the form `FutureName: AnswerVariant(content) => OutputType, output_expression;`.
 macro_rules! futures {
     ($($(#[$doc:meta])* $name:ident: $variant:ident($content:ident) => $output:ty, $value:expr;)*) => { $(
         $(#[$doc])*
@@ -115,8 +114,8 @@ futures! {
     List: Listed(listed) => Listed, listed.into();
 
     /// The future returned by [`Locks::force_release`](crate::Locks::force_release) and
-    /// [`Locks::release_by_token`](crate::Locks::release_by_token). This future is `Send` and `'static`. If it is dropped, the release is
-    /// cancelled only if no byte of the command has been sent.
+    /// [`Locks::release_by_token`](crate::Locks::release_by_token). This future is `Send` and `'static`. Dropping it cancels the release,
+    /// unless the client has already started to send the command.
     ForceRelease: Removed(removed) => Option<Removed>, removed.map(Removed::from);
 
     /// The future returned by [`Locks::store_info`](crate::Locks::store_info). This future is `Send` and `'static`. If it is dropped, the

@@ -1,4 +1,4 @@
-//! The store on Redis and Valkey. Callers and the driver share one connection. Locks that replicas must confirm use a second connection,
+//! The store for Redis and Valkey. Callers and the driver share one connection. Locks that replicas must confirm use a second connection,
 //! which is opened when it is first needed.
 
 use std::future::Future;
@@ -108,7 +108,7 @@ pub(crate) struct Redis<B, S> {
 
 /// An attempt to connect.
 type ConnectFuture<S> = Pin<Box<dyn Future<Output = io::Result<S>> + Send>>;
-/// Uses the runtime to connect to the server, and makes the TLS handshake if TLS is used.
+/// Connects to the server through the runtime, and performs the TLS handshake if TLS is enabled.
 type DialFn<B, S> = dyn Fn(&B, &Endpoint) -> ConnectFuture<S> + Send + Sync;
 
 enum Transport<S> {
@@ -136,8 +136,8 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
             let Poll::Ready(read) = read else {
                 return received;
             };
-            // If the read did not fill the buffer, the socket is probably empty. Another read is then needed only to register the task's
-            // waker. If the connection has ended, a later call detects the end.
+            // If the read did not fill the buffer, the socket is probably empty. Read again only if a waker has to be registered. If the
+            // server has closed the connection, a later call detects that.
             let is_short_read = matches!(read, Ok(count) if count < recv_space.len());
             let (now, is_open) = self.handle_read(read);
             received.received_at = Some(now);
@@ -169,9 +169,8 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
         }
     }
 
-    /// Reports an error of TLS as a failure to connect. The caller then gets the text of the error, which says what to do. Such an error
-    /// can also occur on an open connection: in TLS 1.3, the server can refuse the client's certificate after the client has finished the
-    /// handshake.
+    /// Reports a TLS error as a failure to connect, so that the caller sees the error message with its advice. This is needed even on an
+    /// open connection: in TLS 1.3, the server can reject the client's certificate after the client has finished the handshake.
     fn handle_tls_failure(&mut self, now: Tick, error: &io::Error) {
         let text = format!("{}: {error}", self.endpoint);
         if !is_tls_error(&text) {
@@ -205,7 +204,8 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
                         _ => Err(io::ErrorKind::NotConnected.into()),
                     };
                     match written {
-                        // A stream that cannot write now must return `WouldBlock`, not zero. So treat zero as a closed connection.
+                        // A write of zero bytes means that the connection is closed. If its buffer is full, a stream returns `WouldBlock`
+                        // instead.
                         Ok(0) => self.redis.handle_disconnected(now),
                         Ok(n) => self.redis.transmitted(now, n),
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -217,7 +217,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
                     }
                 }
                 Output::Idle => {
-                    // The stream may still have unsent data in its own buffer. Only the driver can send the rest.
+                    // The stream may still have unsent data in its own buffer, which only the driver can flush.
                     self.is_blocked =
                         matches!(&self.transport, Transport::Open(stream) if !stream.is_flushed());
                     return None;
@@ -343,7 +343,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.transport {
-            // The driver opens the connection in its next round, which follows immediately.
+            // Return `Ready`, so that the driver runs another round and opens the connection.
             Transport::MustDial => Poll::Ready(()),
             Transport::Open(stream) if self.is_blocked => {
                 // Ignore an error here, because the next write reports it.
@@ -362,7 +362,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
             return None;
         };
         let unanswered = self.redis.unanswered_count();
-        // If only one command has no reply yet, do not wait: the server executes this command even after the socket is closed.
+        // There is no need to wait for a single unanswered command: the server executes it even after the socket is closed.
         let must_wait = self.is_blocked || unanswered > 1;
         (must_wait && stream.reads_without_runtime()).then_some(unanswered)
     }

@@ -10,15 +10,15 @@ use crate::error::{Error, Lost};
 use crate::lock::{Held, Lock};
 use crate::locks::{Request, Timeout};
 
-/// How long `run` waits for the server to confirm the release. After this time, `run` returns the result of the work without the
-/// confirmation. The driver does not have to set its timer for this timeout, because the driver wakes at least once per second while a lock
-/// is held.
+/// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
+///
+/// While a lock is held, the driver's timer already fires at least once per second, so a timeout of 1 s needs no timer reset.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`Request::run`]. Each variant says what happened to the work.
 ///
-/// The operator `?` converts a `RunError` to an [`Error`], and drops the result of the work if there is one. If your own error type can be
-/// created only from an [`Error`], write `.map_err(tenure::Error::from)?`.
+/// The `?` operator converts a `RunError` to an [`Error`], and drops the work's result if there is one. If your own error type implements
+/// only `From<tenure::Error>`, write `.map_err(tenure::Error::from)?`.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -43,7 +43,8 @@ pub enum RunError<T> {
     /// The lock was lost while the work ran, so the work was cancelled. `tenure-blocking` never returns this error, because work on a
     /// thread cannot be cancelled.
     Interrupted(Lost),
-    /// The work finished, but the lock was lost before its release. It is possible that another process worked at the same time.
+    /// The work finished, but the lock was lost before it was released. Another process may have acquired the lock while the work was
+    /// running.
     FinishedAfterLoss {
         /// What the work returned.
         result: T,
@@ -55,15 +56,15 @@ pub enum RunError<T> {
 impl Request {
     /// Acquires the lock, runs `work`, and releases the lock. Cancels the work if the lock is lost.
     ///
-    /// `work` gets a read-only view of the lock. The future of the work is polled only while the lock is held, because each poll checks the
-    /// clock first. The future is dropped before the lock is released, even if the work panics. Tasks that the work has spawned are not
-    /// cancelled.
+    /// `work` gets a read-only view of the lock, and returns a future. Before each poll of that future, `run` checks that the lock is still
+    /// held and has not expired. The future is dropped before the lock is released, even if the work panics. Tasks that the work has
+    /// spawned are not cancelled.
     ///
-    /// If the work returns a `Result`, `run` returns a result inside a result: `run(..).await??`.
+    /// If the work returns a `Result`, `run` returns a nested `Result`. Write `run(..).await??` to propagate both errors.
     ///
-    /// If an `async move` block uses only one field of a variable, the block captures only that field. The other fields are dropped after
-    /// the lock is released. Some variables must be dropped while the lock is held, such as a transaction that rolls back when dropped.
-    /// Move such a variable into the block as a whole.
+    /// Some values must be dropped while the lock is still held, such as a transaction that rolls back on drop. Move the whole value into
+    /// your `async move` block. If the block uses only one field of a variable, Rust captures only that field. The other fields stay
+    /// outside the block, so they are dropped too late: after the lock is released.
     ///
     /// `Ok` means that the lock was held until the work had finished. `run` then waits up to 1 s for the server to confirm the release.
     ///
@@ -89,15 +90,15 @@ impl Request {
     {
         let lock = self.acquire().await.map_err(RunError::NotStarted)?;
         let held = lock.held();
-        // The first poll checks the clock, and does not call `work` if the lock has already expired. The future of the work is dropped at
-        // the end of this statement.
+        // Call `work` inside an async block, so that it is never called if the lock has already expired. The work's future is dropped at
+        // the end of this statement, before the lock is released.
         let work_result = lock.while_held(pin!(async { work(held).await })).await;
         lock.release_after_work(work_result).await
     }
 }
 
 impl Lock {
-    /// Runs `work` until it finishes or the lock is lost. Each poll checks the clock first.
+    /// Runs `work` until it finishes or the lock is lost. Before each poll of `work`, checks that the lock has not expired.
     ///
     /// The attribute `#[tenure::locked]` and [`Request::run`] call this method. After this call, drop the work, and then call
     /// [`release_after_work`](Lock::release_after_work). This method may change before version 1.0.
@@ -111,7 +112,7 @@ impl Lock {
             if let Poll::Ready(lost) = Pin::new(&mut lost).poll(cx) {
                 return Poll::Ready(Err(lost));
             }
-            // Check the clock too: after a pause of the process, this future can run before the driver has reported the loss.
+            // Check the clock too. If the process was paused, the lock may have expired without the driver noticing yet.
             match self.loss() {
                 Some(lost) => Poll::Ready(Err(lost)),
                 None => work.as_mut().poll(cx).map(Ok),

@@ -20,7 +20,7 @@
 //! - [`Stream`] is an open connection.
 //! - [`Timer`] wakes the driver at a [`Tick`], which is a point in time on the clock of the runtime.
 //!
-//! Runtimes for blocking threads also use [`BlockingReader`], with which a thread reads the reply to its own request. [`OwnerProcess`]
+//! A runtime for blocking code also uses [`BlockingReader`], which lets a thread read the reply to its own request. [`OwnerProcess`]
 //! detects a forked process.
 //!
 //! This module may change before version 1.0.
@@ -61,22 +61,22 @@ pub trait Runtime: Send + Sync + 'static {
     /// Creates a timer without a deadline.
     fn timer(&self) -> Self::Timer;
 
-    /// Returns the current time. The result must include the time of all suspensions of the machine until now.
+    /// Returns the current time. The result must include all the time that the machine has spent suspended.
     fn now(&self) -> Tick;
 
-    /// Returns the current time, which the client records as the time at which a command is sent.
+    /// Returns the current time, to be recorded as the send time of a command.
     ///
-    /// This method can be faster than [`now`](Runtime::now), because it is allowed to ignore a suspension that has just ended. The returned
-    /// time is then too early. An early time is safe: the client only treats the lease as expired sooner than necessary. Default:
-    /// [`now`](Runtime::now).
+    /// This method can be faster than [`now`](Runtime::now), because it does not have to detect that the machine was just suspended. The
+    /// result can therefore be earlier than the real time. That is safe, because leases are counted from the send time: the client only
+    /// treats a lease as expired sooner than necessary. Default: [`now`](Runtime::now).
     fn now_for_sending(&self) -> Tick {
         self.now()
     }
 
-    /// Returns a runtime for the second connection of the same client. Default: `None`. With `None`, the client uses `self` for both
-    /// connections.
+    /// Returns a runtime for the client's second connection, which serves the locks that replicas must confirm. Default: `None`, which
+    /// means that the client uses `self` for both connections.
     ///
-    /// Implement this method if one instance of the runtime supports only one connection and one timer. The same driver polls both
+    /// Implement this method if each instance of your runtime can handle only one connection and one timer. The same driver polls both
     /// connections.
     fn for_second_connection(&self) -> Option<Self>
     where
@@ -85,14 +85,15 @@ pub trait Runtime: Send + Sync + 'static {
         None
     }
 
-    /// Fills `bytes` with random bytes that nobody can guess. The client may hold its mutex during this call, so do not use the client here.
+    /// Fills `bytes` with unpredictable random bytes. This method must not call the client, because the calling thread might already hold
+    /// the client's mutex.
     ///
     /// # Errors
     /// Returns an error if the system cannot provide random bytes. Requests for locks then fail.
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()>;
 
-    /// Returns whether the process can end while the driver still runs, as with a detached thread. If `true`, the thread that drops the
-    /// last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) also waits for the replies to all releases. Default: `false`.
+    /// Returns whether the process can exit without waiting for the driver, for example because the driver runs on a detached thread. If
+    /// `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) waits for the replies to all releases. Default: `false`.
     fn driver_is_detached(&self) -> bool {
         false
     }
@@ -104,8 +105,7 @@ pub trait Runtime: Send + Sync + 'static {
         false
     }
 
-    /// Returns the Unix time in milliseconds. The client writes this time into its tokens, where people can read it. No lease depends on
-    /// this time.
+    /// Returns the Unix time in milliseconds. The client includes this time in its tokens for information only. No lease depends on it.
     fn unix_ms(&self) -> u64 {
         let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         since_epoch.as_secs() * 1_000 + u64::from(since_epoch.subsec_millis())
@@ -119,8 +119,9 @@ pub trait Stream: Send + 'static {
     /// Reads bytes that have arrived, or registers the current task to be woken. Returns 0 at the end of the stream.
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// Returns whether any task may call [`poll_read`](Stream::poll_read). New data must then wake the most recent caller. If `true`, a
-    /// task reads the reply to its own request, as long as no other request is in flight. Default: `false`.
+    /// Returns whether tasks other than the driver are allowed to call [`poll_read`](Stream::poll_read). If `true`, new data must wake the
+    /// task that polled most recently. This lets a task read the reply to its own request, as long as no other request is in flight.
+    /// Default: `false`.
     fn wakes_last_reader(&self) -> bool {
         false
     }
@@ -140,16 +141,18 @@ pub trait Stream: Send + 'static {
         false
     }
 
-    /// Writes as many bytes as possible without waiting. Must work on every thread, even outside of tasks and of the runtime.
+    /// Writes as many bytes as possible without waiting. Must work on any thread, even outside a task or the runtime.
     ///
     /// # Errors
-    /// Returns `WouldBlock`, never a count of zero, if nothing can be written now. The driver then waits for
-    /// [`poll_write_ready`](Stream::poll_write_ready) and writes.
+    /// If nothing can be written now, returns `WouldBlock`, never `Ok(0)`. The driver then waits for
+    /// [`poll_write_ready`](Stream::poll_write_ready) and tries again.
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize>;
 
-    /// Returns whether all written bytes have been passed on to the system. A stream that encrypts or buffers returns `false` while it
-    /// still contains written bytes. The driver then calls [`poll_write_ready`](Stream::poll_write_ready). A stream also returns `false` if
-    /// its next read will return an error, so that the driver reads this error. Default: `true`.
+    /// Returns whether all written bytes have been passed to the operating system. Default: `true`.
+    ///
+    /// A stream with its own buffer, such as a TLS stream, returns `false` until that buffer is empty. The driver then calls
+    /// [`poll_write_ready`](Stream::poll_write_ready). Also return `false` if the stream has saved an error for its next read. This makes
+    /// the driver run and see the error.
     fn is_flushed(&self) -> bool {
         true
     }

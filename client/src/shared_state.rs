@@ -1,8 +1,8 @@
 //! The shared state of one client: its state machine and its locks. Callers and the driver use this state.
 //!
-//! A caller's task, a dropped guard and the driver all work in the same way. Each of them locks the state, makes a change, and immediately
-//! sends as much as the socket accepts. There is one exception: while other commands are in flight, a caller that waits for its reply
-//! leaves the sending to the driver. Wakers and observers are called after the state is unlocked.
+//! Callers, dropped guards and the driver all use the state in the same way: they lock it, change it, and send the resulting commands at
+//! once. There is one exception: if other commands are in flight, a caller that awaits its reply lets the driver send its commands. Wakers
+//! and observers are called after the state is unlocked.
 
 pub(crate) mod driver;
 pub(crate) mod handle;
@@ -32,8 +32,7 @@ use crate::runtime::Runtime;
 use crate::store::PendingQuery;
 use crate::watchers::{WaitReason, Watchers};
 
-/// Creates the shared state of a client, without its handles and its driver. `create_machine` creates the state machine, with the given
-/// seed for random delays.
+/// Creates the shared state of a client. `create_machine` receives a seed for random delays and returns the state machine.
 pub(crate) fn create_shared<M: Machine, B: Runtime>(
     runtime: Arc<B>,
     config: &Config,
@@ -79,18 +78,18 @@ fn fill_random<B: Runtime>(runtime: &B, bytes: &mut [u8]) -> Result<(), Error> {
     })
 }
 
-/// The maximum number of jobs that a caller's thread executes in a row. Without a limit, jobs of other callers could keep the thread busy
-/// after its own reply has arrived.
+/// The maximum number of jobs that a caller's thread executes in a row. Without a limit, a caller that already has its result could stay
+/// busy with the jobs of other callers.
 const CALLER_MAX_JOBS: u32 = 8;
-/// How long a caller's thread can execute jobs in a row. After this time, the thread starts no further job.
+/// The time limit for executing jobs on a caller's thread. It is checked before each job.
 const CALLER_MAX_TIME: Duration = Duration::from_millis(100);
 
-/// How long a task can read the connection in place of the driver. The limit is below 100 ms, because the driver reads the key of a new
-/// lock after 100 ms.
+/// How long a task can read from the connection before the driver takes over. This must be less than 100 ms, because the driver has to read
+/// a lock's key 100 ms after the grant.
 const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
 
-/// The maximum number of callers whose requests the driver sends in one write. With larger batches, the server would be idle while the
-/// client collects requests, and the client would be idle while the server answers them.
+/// The maximum number of requests that the driver sends in one write. With larger batches, the client and the server would wait for each
+/// other instead of working in parallel.
 const MAX_REQUESTS_PER_WRITE: usize = 32;
 
 /// The parts of a client that callers and the driver share.
@@ -111,27 +110,27 @@ struct ClientState<M> {
     locks: Vec<Option<Arc<LockState>>>,
     /// The queries that have no reply yet.
     queries: BTreeMap<QueryId, Arc<PendingQuery>>,
-    /// Locks that have ended. Drop them only after the state is unlocked, to prevent a deadlock: a lock can own a waker, the waker can own
-    /// a task, and the task can own a guard. Dropping this guard locks the state.
+    /// Locks that have ended. Drop them only after the state is unlocked. Dropping a `LockState` can drop a waker, its task, and a guard
+    /// that the task owns. The guard's destructor would then lock the state again and deadlock.
     ended_locks: Vec<Arc<LockState>>,
     /// The waker of the driver's task.
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
     requests_left_to_driver: usize,
-    /// Random secrets for the tokens of the next requests in the current batch. Unused secrets are discarded before the batch is sent.
-    /// Otherwise, clones of a virtual machine could later use the same secrets.
+    /// Random secrets for the next requests of the current batch. Unused secrets are discarded before the batch is sent. If they were kept
+    /// and the virtual machine were cloned, both clones would use the same secrets.
     spare_secrets: Vec<[u8; 16]>,
     /// Whether new data from the server wakes the driver. `false` after a task has read a reply itself.
     driver_reads: bool,
-    /// The waker of the caller's task that is reading its own reply in place of the driver.
+    /// The waker of the task that is reading its own reply from the connection, if there is one.
     reading_caller_waker: Option<Waker>,
-    /// The time at which the last request was sent. `None` if the driver has run since then.
+    /// When the last request was sent. Reset to `None` when the driver runs.
     last_request_at: Option<Tick>,
     reader_selector: ReaderSelector,
     /// The time to which the driver's timer is set.
     timer_due: Tick,
-    /// The earliest deadline for which a caller has woken the driver. The driver sets its timer to this deadline even if the caller's lock
-    /// has already been released. Otherwise, every briefly held lock would wake the driver again.
+    /// The earliest wake-up time that a caller has requested. The driver sets its timer to this time even if the caller has already
+    /// released its lock. Later callers then find the timer set, and do not have to wake the driver for every short-lived lock.
     requested_wake_time: Tick,
     /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
     connect_result: Option<Result<(), Error>>,
@@ -144,26 +143,25 @@ struct ClientState<M> {
     observer_events: VecDeque<ObserverEvent>,
     /// Whether a thread is calling the observers.
     is_notifying_observers: bool,
-    /// The last lease settings that were checked, and the result. Most requests have the same settings as the previous request, so they
-    /// need no new check.
+    /// Caches the most recently validated lease settings, because most requests have the same settings as the previous request.
     last_timing: Option<(LeaseConfig, Timing)>,
 }
 
 impl<M: Machine, B: Runtime> Shared<M, B> {
-    /// Returns whether this is a forked process. In a forked process, mutexes could stay locked forever, and the socket belongs to the
-    /// parent process.
+    /// Returns whether this is a forked child process. A child must not use the client: the socket belongs to the parent, and a mutex that
+    /// was locked during the fork stays locked forever.
     fn is_forked(&self) -> bool {
         !self.owner_process.is_current()
     }
 
-    /// Leaks the state in a forked process. If the forked process closed its copy of the socket, the socket would also disappear from the
-    /// poller that both processes share. The parent process would then receive no more data.
+    /// Leaks the state, so that a forked child never closes the socket. Closing would remove the socket from the poller, which the child
+    /// shares with its parent. The parent would then receive no more data.
     fn leak(self: &Arc<Self>) {
         std::mem::forget(Arc::clone(self));
     }
 
-    /// Calls `change` to change the state for a caller. Sends the resulting commands immediately, if the socket accepts them. `change` can
-    /// add wakers, which are called after the state is unlocked.
+    /// Runs `change` on the locked state. Sends the resulting commands immediately, if the socket accepts them. `change` can add wakers,
+    /// which are called after the state is unlocked.
     fn change_state<R>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> R,
@@ -171,8 +169,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         self.apply_change(false, change)
     }
 
-    /// Calls `change` to change the state for a caller that waits for the reply. If other commands are in flight, the driver sends the new
-    /// commands. It combines the commands of several callers in one write.
+    /// Runs `change` on the locked state, for a caller that awaits the reply. If other commands are in flight, the driver sends the new
+    /// commands later, together with those of other callers.
     fn request<R>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> R,
@@ -187,11 +185,11 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     ) -> R {
         let mut wakers = Vec::new();
         let mut state = self.lock();
-        // Read the time before `change` creates commands, because leases are counted from this time.
+        // Leases are counted from this time, so read it before `change` creates any command.
         let now = self.runtime.now_for_sending();
         let result = change(&mut state, now, &mut wakers);
-        // If the request failed at once, report the failure now and do not wait for the driver. Otherwise, a new lease could reuse the
-        // failed request's index in the lease table before the failure is reported.
+        // If the request has already failed, report the failure now instead of leaving that to the driver. By the time the driver runs, a
+        // new lease could have taken the request's slot in the lease table.
         let is_left_to_driver = driver_may_send
             && state.requests_left_to_driver + 1 < MAX_REQUESTS_PER_WRITE
             && state.has_commands_in_flight()
@@ -215,9 +213,9 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         result
     }
 
-    /// Makes sure that the jobs of the state machine are executed. If this thread is allowed to block, it executes a few jobs itself,
-    /// including jobs of other callers. If the driver has ended, this thread executes all jobs, because no other thread would process the
-    /// results.
+    /// Executes the state machine's jobs, or starts a worker thread for them. If this thread is allowed to block, it executes a few jobs
+    /// itself, including jobs of other callers. If the driver has ended, this thread executes all jobs, because no other thread would
+    /// process the results.
     #[inline(always)] // Most stores have no jobs.
     fn run_jobs(&self, driver_ended: bool) {
         let Some(job_runner) = &self.job_runner else {
@@ -229,8 +227,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         Arc::clone(job_runner).spawn_worker();
     }
 
-    /// Executes the remaining jobs after a guard was dropped, if this thread is allowed to block. Also waits for a job that another thread
-    /// is executing, because the process could end right after the drop.
+    /// Executes the remaining jobs when a guard is dropped, because the process could exit right afterwards. If another thread is executing
+    /// a job, waits for that job too. Does nothing if this thread is not allowed to block.
     fn finish_jobs(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
             self.run_jobs_on_this_thread(job_runner, true, false);
@@ -250,9 +248,10 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         }
     }
 
-    /// Lets a task read the reply to its own request, so that the driver need not run. The task reads only if no other request depends on
-    /// the connection. After a short time, the driver takes over, in case the task has stopped polling its future. Returns `true` if the
-    /// reply is still missing and the task continues to read. New data then wakes the task.
+    /// Lets a task read the reply to its own request, which avoids waking the driver. This is allowed only if no other request uses the
+    /// connection. The task could stop polling its future, so the driver takes over after [`CALLER_MAX_READ_TIME`].
+    ///
+    /// Returns `true` if the task is now the reader and its reply has not arrived yet. The task is then woken when data arrives.
     fn reads_own_reply(&self, cx: &mut Context<'_>) -> bool {
         let mut wakers = Vec::new();
         let mut state = self.lock();
@@ -278,7 +277,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
             return false;
         };
         state.driver_reads = false;
-        // At `driver_reads_at`, the driver reads again, even if the task is still waiting.
+        // The driver takes over reading at this time, even if the task still has no reply.
         let driver_reads_at = last_request_at + CALLER_MAX_READ_TIME;
         if driver_reads_at < state.timer_due {
             state.requested_wake_time = state.requested_wake_time.min(driver_reads_at);
@@ -314,8 +313,10 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         may_have_more
     }
 
-    /// Sends as many commands as the socket accepts. If the state machine needs random bytes, this function reads them from the system
-    /// immediately before sending. Bytes that were read earlier could be shared by two clones of a virtual machine.
+    /// Sends as many commands as the socket accepts.
+    ///
+    /// If the state machine needs random bytes, they are generated here, just before sending. If they were generated earlier and the
+    /// virtual machine were then cloned, both clones would use the same bytes.
     fn flush(&self, state: &mut ClientState<M>, now: Tick, wakers: &mut Vec<Waker>) {
         state.spare_secrets.clear();
         if state.machine.needs_random() {
@@ -362,7 +363,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     }
 
     fn unlock_and_drop_ended_locks(&self, mut state: MutexGuard<'_, ClientState<M>>) {
-        // Usually at most one lock has ended. So use `pop`, which keeps the vector's allocation for reuse.
+        // Usually only one lock has ended. Remove it with `pop`, so that the vector keeps its allocation.
         let ended_lock = state.ended_locks.pop();
         let has_more_ended_locks = !state.ended_locks.is_empty();
         drop(state);
@@ -402,8 +403,8 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
     }
 
     fn lock(&self) -> MutexGuard<'_, ClientState<M>> {
-        // The state machines should never panic. If one panics anyway, use its state in spite of the poisoned mutex, because otherwise
-        // every later drop would panic too.
+        // The mutex is poisoned if a state machine has panicked, which should never happen. Ignore the poisoning, because otherwise every
+        // destructor that locks the state would panic too.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -424,7 +425,7 @@ impl<M: Machine> ClientState<M> {
         }
     }
 
-    /// Returns whether the driver runs and commands are in flight. If both are true, a caller can let the driver send the next request.
+    /// Returns whether commands are in flight and the driver is running. In that case, a caller can let the driver send the next request.
     fn has_commands_in_flight(&self) -> bool {
         !self.driver_ended
             && self.driver_waker.is_some()
@@ -445,7 +446,7 @@ impl<M: Machine> ClientState<M> {
             || self.driver_must_read()
     }
 
-    /// Returns whether the driver has paused reading and no caller is reading either. The driver must then read again.
+    /// Returns whether the driver must resume reading, because no caller is reading from the connection.
     fn driver_must_read(&self) -> bool {
         let awaits_change = self.machine.leases().awaits_change();
         let in_flight = || self.machine.in_flight();
@@ -510,7 +511,7 @@ impl<M: Machine> ClientState<M> {
             has_ended,
         } = lock_state.handle_event(&event.kind, now, wakers);
         if let Some((until, validity, interval)) = renewal_times {
-            // The time since the previous confirmed renewal was sent, or since the lock was acquired.
+            // The time since the previous successful renewal was sent. For the first renewal, the time since the lock was acquired.
             let elapsed = validity.saturating_sub(until.saturating_since(now));
             let late_by = now.saturating_since(until);
             self.observer_events.push_back(ObserverEvent::Renewed {
@@ -564,7 +565,7 @@ impl<M: Machine> ClientState<M> {
         if self.locks.len() <= index {
             let missing_slots = index + 1 - self.locks.len();
             if self.locks.capacity() <= index {
-                // Do not double the capacity, because this would waste memory with thousands of locks.
+                // Grow in small steps. With thousands of locks, doubling the capacity would waste memory.
                 self.locks.reserve_exact(missing_slots + index / 8 + 8);
             }
             self.locks.resize_with(index + 1, || None);
@@ -579,7 +580,7 @@ impl<M: Machine> ClientState<M> {
         }
     }
 
-    /// Reports the releases that are in progress as unconfirmed, because the driver has ended and no thread will read the replies.
+    /// Reports all pending releases as unconfirmed. The driver has ended, so no thread will read their replies.
     fn report_releases_unconfirmed(
         &mut self,
         now: Tick,
@@ -639,8 +640,8 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
     }
 
     fn acquire_permit(&self) -> Option<ReadPermit> {
-        // Do not wait for a locked mutex. In a forked process, the mutex could stay locked forever. In the original process, a locked mutex
-        // means that another thread is using the client, so this caller would not get a permit.
+        // Use `try_lock`, because `lock` could block forever in a forked child. Waiting would not help in the parent either: a caller gets
+        // no permit while another thread is using the client.
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
@@ -658,7 +659,7 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
 
     fn pause_reading(&self) -> bool {
         let mut state = self.lock();
-        // If the socket did not accept all commands, do not pause the driver, because only the driver can send the remaining commands.
+        // Do not pause the driver while commands are waiting for the socket to become writable. Only the driver can send them.
         let in_flight = match state.machine.needs_driver() {
             true => None,
             false => state.machine.in_flight(),
@@ -670,7 +671,7 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
     }
 }
 
-/// Unlocks the state, and then wakes the driver if no caller reads in its place.
+/// Unlocks the state, and then wakes the driver if it must resume reading.
 fn wake_driver_if_it_must_read<M: Machine>(state: MutexGuard<'_, ClientState<M>>) {
     if state.driver_must_read() {
         let driver_waker = state.driver_waker.clone();

@@ -28,8 +28,7 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
-    /// Returns the separate store for locks that replicas must confirm, if there is one. The separate store handles such a lock from its
-    /// request to its release.
+    /// Returns the separate store for locks that replicas must confirm, if there is one. All operations on such a lock must use that store.
     fn store_for_replicated_locks(&self) -> Option<Arc<dyn Store>> {
         None
     }
@@ -37,15 +36,15 @@ pub trait Store: Send + Sync + 'static {
     /// Requests the lock that is named in `lock_state`. The store writes the result into `lock_state`.
     fn acquire(&self, options: &LockOptions, lock_state: &Arc<LockState>);
 
-    /// Called by a future that waits for a reply. `is_awaited` returns whether the reply is still missing. The store can let this future
-    /// read the reply, instead of the driver.
+    /// Lets a waiting future read its reply directly from the connection, without the driver. `is_awaited` returns whether the future is
+    /// still waiting for the reply.
     ///
-    /// Returns `true` if the store lets the future read the reply. New data then wakes the future, which must call this method again.
-    /// Returns `false` if the future has to wait for a change of the [`LockState`] instead.
+    /// Returns `true` if the future is now the reader. The future is then woken when data arrives, and must call this method again. Returns
+    /// `false` if the future has to wait for a change of the [`LockState`] instead.
     ///
     /// # Errors
-    /// Returns the [`forked_error`](Store::forked_error), if there is one. The caller must then not use the [`LockState`], because its
-    /// mutex could stay locked forever in a forked process.
+    /// Returns [`Error::Forked`] in a forked process. The caller must then not use the [`LockState`], because locking its mutex could block
+    /// forever.
     fn reads_own_reply(
         &self,
         is_awaited: &dyn Fn() -> bool,
@@ -55,14 +54,14 @@ pub trait Store: Send + Sync + 'static {
         self.forked_error().map_or(Ok(false), Err)
     }
 
-    /// Sends the commands that the driver has not sent yet. Called when a future is dropped, because the process could end before the
-    /// driver runs.
+    /// Sends the commands that the driver has not sent yet. A future calls this method when it is dropped, because the process could exit
+    /// before the driver sends them.
     fn flush(&self) {}
 
     /// Ends a request or releases a lock.
     ///
     /// # Errors
-    /// Returns the [`forked_error`](Store::forked_error), if there is one. The lock then stays unchanged.
+    /// Returns [`Error::Forked`] in a forked process, and leaves the lock unchanged.
     fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction) -> Result<(), Error>;
 
     /// Returns the token of a lock. Returns `None` if the lock is not held, or if its token changes with every renewal.
@@ -71,13 +70,13 @@ pub trait Store: Send + Sync + 'static {
     /// Renews the lock as soon as possible. The store writes the result into `lock_state`.
     fn renew(&self, lock_state: &Arc<LockState>);
 
-    /// Starts a query that belongs to no request, such as an inspection. The store writes the result into `pending`.
+    /// Starts a query, such as `inspect` or `list`. The store writes the result into `pending`.
     fn start_query(&self, query: &Query<'_>, pending: &Arc<PendingQuery>);
 
     /// Cancels a query whose future was dropped.
     fn cancel_query(&self, pending: &PendingQuery);
 
-    /// Reads the clock. Returns [`Tick::MAX`] if there is a [`forked_error`](Store::forked_error), so that no lock counts as held.
+    /// Returns the current time. In a forked process, returns [`Tick::MAX`], so that every lock appears expired.
     fn now(&self) -> Tick;
 
     /// Waits until the store is connected, or the first attempt to connect has failed. `watcher_id` identifies the waiting future from one
@@ -95,7 +94,7 @@ pub trait Store: Send + Sync + 'static {
     /// if the driver ends earlier. For `watcher_id`, see [`poll_ready`](Store::poll_ready).
     fn poll_closed(&self, watcher_id: &mut Option<u32>, cx: &mut Context<'_>) -> Poll<bool>;
 
-    /// Waits until `deadline`. The wait also ends if the driver ends, because the timer belongs to the driver. For `watcher_id`, see
+    /// Waits until `deadline`. The wait uses the driver's timer, so it ends early if the driver ends. For `watcher_id`, see
     /// [`poll_ready`](Store::poll_ready).
     fn poll_deadline(
         &self,
@@ -118,12 +117,12 @@ pub enum EndAction {
     Abandon,
     /// The guard was dropped: release the lock. Nobody waits for the result.
     Drop,
-    /// The future of the request was dropped: cancel the request. If the lock was already granted, release it without a minimum hold time,
-    /// because no work was done under it.
+    /// The request's future was dropped: cancel the request. If the lock was already granted, release it. The minimum hold time does not
+    /// apply, because the caller never used the lock.
     Cancel,
 }
 
-/// A query that waits for its result. The store writes the result, and the future of the caller waits for it.
+/// A query in progress. The store writes the result here, and the caller's future waits for it.
 #[derive(Default)]
 pub struct PendingQuery(Mutex<QueryState>);
 
@@ -136,7 +135,7 @@ struct QueryState {
 }
 
 impl PendingQuery {
-    /// Sets the ID under which the store processes the query.
+    /// Sets the ID that the store has assigned to the query.
     pub fn set_id(&self, id: QueryId) {
         self.state().id = Some(id);
     }

@@ -1,5 +1,4 @@
-//! Functions of the operating system that every runtime needs: a clock that counts suspensions, random bytes, and functions that send on a
-//! socket or reset it.
+//! Operating system services that every runtime needs: a clock that includes time spent suspended, random bytes, and socket helpers.
 //!
 //! Implementations of a runtime use this module, which may change before version 1.0.
 
@@ -11,11 +10,11 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 use tenure_core::time::Tick;
 
-/// The smallest difference between the clocks that counts as a suspension, in microseconds. Smaller differences also occur on a running
-/// machine, because the clocks cannot be read at the same moment.
+/// The clocks must differ by at least this many microseconds before the client assumes that the machine was suspended. Small differences
+/// are normal, because the clocks are read one after another.
 const MIN_SUSPENSION_US: u64 = 1_000;
 
-/// The clock of a runtime, plus the time for which the machine was suspended. This clock never goes back.
+/// A clock that keeps counting while the machine is suspended, and never goes back. It adds the time spent suspended to a runtime's clock.
 ///
 /// ```
 /// use std::time::Duration;
@@ -28,7 +27,7 @@ const MIN_SUSPENSION_US: u64 = 1_000;
 /// ```
 pub struct Clock<R = Instant> {
     running: R,
-    /// Returns for how long the machine has been suspended since a fixed moment.
+    /// Returns the total time that the machine has spent suspended since a fixed starting point.
     suspended: Box<dyn Fn() -> Duration + Send + Sync>,
     /// The result of `suspended` when this clock was created, in microseconds.
     suspended_at_start: u64,
@@ -38,10 +37,10 @@ pub struct Clock<R = Instant> {
     latest: AtomicU64,
 }
 
-/// A clock that is allowed to stop while the machine is suspended. Examples are the clock of the standard library, and the clock of an
-/// async runtime, which tests can pause.
+/// A clock that is allowed to stop while the machine is suspended. Examples are [`Instant`] and the clock of an async runtime, which tests
+/// can pause.
 pub trait RunningClock: fmt::Debug + Send + Sync + 'static {
-    /// Returns the time since a fixed moment.
+    /// Returns the time since a fixed starting point.
     fn elapsed(&self) -> Duration;
 }
 
@@ -57,12 +56,13 @@ impl Clock {
         Clock::with_clocks(Instant::now(), measure_suspensions())
     }
 
-    /// Creates a clock for tests of suspensions. `suspended` returns for how long the machine has been suspended since a fixed moment.
+    /// Creates a clock for tests that simulate a suspended machine. `suspended` returns the total time spent suspended since a fixed
+    /// starting point.
     pub fn with_suspended(suspended: impl Fn() -> Duration + Send + Sync + 'static) -> Clock {
         Clock::with_clocks(Instant::now(), suspended)
     }
 
-    /// Converts a time of this clock to an [`Instant`], assuming that the machine is not suspended before `tick`.
+    /// Converts `tick` to an [`Instant`], assuming that the machine is not suspended between now and `tick`.
     pub fn instant(&self, tick: Tick) -> Instant {
         // If the time is too far away for an `Instant`, use a month from now.
         let month = Duration::from_secs(30 * 24 * 3600);
@@ -78,7 +78,7 @@ impl Default for Clock {
 }
 
 impl<R: RunningClock> Clock<R> {
-    /// Creates a clock that uses the clock of a runtime.
+    /// Creates a clock from a runtime's clock and a function that returns the total time spent suspended.
     pub fn with_clocks(
         running: R,
         suspended: impl Fn() -> Duration + Send + Sync + 'static,
@@ -94,7 +94,7 @@ impl<R: RunningClock> Clock<R> {
 
     /// Returns the current time, including all suspensions.
     pub fn now(&self) -> Tick {
-        // Read the runtime's clock first. If the machine is suspended right afterwards, `suspended` includes that suspension.
+        // Read the runtime's clock before calling `suspended`, so that a suspension between the two calls is counted.
         let elapsed = micros(self.running.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
@@ -115,7 +115,7 @@ impl<R: RunningClock> Clock<R> {
         self.monotonic_tick(elapsed + self.detected_suspension.load(Ordering::Relaxed))
     }
 
-    /// Converts the time to a [`Tick`]. Makes sure that the result never decreases, although several threads read the clocks.
+    /// Converts `now` to a [`Tick`]. The result never decreases, even if several threads read the clock at the same time.
     fn monotonic_tick(&self, now: u64) -> Tick {
         let latest = self.latest.load(Ordering::Relaxed);
         if now > latest {
@@ -124,8 +124,8 @@ impl<R: RunningClock> Clock<R> {
         Tick::from_micros(now.max(latest))
     }
 
-    /// Returns the time that the runtime's clock will show at `tick`, assuming that the machine is not suspended before `tick`. A timer
-    /// that is set to the result can fire too early, but never too late.
+    /// Converts `tick` to a time on the runtime's clock, assuming that the machine is not suspended between now and `tick`. Under that
+    /// assumption, a timer set to the result can fire too early, but never too late.
     pub fn running_time_at(&self, tick: Tick) -> Duration {
         let suspension = self.detected_suspension.load(Ordering::Relaxed);
         Duration::from_micros(tick.as_micros().saturating_sub(suspension))
@@ -153,20 +153,21 @@ pub fn entropy(bytes: &mut [u8]) -> io::Result<()> {
     getrandom::fill(bytes).map_err(io::Error::from)
 }
 
-/// Closes a TCP connection with a reset, so that the system discards the data that it has not delivered. This function is meant for
+/// Closes a TCP connection with a reset, which discards any undelivered data. Use this function to implement
 /// [`Stream::abort`](crate::runtime::Stream::abort).
 pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
     let socket = socket.into();
-    // If `set_linger` fails, the connection is closed gracefully. At worst, a late command then writes a key that stays until its TTL ends.
+    // If `set_linger` fails, the connection is closed gracefully, so a buffered command can still reach the server. At worst, that command
+    // creates a key that stays until its TTL ends.
     let _ = socket.set_linger(Some(Duration::ZERO));
-    // Reset the connection now. Otherwise it would stay open as long as another thread waits on the socket, or a forked process has the
-    // socket open.
+    // Reset the connection now. Closing the socket is not enough while another thread is waiting on it, or while a forked child has it
+    // open.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = rustix::net::connect_unspec(&*socket);
 }
 
-/// Writes as many bytes as a non-blocking socket accepts. If the other side has closed the connection, returns an error. The function never
-/// raises the signal SIGPIPE, because this signal would end a program that does not ignore it.
+/// Writes as many bytes as a non-blocking socket accepts. If the peer has closed the connection, returns an error instead of raising
+/// SIGPIPE, which could terminate the program.
 ///
 /// # Errors
 /// Returns the error of the system, or `WouldBlock` if the socket accepts nothing now.
@@ -186,8 +187,8 @@ fn micros(span: Duration) -> u64 {
         .saturating_add(u64::from(span.subsec_micros()))
 }
 
-/// Returns a function that measures how much time the monotonic clock has missed since the function was created. The clock misses time
-/// while the machine is suspended, or while the system slows the clock down.
+/// Returns a function that measures how far the monotonic clock has fallen behind since this call. The clock falls behind while the machine
+/// is suspended, or while the operating system slows the clock down.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     let start = read_clocks();
@@ -221,8 +222,8 @@ fn read_clocks() -> Clocks {
     })
 }
 
-/// Returns by how much the monotonic clock has fallen behind the faster of the other two clocks. Compares how far each clock has advanced
-/// since `start`. The readings themselves cannot be compared, because one clock can be far ahead of another at `start`.
+/// Returns how far the monotonic clock has fallen behind since `start`. The reference is `Boottime` or `MonotonicRaw`, whichever has
+/// advanced more. Only elapsed times are compared, because the clocks can already be far apart at `start`.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
 fn suspended_between(start: Clocks, now: Clocks) -> Duration {
     let [boot, raw, counted] = std::array::from_fn(|i| now[i].saturating_sub(start[i]));

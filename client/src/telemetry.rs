@@ -53,8 +53,8 @@ use std::time::Duration;
 use crate::error::Error;
 use crate::observer::Event;
 
-/// Returns how a request ended: the label `tenure.lock.outcome`, the label `error.type` if the request failed, and how long the request
-/// waited. Returns `None` if the event does not end a request.
+/// Returns `(outcome, error type, time waited)` if the event ends a request, and `None` otherwise. The first two are the values of the
+/// labels `tenure.lock.outcome` and `error.type`. Only a failed request has an error type.
 fn outcome(event: &Event<'_>) -> Option<(&'static str, Option<&'static str>, Duration)> {
     Some(match event {
         Event::Acquired { waited, .. } => ("acquired", None, *waited),

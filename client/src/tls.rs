@@ -22,10 +22,10 @@ use stream::TlsStream;
 /// The settings for TLS: which certificates to trust, and which client certificate to present. Pass these settings to
 /// [`Config::tls`](crate::Config::tls), or use the parameters of a `rediss://` or `valkeys://` URL.
 ///
-/// The client always checks the server's certificate: its chain, its dates and its name. The client supports TLS 1.2 and 1.3.
+/// The client always verifies the server's certificate: its chain, its validity period and its name. The client supports TLS 1.2 and 1.3.
 ///
-/// When a client is created, it reads the files with the certificates and the key, to report errors immediately. It reads these files again
-/// for every connection, so that the next connection uses a renewed certificate.
+/// The client reads the certificate and key files when it is created, to report errors immediately. It reads them again for every new
+/// connection, so you can renew a certificate without a restart.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -50,7 +50,7 @@ impl Tls {
     /// Creates the default settings. The client trusts the certificate authorities of the system, presents no certificate, and requires a
     /// server certificate that is valid for the host name in the URL.
     ///
-    /// If the system keeps its authorities in an unusual place, set the environment variable `SSL_CERT_FILE` or `SSL_CERT_DIR`.
+    /// If the system's root certificates are in an unusual place, set the environment variable `SSL_CERT_FILE` or `SSL_CERT_DIR`.
     pub fn new() -> Tls {
         Tls::default()
     }
@@ -125,8 +125,8 @@ impl Connector {
         Ok(connector)
     }
 
-    /// Waits for `dial` to connect to the server, and makes the TLS handshake. The connect timeout includes the handshake. TLS sessions are
-    /// not resumed, so the certificate is checked for each connection.
+    /// Waits for `dial` to connect to the server, and performs the TLS handshake. The connect timeout includes the handshake. Session
+    /// resumption is disabled, so every connection verifies the server's certificate.
     ///
     /// # Errors
     /// Returns an error if the connection or the handshake fails, or if a file has become unusable since the client was created.

@@ -30,7 +30,7 @@ pub struct OwnerToken(Box<str>);
 const MAX_TOKEN_LENGTH: usize = 256;
 
 impl OwnerToken {
-    /// Converts the text of [`as_str`](OwnerToken::as_str) back to a token. Returns `None` if the text cannot be a token.
+    /// Parses a string that [`as_str`](OwnerToken::as_str) returned. Returns `None` if the text does not look like a token.
     pub fn new(text: impl Into<Box<str>>) -> Option<OwnerToken> {
         let text = text.into();
         let is_token = text.starts_with("tn1:") && text.len() <= MAX_TOKEN_LENGTH;

@@ -41,7 +41,7 @@ pub(crate) enum StoreLocation {
     Server(Endpoint),
     File {
         path: PathBuf,
-        /// The table of another lock library, if this client shares its locks with that library.
+        /// The table of another lock library. Set only if this client shares its locks with that library.
         table: Option<String>,
     },
     Database(DatabaseUrl),
@@ -157,8 +157,8 @@ impl<'a> Url<'a> {
         };
         let database_in_path = database_in_path.filter(|path| !path.is_empty());
         let database_in_path = database_in_path.map(parse_database).transpose()?;
-        // Parse the query last, so that a missing host is reported first. If the host is missing, the text after the `?` could be a part of
-        // the password, so error messages must not show that text.
+        // Check the host before parsing the query. If the host is missing, the `?` could be part of a password, and an error about the
+        // query could reveal the rest of that password.
         let query = UrlQuery::parse(query, &[SERVER_PARAMETERS, TLS_PARAMETERS])?;
         if !tls
             && TLS_PARAMETERS
@@ -269,8 +269,8 @@ fn unknown_scheme(scheme: &str) -> Error {
     })
 }
 
-/// Explains what is wrong with a URL that has no `://` and does not start with `sqlite:`. The message repeats as little of the URL as
-/// possible, because text that looks like `scheme:path` could be `user:password`.
+/// Returns the error for a URL that has no `://` and does not start with `sqlite:`. The message quotes as little of the URL as possible,
+/// because text that looks like `scheme:path` could be `user:password`.
 fn missing_scheme(url: &str) -> Error {
     match url.split_once(':') {
         Some((scheme, _)) if scheme.to_ascii_lowercase().starts_with("sql") && is_word(scheme) => {
@@ -283,8 +283,8 @@ fn missing_scheme(url: &str) -> Error {
     }
 }
 
-/// Returns whether the text is probably a path and not a password. The text must be short and have only plain characters. It must also
-/// start like a path, or end like the file name of a database.
+/// Returns whether the text is probably a path and not a password. The text must be short and contain only letters, digits and `/._-`. It
+/// must also start like a path (such as `./`) or have a database extension (such as `.db`).
 fn looks_like_a_path(text: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"/._-".contains(&b);
     let lower = text.to_ascii_lowercase();

@@ -17,8 +17,8 @@ pub(crate) enum WaitReason {
 
 /// The wakers of the waiting futures.
 ///
-/// The methods of this type return wakers. Callers must unlock their mutex before they drop or call such a waker. Dropping a waker can drop
-/// a whole task, and with it a [`Lock`](crate::Lock) that the task owns. Dropping the `Lock` locks the same mutex again, which would
+/// The methods return wakers instead of calling or dropping them, because the caller must unlock its mutex first. Dropping a waker can drop
+/// a whole task, including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock` would lock the same mutex again and
 /// deadlock.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {

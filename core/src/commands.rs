@@ -11,21 +11,20 @@
 //! | release before the minimum hold time ends | script: compare, `SET PX` or `DEL` | same | same |
 //! | release | `DELEX key IFEQ token` | `DELIFEQ key token` | script: compare, `DEL` |
 //!
-//! The handshake determines which commands the client tries first. If the server refuses a command, the client sends the operation in
-//! another form. Until the connection ends, [`Capabilities`] records what the server supports. So a proxy that reports the wrong kind of
-//! server costs only one additional round trip.
+//! The client chooses its commands by the server kind and version from the handshake. If the server refuses a command, the client falls
+//! back to an alternative. [`Capabilities`] remembers the refusal until the connection ends. So if a proxy reports the wrong kind of
+//! server, the client needs only one extra round trip.
 //!
 //! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. Trying `DELEX` or
-//! `DELIFEQ` first would be risky: if the server refuses the command, the process may exit before it can send the script.
+//! `DELIFEQ` first would be risky: the server might refuse the command, and the process might exit before it retries with the script.
 //!
 //! If a lease requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write.
 //!
-//! If the user has no permission to read, the client sends the commands without `GET`. It then cannot report who holds a lock. It also
-//! cannot distinguish a missing key from a key with another token.
+//! If the user has no read permission, the client omits `GET` from its commands. Without `GET`, the client cannot report who holds a lock,
+//! or tell whether a key was deleted or overwritten.
 //!
-//! An [`Exchange`] contains one operation and the form in which it is sent. If your program has its own connection, send the commands of
-//! each exchange, and pass the replies to [`Exchange::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages the
-//! connection.
+//! An [`Exchange`] contains one operation and its [`CommandForm`]. If your program has its own connection, send the commands of each
+//! exchange, and pass the replies to [`Exchange::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages the connection.
 
 mod arguments;
 mod confirm;
@@ -50,16 +49,16 @@ pub use scripts::{
 };
 use scripts::{KnownScripts, may_have_written};
 
-/// The command, or the sequence of commands, with which an operation is sent to the server.
+/// The server commands that the client uses for an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandForm {
     /// `SET` with `GET`. The reply is the token that the key had before.
     SetGet,
     /// `SET` without `GET`.
     Set,
-    /// `DELEX key IFEQ token`, once for each token that the request has possibly written.
+    /// `DELEX key IFEQ token`, once for each token that the request may have written.
     Delex,
-    /// `DELIFEQ key token`, once for each token that the request has possibly written.
+    /// `DELIFEQ key token`, once for each token that the request may have written.
     Delifeq,
     /// The [script](Script) for the operation.
     Script(ScriptForm),
@@ -69,13 +68,14 @@ pub enum CommandForm {
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
     ReadType,
-    /// Two `GET` commands: one for the note of a forced release, and one for the lock's key. Checks whether the lock is still held.
+    /// Checks whether the lock is still held, with two `GET` commands. One reads the note that a forced release leaves, and the other reads
+    /// the lock's key.
     ReadRemovalAndToken,
     /// `GET key`. Subscribes the holder of a lock to changes of its key.
     ReadAndSubscribe,
     /// `ZRANK key token`. Checks whether the request still holds a shared lock.
     ReadRank,
-    /// `GET` of the helper key that records a forced release. Sent after a loss, to find out who released the lock.
+    /// `GET` of the helper key that records a forced release. Sent after the lock was lost, to find out who released it.
     ReadRemoval(KeyLoss),
 }
 
@@ -99,7 +99,8 @@ pub struct Capabilities {
 enum Tracking {
     #[default]
     Off,
-    /// `CLIENT TRACKING` was sent, but has no reply yet. The client can already send further commands, because the server replies in order.
+    /// `CLIENT TRACKING` was sent, but has no reply yet. Later commands do not have to wait for that reply, because the server executes
+    /// commands in order.
     Requested,
     On,
 }
@@ -109,7 +110,7 @@ enum Tracking {
 pub(crate) enum ReplyMeaning {
     /// The operation is complete, and this is its result.
     Reply(Reply<'static>),
-    /// The operation is not complete. Send the commands of this form next.
+    /// The operation is not complete. Send these commands next.
     Resend(CommandForm),
 }
 
@@ -119,8 +120,8 @@ impl Capabilities {
         let is_at_least =
             |major, minor| info.version.is_none_or(|version| version >= (major, minor));
         let (supports_set_ifeq, delete_form) = match info.server_kind {
-            // Redis supports `SET .. IFEQ` since version 8.4, but the client does not use it. Redis 8.6 can lose the key or crash if it
-            // resizes its table of keys during this command.
+            // The client avoids `SET .. IFEQ` on Redis, although versions 8.4 and later support it. Redis 8.6 can lose the key or crash if
+            // it resizes its hash table during this command.
             ServerKind::Redis => (false, is_at_least(8, 4).then_some(CommandForm::Delex)),
             ServerKind::Valkey => (
                 is_at_least(8, 1),
@@ -140,8 +141,8 @@ impl Capabilities {
         }
     }
 
-    /// Records that `CLIENT TRACKING ON OPTIN NOLOOP` was sent. The server then sends a notification when another client changes a key that
-    /// was read right after `CLIENT CACHING YES`.
+    /// Records that `CLIENT TRACKING ON OPTIN NOLOOP` was sent. From now on, the client can watch a key by sending `CLIENT CACHING YES` and
+    /// then reading the key. The server sends a notification when another client changes a watched key.
     pub fn start_tracking(&mut self) {
         self.tracking = Tracking::Requested;
     }
@@ -161,7 +162,7 @@ impl Capabilities {
         self.tracking != Tracking::Off
     }
 
-    /// Returns the form in which to send an operation to this server.
+    /// Chooses the commands for an operation, based on what the server supports.
     pub fn form(&self, op: &Op) -> CommandForm {
         let native_form = match op.kind {
             OpKind::Check { .. } if op.shared => Some(CommandForm::ReadRank),
@@ -190,8 +191,9 @@ impl Capabilities {
         CommandForm::Script(self.scripts.how_to_send(Script::of(op)))
     }
 
-    /// Handles an error reply and remembers what the server does not support. `maybe_executed` is `true` if an earlier command of the
-    /// operation has already released the lock.
+    /// Handles an error reply and remembers what the server does not support.
+    ///
+    /// A release can consist of several commands. Pass `true` for `maybe_executed` if one of them released the lock before the error.
     pub(crate) fn handle_error(
         &mut self,
         form: CommandForm,
@@ -210,8 +212,8 @@ impl Capabilities {
             }
             (CommandForm::SetGet, ServerError::NoPerm) => self.may_read = false,
             (CommandForm::Set, ServerError::NoPerm) => {
-                // The server refuses even `SET` without `GET`, so the user has no permission to write this key. The earlier refusal of
-                // `SET .. GET` therefore says nothing about reading. Assume again that the user may read.
+                // A plain `SET` is denied, so the user has no write permission for this key. That also explains why `SET .. GET` was denied
+                // earlier, so assume again that the user has read permission.
                 self.may_read = true;
                 return server_failure(false);
             }
@@ -227,8 +229,8 @@ impl Capabilities {
             {
                 return ReplyMeaning::Resend(self.script(op));
             }
-            // The server does not know the command, or the user has no permission for it, so release locks with a script from now on. Redis
-            // returns the same error if the key is not a string.
+            // The command is unknown or denied, so release locks with a script from now on. This branch also runs if the key is not a
+            // string, because Redis reports that with the same error code.
             (
                 CommandForm::Delex | CommandForm::Delifeq,
                 ServerError::Other | ServerError::NoPerm,
@@ -241,8 +243,8 @@ impl Capabilities {
             (CommandForm::ReadToken, ServerError::WrongType) => {
                 return ReplyMeaning::Resend(CommandForm::ReadType);
             }
-            // The key is no longer a string, so it no longer has the token. Read the key again, together with the record of a forced
-            // release.
+            // The key is no longer a string, so the holder's token is gone. Read the key again, and also check whether the lock was
+            // released by force.
             (CommandForm::ReadAndSubscribe, ServerError::WrongType) => {
                 return ReplyMeaning::Resend(CommandForm::ReadRemovalAndToken);
             }
@@ -278,7 +280,7 @@ impl Capabilities {
 }
 
 impl CommandForm {
-    /// Whether this form ends with `PTTL`, which shows when the lease of the current holder ends.
+    /// Returns whether the last command is `PTTL`, which reads the remaining time of the holder's lease.
     fn reads_ttl(self) -> bool {
         matches!(
             self,
@@ -286,7 +288,8 @@ impl CommandForm {
         )
     }
 
-    /// Returns the result to use if the server does not answer this form. The result is based on the earlier replies of the same operation.
+    /// Returns the result to use if a follow-up read gets no reply. Such a read only adds details: an earlier reply has already decided the
+    /// result. Returns `None` for all other commands.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadRemoval(KeyLoss::Gone) if kind == OpKind::Clear => {
@@ -318,7 +321,7 @@ fn released_reply(was_held: bool) -> ReplyMeaning {
 fn failed_reply(failure: Failure, maybe_executed: bool) -> ReplyMeaning {
     ReplyMeaning::Reply(Reply::Failed {
         failure,
-        // The lease table has already received the text of the error as a `ReplyPart`.
+        // The text is empty because it was passed to the lease table earlier, as a `ReplyPart`.
         text: Cow::default(),
         maybe_executed,
     })

@@ -24,8 +24,8 @@ pub const MAX_LABEL_LENGTH: usize = 128;
 /// The default reply timeout of every operation except renewals: 5 s.
 pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// By default, a waiter makes an attempt at least every 10 s. This interval matters only if a notification is lost, because each
-/// notification causes an attempt at once.
+/// The default for the longest time between two attempts of a waiter: 10 s. A waiter normally tries again as soon as it is notified, so
+/// this interval matters only if a notification is lost.
 pub const DEFAULT_MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The default waiter lease: a waiter of a fair lock keeps its place in the queue for 5 s after each attempt.
@@ -42,9 +42,14 @@ pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 /// | `give_up_after` | two thirds of the lease; without renewal, the lease minus two margins |
 /// | `reply_timeout` | a fifth of the time between `renew_every` and `give_up_after`, at most 5 s |
 ///
-/// With these defaults, a client keeps its locks if an outage is not longer than a third of the lease. For example, take a lease of 30 s.
-/// In the worst case, the outage begins when a renewal is due, at 6 s, and ends at 16 s. A connection attempt that began during the outage
-/// fails by 18.8 s. The lock counts as lost only at 20 s, so there is still time to connect again and to renew the lease.
+/// With these defaults, a client keeps its locks during an outage of up to a third of the lease.
+///
+/// For a lease of 30 s, the worst case looks like this:
+///
+/// - At 6 s, a renewal is due, and the outage begins.
+/// - At 16 s, the outage ends. An attempt to connect may have started just before.
+/// - By 18.8 s, that attempt has timed out. The client connects again and renews the lease.
+/// - Only at 20 s would the client report the lock as lost.
 ///
 /// ```
 /// use core::time::Duration;
@@ -72,7 +77,7 @@ pub struct LeaseConfig {
 }
 
 impl LeaseConfig {
-    /// Creates the settings for a lease of this length, which is renewed automatically.
+    /// Creates the default settings for a lease of the given length. By default, the lease is renewed automatically.
     pub const fn new(lease: Duration) -> LeaseConfig {
         LeaseConfig {
             lease,
@@ -105,8 +110,8 @@ impl LeaseConfig {
         self
     }
 
-    /// Sets how long the client tries to renew the lease before it reports the lock as lost. The time starts when the last confirmed
-    /// renewal was sent.
+    /// Sets how long the client tries to renew the lease before it reports the lock as lost. The client measures this time from the moment
+    /// it sent the last successful renewal.
     ///
     /// When the client gives up, the lease is still valid for a while, so no other client can acquire the lock yet. This remaining time is
     /// called the stop window. The work must stop within this window.
@@ -122,21 +127,21 @@ impl LeaseConfig {
         self
     }
 
-    /// Sets the longest time for which the lock is held, counted from the grant. The client does not renew the lease if the lock would then
-    /// be held for longer. Default: no limit.
+    /// Sets the maximum hold time, counted from the moment the lock is acquired. The client stops renewing when another renewal would
+    /// exceed this limit. Default: no limit.
     pub const fn max_hold(mut self, max_hold: Duration) -> LeaseConfig {
         self.max_hold = Some(max_hold);
         self
     }
 
-    /// Sets the minimum hold time, counted from the grant. If the holder releases the lock earlier, other clients can acquire it only when
-    /// this time has passed. Default: zero. Maximum: [`MAX_LEASE`].
+    /// Sets the minimum hold time, counted from the moment the lock is acquired. Other clients cannot acquire the lock during this time,
+    /// even if the holder releases it. Default: zero. Maximum: [`MAX_LEASE`].
     pub const fn min_hold(mut self, min_hold: Duration) -> LeaseConfig {
         self.min_hold = min_hold;
         self
     }
 
-    /// Turns renewal off. The lock is then held for the length of one lease at most.
+    /// Turns renewal off, so the lock expires when its first lease ends.
     pub const fn no_renew(mut self) -> LeaseConfig {
         self.renew = false;
         self
@@ -145,7 +150,7 @@ impl LeaseConfig {
     /// Checks that the settings work together, and returns them as a [`Timing`].
     ///
     /// # Errors
-    /// Returns a [`ConfigError`] with the wrong setting and the allowed range.
+    /// Returns a [`ConfigError`] that names the invalid setting and its allowed range.
     pub fn build(&self) -> Result<Timing, ConfigError> {
         let lease = self.lease;
         if lease < MIN_LEASE || lease > MAX_LEASE {
@@ -196,8 +201,8 @@ impl LeaseConfig {
             validity: micros(validity),
             renew_every: self.renew.then_some(renew_every).map_or(u64::MAX, micros),
             give_up_after: micros(give_up_after),
-            // In microseconds, a `u32` can store at most 71 minutes. This limit does not matter, because the client also has a general
-            // reply timeout, which is normally far shorter.
+            // A `u32` of microseconds limits the timeout to 71 minutes. That is enough, because the client's general reply timeout also
+            // applies and is normally far shorter.
             reply_timeout: u32::try_from(micros(reply_timeout).max(1)).unwrap_or(u32::MAX),
             min_hold_ms: micros(self.min_hold).div_ceil(1000) as u32,
             max_hold: self.max_hold.map_or(u64::MAX, micros),
@@ -225,7 +230,8 @@ impl Replicas {
 /// The validated timing settings of a lease, as [`LeaseConfig::build`] returns them. They do not change while the lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    // All times are in microseconds, and `u64::MAX` means "never". A number takes half the memory of a `Duration`.
+    // The times are stored as integers, because a `u64` is half the size of a `Duration`. The unit is microseconds, except for
+    // `min_hold_ms`. `u64::MAX` means "never".
     lease: u64,
     validity: u64,
     renew_every: u64,
@@ -246,8 +252,8 @@ impl Timing {
         self.lease.div_ceil(1000)
     }
 
-    /// Returns the validity: the lease minus the margin. The validity is counted from the time at which the last confirmed command was
-    /// sent.
+    /// Returns how long the client can rely on the lock: the lease minus the margin. This time starts when the client sends the command
+    /// that acquires or renews the lock.
     pub const fn validity(&self) -> Duration {
         Duration::from_micros(self.validity)
     }
@@ -267,12 +273,12 @@ impl Timing {
         Duration::from_micros(self.reply_timeout as u64)
     }
 
-    /// Returns the minimum hold time, counted from the grant. Zero means that the lock has no minimum hold time.
+    /// Returns the [minimum hold time](LeaseConfig::min_hold), or zero if there is none.
     pub const fn min_hold(&self) -> Duration {
         Duration::from_millis(self.min_hold_ms as u64)
     }
 
-    /// Returns the longest time for which the lock is held, counted from the grant. Returns `None` if there is no limit.
+    /// Returns the [maximum hold time](LeaseConfig::max_hold), or `None` if there is no limit.
     pub const fn max_hold(&self) -> Option<Duration> {
         none_if_never(self.max_hold)
     }
@@ -377,7 +383,7 @@ impl Wait {
 pub enum ConfigError {
     /// The lease is shorter than 20 ms or longer than 30 days.
     Lease(Duration),
-    /// The margin is shorter than 1 ms, or not shorter than the lease.
+    /// The margin is out of range. It must be at least 1 ms, and shorter than the lease.
     Margin {
         /// The requested margin.
         margin: Duration,
@@ -393,8 +399,8 @@ pub enum ConfigError {
         /// The lease minus the margin.
         validity: Duration,
     },
-    /// The reply timeout is zero or too long. If a renewal gets no reply, there must be enough time for two attempts to connect before the
-    /// lock counts as lost.
+    /// The reply timeout is zero or too long. After a renewal times out, the client needs time for two connection attempts before the lock
+    /// counts as lost.
     ReplyTimeout {
         /// The requested reply timeout.
         reply_timeout: Duration,
@@ -420,21 +426,21 @@ pub enum ConfigError {
         /// The length of the prefix in bytes.
         len: usize,
     },
-    /// The caller requested a fencing token above this number, but no valid token is that high.
+    /// The number that was passed to `fence_above` is too large: no fencing token can exceed it.
     FenceAbove(u64),
     /// The waiter lease of a fair lock is shorter than 100 ms or longer than 30 days.
     WaiterLease(Duration),
     /// `max_waiters` is zero, so the request could never wait. Use a single attempt instead.
     MaxWaiters,
-    /// The settings for replicas are out of range. Use 1 to 15 replicas. The time for their confirmation must be at least 1 ms, and less
-    /// than a quarter of the lease.
+    /// The settings for replicas are out of range. Use 1 to 15 replicas. The confirmation timeout must be at least 1 ms, and less than a
+    /// quarter of the lease.
     Replicas {
         /// The settings for the replicas.
         replicas: Replicas,
         /// The length of the lease.
         lease: Duration,
     },
-    /// The request needs the confirmation of replicas, but the store has no replicas.
+    /// The request asks replicas to confirm its writes, but the store has no replicas.
     NoReplicas,
     /// The limit of a shared lock is zero, so no client could hold it.
     ZeroLimit,

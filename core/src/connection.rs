@@ -1,11 +1,12 @@
-//! One connection to Redis or Valkey: the handshake, requests with their replies, and pushes. It does no I/O itself.
+//! The protocol state of one connection to Redis or Valkey. This module handles the handshake, requests, replies and push messages, but
+//! does no I/O.
 //!
 //! To receive, read from the transport into [`Connection::recv_space`], then pass the number of bytes to [`Connection::received`]. To send,
 //! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::transmitted`].
 //! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
-//! The connection records the `now` that you pass to `transmit` as the time at which the requests were sent. So read the clock before you
-//! call `transmit`. If the transport accepts no byte of a request, a later call of `transmit` records a new time for that request.
+//! The `now` that you pass to `transmit` becomes the send time of the requests, so read the clock before the call. If the transport accepts
+//! none of a request's bytes, that request gets its send time from a later call.
 //!
 //! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If you continued to use the connection,
 //! later replies could be assigned to the wrong requests. [`Connection::end`] reports for each unanswered request whether the server may
@@ -67,16 +68,16 @@ use requests::{AnsweredRequest, Requests};
 const MIN_RECV_SPACE: usize = 4096;
 /// An encoded empty string. It replaces every received string that exceeds the maximum length.
 const ENCODED_EMPTY_STRING: &[u8] = b"$0\r\n\r\n";
-/// The default maximum length of a string on a server.
+/// The longest string that a server stores with its default settings.
 const MAX_STRING_LENGTH: usize = 512 * 1024 * 1024;
-/// The start of the error that a server sends if it has too many clients. The error is temporary, so the client treats it as a closed
-/// connection and not as a refused handshake.
+/// The prefix of the error that a server sends if it has too many clients. The client reports this error as `ConnectionFault::Closed`,
+/// which is temporary. As a handshake error, it would count as permanent.
 const TOO_MANY_CLIENTS: &[u8] = b"ERR max number of clients";
 
 /// The settings for opening a connection.
 #[derive(Clone, Default)]
 pub struct ConnectionConfig {
-    /// The user name. Default: `default`, if there is a password.
+    /// The user name. If only a password is set, the client logs in as the user `default`.
     pub user: Option<Box<str>>,
     /// The password. It never appears in `Debug` output.
     pub password: Option<Box<str>>,
@@ -131,7 +132,7 @@ pub struct Response<'a, T> {
 pub struct UnansweredRequest<T> {
     /// The tag of the request.
     pub tag: T,
-    /// Whether the server may have executed the request. This is possible once the first byte was sent.
+    /// Whether the server may have executed the request. `true` if at least one byte of the request was sent.
     pub maybe_executed: bool,
 }
 
@@ -154,10 +155,10 @@ pub struct Connection<T> {
     info: ServerInfo,
     scanner: Scanner,
     received: Buffer,
-    /// How many bytes of an oversized string are still to be skipped. The connection overwrites the end of the string with
-    /// `ENCODED_EMPTY_STRING`.
+    /// The number of bytes left to skip in an oversized string. The last of these bytes are overwritten with `ENCODED_EMPTY_STRING`, so
+    /// that the parser sees an empty string.
     bytes_to_skip: usize,
-    /// The requests without a complete reply. Requests that the connection itself has made, for example in the handshake, have no tag.
+    /// The requests that still wait for a reply. Internal requests, such as those of the handshake, have no tag.
     requests: Requests<Option<T>>,
     fault_text: Vec<u8>,
 }
@@ -185,7 +186,7 @@ impl<T: Copy> Connection<T> {
         self.phase == ConnectionPhase::Ready
     }
 
-    /// Whether the connection is closed. [`open`](Connection::open) opens it.
+    /// Whether the connection is closed. Call [`open`](Connection::open) to open it.
     pub fn is_closed(&self) -> bool {
         self.phase == ConnectionPhase::Closed
     }
@@ -219,16 +220,18 @@ impl<T: Copy> Connection<T> {
         self.start_phase(ConnectionPhase::Hello);
     }
 
-    /// Queues a request. `encode` appends the bytes of the request, and returns how many replies the server will send. If it appends
-    /// nothing, it must return 0. Call this only if the connection [is ready](Connection::is_ready).
+    /// Queues a request. Call this only if the connection [is ready](Connection::is_ready).
+    ///
+    /// `encode` appends the request to the buffer, and returns how many replies the server will send. If `encode` appends nothing, it must
+    /// return 0.
     ///
     /// A reply is overdue if it has not arrived within `timeout` after the request was sent.
     pub fn submit(&mut self, tag: T, timeout: Duration, encode: impl FnOnce(&mut Buffer) -> u8) {
         self.requests.push(Some(tag), timeout, encode);
     }
 
-    /// Sends `CLIENT TRACKING ON OPTIN NOLOOP`. The server then sends a notification when another client changes a key that was read right
-    /// after `CLIENT CACHING YES`.
+    /// Sends `CLIENT TRACKING ON OPTIN NOLOOP`. After that, you can watch a key by sending `CLIENT CACHING YES` and then reading the key.
+    /// The server sends a notification when another client changes a watched key.
     ///
     /// The reply arrives as [`Incoming::TrackingReply`], before the replies to later requests. Call this only if the connection [is
     /// ready](Connection::is_ready) and uses protocol 3. If the server refuses the command with a temporary error, call `start_tracking`
@@ -268,12 +271,12 @@ impl<T: Copy> Connection<T> {
         self.received.reserve_space(MIN_RECV_SPACE)
     }
 
-    /// Adds the first `n` bytes of [`recv_space`](Connection::recv_space) to the received bytes.
+    /// Reports that the transport has filled the first `n` bytes of [`recv_space`](Connection::recv_space).
     pub fn received(&mut self, n: usize) {
         self.received.add_written(n);
     }
 
-    /// Reports that the transport accepted `n` of the bytes that the last [`transmit`](Connection::transmit) returned.
+    /// Reports that the transport has accepted the first `n` bytes from the last call of [`transmit`](Connection::transmit).
     pub fn transmitted(&mut self, n: usize) {
         self.requests.transmitted(n);
     }
@@ -291,7 +294,7 @@ impl<T: Copy> Connection<T> {
         self.requests.transmit(now)
     }
 
-    /// Returns the next message of the server that has arrived completely. Call this until it returns `None`.
+    /// Returns the next complete message from the server. Call this until it returns `None`.
     ///
     /// # Errors
     /// The server violated the protocol or refused the handshake. After this error, call [`end`](Connection::end) and abort the transport.
@@ -372,8 +375,8 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Skips the received bytes of a string that is too long. Once the whole string has arrived, replaces it with an empty string and
-    /// returns `true`. The content does not matter: no token is that long, so the string belongs to another program.
+    /// Discards the bytes of an oversized string as they arrive. Once the whole string has arrived, replaces it with an empty string and
+    /// returns `true`. The client does not need the content: the string is too long to be a token, so another program wrote it.
     fn skip_long_string(&mut self) -> bool {
         let skip_len = self
             .received
@@ -406,8 +409,7 @@ impl<T: Copy> Connection<T> {
             (ConnectionPhase::Hello, None) => {
                 server_info(&reply).map(|info| (info, ConnectionPhase::Select))
             }
-            // These errors mean that the server does not know `HELLO`, that the user has no permission for it, or that the server does not
-            // support protocol 3. The connection then uses RESP2.
+            // Fall back to RESP2 if `HELLO` is unknown or denied, or if the server does not support RESP3.
             (
                 ConnectionPhase::Hello,
                 Some(ServerError::NoPerm | ServerError::NoProto | ServerError::Other),
@@ -477,7 +479,7 @@ impl<T: Copy> Connection<T> {
         false
     }
 
-    /// Queues a request that the connection itself makes, for example in the handshake.
+    /// Queues an internal request, such as a command of the handshake.
     fn send_own_request(&mut self, args: &[Arg<'_>]) {
         self.requests.push(None, DEFAULT_REPLY_TIMEOUT, |out| {
             encode_to(args, out);
@@ -494,8 +496,8 @@ impl<T: Copy> Connection<T> {
     }
 }
 
-/// Finds the request to which a reply belongs. If the reply is an error, `error` is its text. Returns `None` if the reply belongs to no
-/// request, or if the server reports that it could not parse the bytes of the client.
+/// Finds the request to which a reply belongs. If the reply is an error, `error` is its text. Returns `None` if no request expects a reply,
+/// or if the server reports a protocol error.
 fn match_reply<T: Copy>(
     requests: &mut Requests<T>,
     error: Option<&[u8]>,
@@ -540,8 +542,8 @@ fn incoming_reply<T>(
     }))
 }
 
-/// Returns the length of the frame if it is a string that exceeds the limit. Returns 0 for any other frame, and for a string that is longer
-/// than a server can store.
+/// If `bytes` starts with a string that is longer than `limit`, returns the length of the whole frame. Otherwise returns 0. Also returns 0
+/// if the string exceeds `MAX_STRING_LENGTH`, so that the caller reports a protocol error.
 fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     let Some(after_type) = bytes.strip_prefix(b"$") else {
         return 0;
@@ -560,8 +562,8 @@ fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     }
 }
 
-/// Returns the text of an error reply, cut off before the password. The text can contain the password, because a server can repeat the
-/// arguments of a command in its error.
+/// Returns the text of an error reply. If the text contains the password, returns only the part before it. This is necessary because a
+/// server can quote the arguments of a command in its error.
 fn error_text_without_password(config: &ConnectionConfig, error: Option<&[u8]>) -> Vec<u8> {
     let text = error.unwrap_or_default();
     let password = config.password.as_deref().unwrap_or_default().as_bytes();
@@ -571,7 +573,7 @@ fn error_text_without_password(config: &ConnectionConfig, error: Option<&[u8]>) 
     text[..password_start.unwrap_or(text.len())].to_vec()
 }
 
-// The output omits the bytes, because they contain tokens and the password.
+// Shows only the lengths of the buffers, because the buffers contain tokens and the password.
 impl<T: Copy> fmt::Debug for Connection<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection")

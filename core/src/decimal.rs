@@ -9,7 +9,7 @@ const HUNDRED_MILLION: u64 = 100_000_000;
 
 /// Writes the decimal digits of `number` to the start of `out` and returns the number of digits.
 ///
-/// The function can also overwrite the bytes of `out` after the digits.
+/// The rest of `out` may be overwritten too.
 pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
     if number < 10 {
         out[0] = b'0' + number as u8;
@@ -33,7 +33,8 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
 #[inline(always)]
 pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
     let digits = eight_digits(number);
-    // Setting bit 56 keeps the last digit from counting as a leading zero. Otherwise, the number 0 would have no digits.
+    // Set a bit in the byte of the last digit, so that this digit is never removed as a leading zero. Otherwise, the number 0 would have no
+    // digits.
     let leading_zeros = (digits | 1 << 56).trailing_zeros() / 8;
     (
         (digits | ASCII_ZEROS) >> (8 * leading_zeros),
@@ -49,8 +50,7 @@ fn write_first_group(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
     len
 }
 
-/// Appends a number below 10^8 to the `len` digits in `out`. The number is padded to eight digits with leading zeros. Returns the new
-/// length.
+/// Writes a number below 10^8 to `out[len..]` as exactly eight digits, with leading zeros. Returns the new length.
 #[inline(always)]
 fn write_next_group(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usize {
     if let Some(target) = out.get_mut(len..len + 8) {
@@ -64,8 +64,9 @@ const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 
 /// Returns the eight digits of a number below 10^8, one in each byte. The first digit is in the lowest byte.
 ///
-/// The function splits the number in three steps: into parts of four digits, of two digits, and of one digit. Each step processes all parts
-/// at once. A multiplication and a shift replace the divisions by 100 and by 10. For parts of this size, the results are exact.
+/// The function splits the number into two parts of four digits, then into four parts of two digits, and then into single digits. The parts
+/// share one `u64`, so each step processes all of them at once. To divide by 100 or by 10, the code multiplies and shifts, which is exact
+/// for such small numbers.
 #[inline(always)]
 fn eight_digits(number: u32) -> u64 {
     let four_digit_parts = u64::from(number / 10_000) | u64::from(number % 10_000) << 32;

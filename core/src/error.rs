@@ -62,8 +62,8 @@ impl ServerError {
     /// assert_eq!(ServerError::of(old), ServerError::OutOfMemory);
     /// ```
     pub fn of(text: &[u8]) -> ServerError {
-        // If a command fails inside a script, Redis before version 7 describes the script first. The command's error code follows after `:
-        // -`.
+        // For a command that fails inside a script, Redis before version 7 replies `ERR Error running script ...: -CODE ...`. Skip the text
+        // before `CODE`.
         let is_from_script = text.starts_with(b"ERR Error running script");
         let separator = is_from_script.then(|| text.windows(3).rposition(|part| part == b": -"));
         let error = separator
@@ -92,7 +92,7 @@ impl ServerError {
         }
     }
 
-    /// Returns whether the error is temporary: the same command can succeed later, without a change of any setting.
+    /// Returns whether the error is temporary, which means that a retry can succeed with the same settings.
     pub fn is_temporary(self) -> bool {
         matches!(
             self,
@@ -125,17 +125,17 @@ pub enum ConnectionFault {
     BecameReplica,
     /// The server does not follow the Redis protocol.
     Protocol(ProtocolError),
-    /// The server sent a reply although no command was waiting for one, or a reply that does not fit the command.
+    /// The server sent a reply that the client did not ask for, or that does not match the command.
     UnexpectedReply,
     /// The server replied to the handshake with an error.
     Handshake(ServerError),
     /// The server's settings make it unsafe for locks.
     UnsuitableServer(UnsuitableServer),
-    /// A store without a connection, such as a file, returned an error.
+    /// A store that needs no connection, such as a file, returned an error.
     Store(StoreFault),
 }
 
-/// An error of a store that has no connection, such as a file.
+/// An error from a store that needs no connection, such as a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StoreFault {
@@ -159,15 +159,15 @@ pub enum StoreFault {
 pub enum UnsuitableServer {
     /// When its memory is full, the server deletes keys, including the keys of locks.
     Evicts,
-    /// The user has no permission to read the server's eviction policy. The client refuses such a server only if
-    /// [`refuse_eviction`](crate::redis::RedisConfig::refuse_eviction) is set.
+    /// The client cannot read the server's eviction policy, for example because the user lacks the permission. The client refuses such a
+    /// server only if [`refuse_eviction`](crate::redis::RedisConfig::refuse_eviction) is set.
     EvictionUnknown,
     /// The server is a node of a cluster, and refuses keys that belong to other nodes. Clusters are not supported yet.
     Cluster,
 }
 
 impl ConnectionFault {
-    /// Returns whether the fault is temporary: another try can succeed without a change of any setting.
+    /// Returns whether the fault is temporary, which means that a retry can succeed with the same settings.
     pub fn is_temporary(self) -> bool {
         match self {
             ConnectionFault::Protocol(_) | ConnectionFault::UnsuitableServer(_) => false,
@@ -179,7 +179,7 @@ impl ConnectionFault {
 }
 
 impl StoreFault {
-    /// Returns whether the fault is temporary: another try can succeed without a change of any setting.
+    /// Returns whether the fault is temporary, which means that a retry can succeed with the same settings.
     pub fn is_temporary(self) -> bool {
         matches!(self, StoreFault::Busy | StoreFault::Full | StoreFault::Io)
     }
@@ -193,7 +193,7 @@ pub enum Failure {
     Server(ServerError),
     /// There was no connection, or it was lost before the reply.
     Connection(ConnectionFault),
-    /// The server replied so slowly that too little of the lease was left when the grant arrived.
+    /// The server granted the lock, but its reply arrived so late that too little of the lease was left.
     SlowReplies,
     /// Too many attempts of this request got no reply.
     TooManyUnanswered,
@@ -207,27 +207,27 @@ pub enum Failure {
     OutcomeUnknown,
     /// No fence could be created, so the lock was not granted.
     Fence(FenceFault),
-    /// The server made the write, but too few replicas confirmed it in time. So the operation counts as failed.
+    /// The server executed the write, but too few replicas confirmed it in time.
     Unconfirmed(Confirmed),
-    /// The server made the write, but cannot report whether replicas have received it. So the operation counts as failed.
+    /// The server executed the write, but cannot report whether replicas have received it.
     Replicas(ReplicasFault),
     /// The queue of the lock is full.
     QueueFull,
 }
 
 impl Failure {
-    /// Returns whether the failure is temporary: the same request can succeed later, without a change of any setting.
+    /// Returns whether the failure is temporary, which means that a retry can succeed with the same settings.
     pub fn is_temporary(self) -> bool {
         match self {
             Failure::Server(error) => error.is_temporary(),
             Failure::Connection(fault) => fault.is_temporary(),
             Failure::SlowReplies | Failure::NoReply | Failure::Unconfirmed(_) => true,
-            // `QueueFull` is not temporary on purpose: the request must fail, and not wait for a free place in the queue.
+            // `QueueFull` deliberately counts as permanent, so that the request fails instead of waiting for room in the queue.
             _ => false,
         }
     }
 
-    /// Returns whether the server made the write, and only the confirmation by replicas is missing.
+    /// Returns whether the server executed the write, but replicas did not confirm it.
     pub(crate) fn is_unconfirmed_write(self) -> bool {
         matches!(self, Failure::Unconfirmed(_) | Failure::Replicas(_))
     }

@@ -11,8 +11,8 @@
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! The store can delete the counter at the time that [`kept_until_ms`] returns. A new fence is never lower than the current time in
-//! microseconds. When the counter is deleted, the current time is already higher than the last fence, so fences keep growing.
+//! The store can delete the counter at the time that [`kept_until_ms`] returns. Fences keep growing even without the counter, because a new
+//! fence is at least the current time in microseconds. By the time the counter is deleted, the clock has passed the last fence.
 //!
 //! ```
 //! use tenure_core::fence::{DAY, FenceFault, new_fence};
@@ -31,8 +31,8 @@
 
 /// One day in microseconds.
 ///
-/// A fence is also a time in microseconds. The store keeps the last fence of a lock until one day after that time. [`new_fence`] refuses a
-/// `counter` or a `floor` that is more than one day ahead of the clock.
+/// Fences are Unix timestamps in microseconds. The store keeps a lock's counter until the last fence is one day old. [`new_fence`] refuses
+/// a `counter` or a `floor` that is more than one day ahead of the clock.
 pub const DAY: u64 = 86_400_000_000;
 
 /// The highest fence. JSON and Lua use 64-bit floating-point numbers, which represent all integers up to this value exactly.
@@ -46,7 +46,7 @@ pub enum FenceFault {
     FenceAboveTooHigh,
     /// The last fence of this lock is more than a day ahead of the store's clock.
     CounterTooHigh,
-    /// The key of the counter contains something that is not a fence.
+    /// The counter's key does not contain a valid fence.
     InvalidCounter,
 }
 
@@ -69,10 +69,10 @@ pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, F
     Ok(now_us.max(counter.max(floor) + 1))
 }
 
-/// Returns the time at which the store can delete a counter with this fence: Unix time in milliseconds, by the store's clock.
+/// Returns when the store can delete a counter that contains `fence`. The result is Unix time in milliseconds, by the store's clock.
 ///
-/// A fence is also a time in microseconds, and the result is one day after that time. So the counter stays until the store's clock shows a
-/// later time than the fence, even if somebody sets the clock back.
+/// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. So even if the clock is set back, the
+/// counter is kept until the clock has passed the fence.
 pub const fn kept_until_ms(fence: u64) -> u64 {
     fence.div_ceil(1_000) + DAY / 1_000
 }

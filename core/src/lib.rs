@@ -1,11 +1,10 @@
 //! The logic of Tenure's distributed locks, without any I/O.
 //!
-//! A lock has a name. At most one process holds it at a time, unless the processes share it. Its state is on a server, such as Redis, or in
-//! a database. The server grants the lock for a limited time, called the lease. While the holder works, it renews the lease.
+//! Each lock has a name, and only one process can hold it at a time (unless it is a shared lock). The lock is stored on a server, such as
+//! Redis, or in a database. The server grants the lock for a limited time, called the lease. While the holder works, it renews the lease.
 //!
-//! This crate decides what to do next: which command to send, when to renew, when to try again, and when a lock is lost. It opens no
-//! socket, reads no clock, asks the system for no random numbers and starts no thread. The program that does these things is called the
-//! driver.
+//! This crate decides what to do next: which command to send, when to renew, when to try again, and when a lock is lost. It does not open
+//! sockets, read clocks, ask the system for random numbers or start threads. The code that does this work is called the driver.
 //!
 //! # Do you need this crate?
 //!
@@ -23,13 +22,12 @@
 //!
 //! The driver repeats these steps:
 //!
-//! 1. Pass in what has happened: a reply, a request of the program, a lost connection.
-//! 2. Call `handle_timeout`. This call does everything that is due.
+//! 1. Pass in the inputs: replies from the server, requests from the program, or the loss of the connection.
+//! 2. Call `handle_timeout` to handle all expired timers.
 //! 3. Take all outputs: commands for the server, and events for the program.
 //! 4. Sleep until `deadline()`, or until something happens.
 //!
-//! Every call that depends on time has an argument `now`. Read the clock again for each call. This crate does not panic, whatever you pass
-//! in.
+//! Every method that depends on time has an argument `now`. Read the clock again for each call. This crate does not panic on any input.
 //!
 //! ```
 //! use core::time::Duration;
@@ -83,7 +81,7 @@
 //!
 //! - `alloc` (on by default): everything that allocates memory. Without `alloc`, only `config`, `error`, `fence`, `lease`, `replicas`,
 //!   `resp`, `rng` and `time` remain.
-//! - `redis-protocol`: reads replies that the crate `redis-protocol` has decoded. Some client libraries use that crate.
+//! - `redis-protocol`: accepts replies from client libraries that decode them with the `redis-protocol` crate.
 #![no_std]
 // Without `alloc`, about half of the linked items do not exist, so their links are broken.
 #![cfg_attr(not(feature = "alloc"), allow(rustdoc::broken_intra_doc_links))]

@@ -1,4 +1,4 @@
-//! The store in memory, for locks that are used by only one process. This is also the shortest complete example of a store.
+//! An in-memory store, for locks within a single process. This is also the shortest complete example of a store.
 //!
 //! The documentation of [`store`](crate::store) has an example.
 
@@ -11,8 +11,7 @@ use crate::record::{Bytes, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
-/// The number of records at which the store first removes unneeded records. The store repeats the removal whenever the number of records
-/// has doubled.
+/// The minimum number of records for a sweep, which deletes unneeded records. The next sweep runs when the number of records has doubled.
 const MIN_RECORDS_FOR_SWEEP: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.
@@ -25,8 +24,8 @@ pub struct MemoryStore {
 }
 
 impl MemoryStore {
-    /// Sets the current Unix time in microseconds, from which fences are computed. Only the first call has an effect. So a later change of
-    /// the system clock can never lead to a smaller fence.
+    /// Sets the current Unix time in microseconds, from which fences are computed. Only the first call has an effect, so that fences keep
+    /// growing even if the system clock is later set back.
     pub fn set_unix_time(&mut self, now: Tick, unix_us: u64) {
         self.epoch_us
             .get_or_insert(unix_us.saturating_sub(now.as_micros()));
@@ -47,8 +46,8 @@ impl MemoryStore {
         reply
     }
 
-    /// Executes the next step of a query, and passes the result to `queries`. If a token was removed, returns its key. Pass that key to
-    /// [`handle_changed`](crate::leases::LeaseTable::handle_changed).
+    /// Executes the next step of a query, and passes the result to `queries`. If the step releases a lock, returns the key of the lock.
+    /// Pass that key to [`handle_changed`](crate::leases::LeaseTable::handle_changed).
     pub fn execute_query_step(
         &mut self,
         now: Tick,
@@ -215,8 +214,8 @@ mod tests {
         assert!(process.store.records.len() <= MIN_RECORDS_FOR_SWEEP);
     }
 
-    /// The lease of the holder has ended, and the waiter has not tried again yet. Even then, a request that makes only one attempt must not
-    /// get the lock before the waiter.
+    /// A `try_acquire` arrives after the holder's lease has ended, but before the waiter's next attempt. The waiter must still get the lock
+    /// first.
     #[test]
     fn s19_try_acquire_does_not_overtake_waiters() {
         let (mut process, mut now) = (Process::new(), Tick::ZERO);

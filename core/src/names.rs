@@ -1,8 +1,12 @@
-//! The names that are used on the server: the key of a lock, and the token that an attempt writes.
+//! The format of keys and tokens on the server.
 //!
-//! `docs/wire.md` specifies the format. A key consists of the prefix and the name of the lock. In the name, `%`, `{` and `}` are
-//! percent-escaped, so a key contains no braces. A helper key contains the key of the lock in braces, which puts both keys into the same
-//! hash slot of a cluster. A token has the form `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. A value of any other form belongs to another program.
+//! `docs/wire.md` has the full specification. The key of a lock is the prefix followed by the lock name. In the name, `%`, `{` and `}` are
+//! percent-escaped, so the key contains no braces.
+//!
+//! Helper keys store additional data, such as the lock's queue. A helper key contains the lock's key in braces, so that a cluster puts both
+//! keys into the same hash slot.
+//!
+//! A token has the form `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. A value of any other form belongs to another program.
 //!
 //! ```
 //! use tenure_core::names::{Names, Token};
@@ -36,7 +40,7 @@ pub use token::{ParsedToken, Token, TokenKind};
 /// The maximum length of a text from a server, in bytes. Longer texts are cut.
 const MAX_TEXT_LEN: usize = 200;
 
-/// Converts the names of locks to keys. It also contains the label for the tokens.
+/// Converts lock names to keys, and stores the label that the client puts into its tokens.
 #[derive(Clone, Debug)]
 pub struct Names {
     prefix: Box<str>,
@@ -132,11 +136,11 @@ impl Names {
         (1..=MAX_NAME_LENGTH).contains(&name.len()).then_some(name)
     }
 
-    /// Returns the key prefix of all locks whose names begin with `start`. Keys that belong to no lock can begin with the same bytes, so
-    /// check each key with [`name_of`](Names::name_of).
+    /// Returns the key prefix of all locks whose names begin with `start`. An empty `start` matches every name. Unrelated keys can have the
+    /// same prefix, so check each matching key with [`name_of`](Names::name_of).
     ///
     /// # Errors
-    /// [`ConfigError::Name`] if `start` has more than 1,024 bytes. An empty `start` matches every name.
+    /// [`ConfigError::Name`] if `start` has more than 1,024 bytes.
     pub fn key_start(&self, start: &[u8]) -> Result<Vec<u8>, ConfigError> {
         let mut key = self.prefix.as_bytes().to_vec();
         if !start.is_empty() {
@@ -145,7 +149,8 @@ impl Names {
         Ok(key)
     }
 
-    /// Whether a key is a helper key. `after_prefix` is the key without the prefix. This check is needed only if names are not escaped.
+    /// Whether a key is a helper key. `after_prefix` is the key without the prefix. Only [`plain_keys`](Names::plain_keys) needs this
+    /// check, because only plain lock keys can contain braces.
     fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
         HELPER_SUFFIXES.iter().any(|suffix| {
@@ -167,13 +172,13 @@ impl Names {
     }
 }
 
-/// The suffix of the helper key that stores the note of a forced release.
+/// The suffix of the helper key that records who released the lock by force.
 pub const FORCED_RELEASE_SUFFIX: &str = "forced";
 /// The suffix of the helper key that stores the last fence.
 pub const FENCE_SUFFIX: &str = "fence";
 /// The suffix of the helper key that stores the waiters, sorted by the time at which they joined the queue.
 pub const QUEUE_SUFFIX: &str = "queue";
-/// The suffix of the helper key that stores the waiters, sorted by the time at which their waiter leases end.
+/// The suffix of the helper key that stores the waiters, sorted by the expiry times of their queue entries.
 pub const WAITER_LEASES_SUFFIX: &str = "alive";
 const HELPER_SUFFIXES: [&str; 4] = [
     FORCED_RELEASE_SUFFIX,
@@ -199,18 +204,18 @@ pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
     pattern
 }
 
-/// If a forced release removes all holders of a shared lock, its note contains this value instead of a token.
+/// The wildcard that replaces the token in a force-release note when all holders of a shared lock were removed.
 pub const ALL_HOLDERS: &[u8] = b"*";
 
-/// Returns the label of the client that removed this token by force. Returns `None` if the note is about another token. The note has the
-/// form `LABEL.TOKEN`.
+/// Parses a force-release note of the form `LABEL.TOKEN`. Returns the label of the client that removed `token`, or `None` if the note
+/// contains a different token.
 pub fn label_of_forced_release<'a>(note: &'a [u8], token: &[u8]) -> Option<&'a str> {
     let label = note.strip_suffix(token)?.strip_suffix(b".")?;
     let label = core::str::from_utf8(label).ok()?;
     is_label(label).then_some(label)
 }
 
-/// Returns the first `max_len` bytes as printable ASCII. Blanks, `%` and all bytes that are not printable ASCII are percent-escaped.
+/// Returns the first `max_len` bytes as printable ASCII. Spaces, `%` and all bytes that are not printable ASCII are percent-escaped.
 ///
 /// Everything that comes from a server or from the caller is escaped in this way before it is printed.
 ///
@@ -223,11 +228,9 @@ pub fn escape(bytes: &[u8], max_len: usize) -> String {
     escape_with(bytes, max_len, is_printable)
 }
 
-/// Returns the first 200 bytes of an error reply in a form that can be shown to people. The text is escaped as by [`escape`], except that
-/// blanks and `%` are kept.
+/// Returns the first 200 bytes of an error reply as printable text. Works like [`escape`], but does not escape spaces or `%`.
 ///
-/// If a server does not know a command, its error reply repeats the arguments, which can include a token or a password. So the text is cut
-/// before the arguments.
+/// An "unknown command" error repeats the command's arguments. This function removes them, because they can include a token or a password.
 ///
 /// ```
 /// use tenure_core::names::escape_text;
@@ -244,7 +247,7 @@ pub fn escape_text(text: &[u8]) -> String {
     escape_with(text, end, |b| b == b' ' || b == b'%' || is_printable(b))
 }
 
-/// Converts an escaped text back to the name. `None` if the text is not a correctly escaped name.
+/// Decodes a percent-escaped lock name. Returns `None` if the name is not escaped correctly.
 fn unescape(escaped: &[u8]) -> Option<Vec<u8>> {
     let mut name = Vec::with_capacity(escaped.len());
     let mut rest = escaped;
@@ -278,7 +281,7 @@ fn escape_with(bytes: &[u8], max_len: usize, is_shown: impl Fn(u8) -> bool) -> S
     out
 }
 
-/// Cuts a label to the length that [`Names::new`] accepts. Use this for a label that contains a host name, which can be too long.
+/// Truncates a label to the length that [`Names::new`] accepts. This is useful for labels that contain a long host name.
 pub fn shorten_label(label: &str) -> String {
     let mut label = label.to_owned();
     while escape(label.as_bytes(), usize::MAX).len() > MAX_LABEL_LENGTH {

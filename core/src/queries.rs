@@ -1,12 +1,11 @@
 //! Queries that do not belong to a lease: inspect a lock, list the locks that are held, or release a lock by force.
 //!
-//! [`Queries`] is the table of the queries that have no result yet. The table does not depend on a protocol. It returns each [`QueryStep`]
-//! that a store has to execute, and has a method for each kind of reply. Each query ends with one [`QueryResult`], unless the caller
-//! [drops](Queries::cancel_query) the query. [`redis`](crate::redis) executes the steps on its connection, with the commands of
-//! [`commands`](crate::commands).
+//! [`Queries`] tracks the pending queries and works with any store. It returns each [`QueryStep`] that the store has to execute, and has a
+//! method for each kind of reply. Each query ends with one [`QueryResult`], unless the caller [cancels](Queries::cancel_query) the query.
+//! For Redis and Valkey, [`commands`](crate::commands) translates the steps into commands, and [`redis`](crate::redis) sends them.
 //!
-//! If the connection dies, a query that only reads is sent again. If the store has perhaps executed a removal, the removal is not sent
-//! again, and fails with [`Failure::OutcomeUnknown`].
+//! If the connection is lost, read-only queries are retried. A query that releases a lock is retried only if it has not been sent yet.
+//! Otherwise it fails with [`Failure::OutcomeUnknown`], because the store may have executed it.
 //!
 //! ```
 //! use core::time::Duration;
@@ -45,7 +44,7 @@ use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use progress::Progress;
 
-/// The maximum number of times that a list query starts again because the connection has died.
+/// The maximum number of times that a list query restarts after losing the connection.
 const MAX_RESTARTS: u8 = 3;
 
 /// A query.
@@ -58,7 +57,7 @@ pub enum Query<'a> {
     },
     /// Returns the names of the locks that are held, with their holders.
     List {
-        /// The bytes with which the names start. Empty for all names.
+        /// The prefix of the names to list. An empty prefix matches all names.
         start: &'a [u8],
         /// The maximum number of names to return.
         limit: usize,
@@ -79,7 +78,7 @@ pub enum Query<'a> {
     StoreInfo,
 }
 
-/// Identifies a query. An identifier is never used for another query.
+/// Identifies a query. Identifiers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueryId(u64);
 
@@ -98,16 +97,16 @@ pub enum QueryStep<'a> {
     /// Read the token, the last fence and the TTL of each of these keys. For each key, call [`handle_token`](Queries::handle_token),
     /// [`handle_last_fence`](Queries::handle_last_fence) and [`handle_ttl`](Queries::handle_ttl), in this order.
     Read {
-        /// The keys. There are at most 60.
+        /// The keys to read, at most 60.
         keys: &'a [Vec<u8>],
     },
     /// Read one page of the keys that begin with `start`. Then call [`handle_page`](Queries::handle_page).
     Scan {
         /// The cursor from which to continue. 0 for the first page.
         cursor: u64,
-        /// The bytes with which the keys start.
+        /// The prefix of the keys to find.
         start: &'a [u8],
-        /// A glob pattern for the same keys.
+        /// A glob pattern that matches all keys that begin with `start`.
         pattern: &'a [u8],
         /// The approximate number of keys to scan.
         count: u64,
@@ -116,12 +115,12 @@ pub enum QueryStep<'a> {
     Remove {
         /// The key.
         key: &'a [u8],
-        /// The label of the client that removes the token. The former holder learns from this label who removed its token.
+        /// The label of the client that removes the token. The store records it, so that the holder can find out who released the lock.
         remover_label: &'a str,
         /// If set, remove only this token. If the key has another token, reply as if the key were free.
         only_token: Option<&'a [u8]>,
     },
-    /// Add what the store reports about itself to [`store_facts`](Queries::store_facts). Then call
+    /// Read information about the store itself, and add it to [`store_facts`](Queries::store_facts). Then call
     /// [`handle_store_facts`](Queries::handle_store_facts).
     StoreInfo,
 }
@@ -133,7 +132,7 @@ pub enum Ttl {
     Gone,
     /// The key never expires.
     NeverExpires,
-    /// The key exists until the session of its holder ends. This time cannot be predicted.
+    /// The key has no fixed expiry time. It exists until the holder's session ends.
     UntilSessionEnds,
     /// The key expires after this time.
     Remaining(Duration),
@@ -142,13 +141,13 @@ pub enum Ttl {
 #[derive(Clone, Debug)]
 struct ActiveQuery {
     progress: Progress,
-    /// The known facts about the key that is being read.
+    /// The information received so far about the current key.
     key_info: Option<LockInfo>,
-    /// The time at which the query fails.
+    /// The time at which the query times out.
     deadline: Tick,
-    /// Whether [`Queries::poll_step`] has returned the current step, and no reply to the step has arrived yet.
+    /// Whether the current step is in flight: [`Queries::poll_step`] has returned it, but its reply has not arrived.
     is_sent: bool,
-    /// Whether the result is no longer needed.
+    /// Whether the caller has cancelled the query. If so, the result is discarded.
     is_dropped: bool,
 }
 
@@ -167,8 +166,8 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// Creates an empty table. A query fails if it has no result after `timeout`. Each page of a list query restarts the timeout, but only
-    /// until the query first loses its connection.
+    /// Creates an empty table. A query fails if it has no result after `timeout`. A list query gets a new timeout for each page. Once it
+    /// has lost a connection, its deadline is no longer extended.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -184,12 +183,12 @@ impl Queries {
 
     // ---- getters ----
 
-    /// Whether no query is waiting for a result.
+    /// Returns `true` if there are no pending queries.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Returns whether [`poll_step`](Queries::poll_step) may have a query. If the result is `false`, there is certainly none.
+    /// Whether any query is queued for [`poll_step`](Queries::poll_step). This also counts queries that ended while they were queued.
     pub(crate) fn has_ready_queries(&self) -> bool {
         !self.ready_queries.is_empty()
     }
@@ -236,10 +235,10 @@ impl Queries {
         Ok(id)
     }
 
-    /// Drops a query whose result is no longer needed. `unsent` is `true` if none of the bytes of its current step was sent.
+    /// Cancels a query. Set `unsent` to `true` if the query's current step is still completely unsent.
     ///
-    /// A removal that the store may still execute stays in the table until its reply arrives. The client needs the reply to notify the
-    /// lock's holder and waiters in this process.
+    /// If the query releases a lock and was already sent, it stays in the table until the reply arrives. The client uses this reply to
+    /// notify the local holder and waiters of the release.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
         let is_unanswered_removal = self.is_unanswered_removal(id, unsent);
         match self.pending.get_mut(&id) {
@@ -277,9 +276,9 @@ impl Queries {
         }
     }
 
-    /// Handles the tokens of all holders of the next key. Pass no tokens if the key is free. You can call this instead of
-    /// [`handle_token`](Queries::handle_token). For a shared lock, you can also call it after `handle_token`. The result lists the holders
-    /// in the order of their requests.
+    /// Like [`handle_token`](Queries::handle_token), but takes the tokens of all holders. Pass an empty iterator if the lock is free. For a
+    /// shared lock, you can also call this method after `handle_token`, to replace the token passed there. The query result lists the
+    /// holders in the order in which they requested the lock.
     pub fn handle_tokens<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
         let mut tokens: Vec<&[u8]> = tokens.collect();
         tokens.sort_by_key(|token| Token::parse(token).and_then(|token| token.requested_at_ms));
@@ -339,12 +338,12 @@ impl Queries {
         }
     }
 
-    /// Handles the reply to a removal. `removed` is `None` if there was nothing to remove.
+    /// Handles the reply to a [`QueryStep::Remove`]. `removed` is `None` if there was nothing to remove.
     pub fn handle_removed(&mut self, id: QueryId, removed: Option<LockInfo>) {
         self.finish(id, Ok(Answer::Removed(removed)));
     }
 
-    /// Returns the facts that the store has reported about itself so far. The caller adds further facts to the returned value.
+    /// Returns the facts collected so far for a [`Query::StoreInfo`], so that the caller can add more.
     pub fn store_facts(&mut self, id: QueryId) -> Option<&mut StoreFacts> {
         match &mut self.pending.get_mut(&id)?.progress {
             Progress::StoreInfo(store_facts) => Some(store_facts),
@@ -364,8 +363,7 @@ impl Queries {
         self.finish(id, Err(error_report(failure, text)));
     }
 
-    /// Handles a step that has no reply, because the connection has ended. `maybe_executed` is `false` only if no byte of the step was
-    /// sent.
+    /// Handles a step whose connection ended before the reply arrived. Set `maybe_executed` to `true` if any part of the step was sent.
     pub fn handle_no_reply(&mut self, id: QueryId, maybe_executed: bool, fault: ConnectionFault) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
@@ -386,7 +384,7 @@ impl Queries {
         self.connection_error = None;
     }
 
-    /// Handles a connection that failed or was lost. If the failure is not temporary, every query fails.
+    /// Handles a connection that failed or was lost. If the failure is permanent, all pending queries fail.
     pub fn handle_connection_failed(&mut self, failure: Failure, text: &[u8]) {
         let error = error_report(failure, text);
         if !failure.is_temporary() {
@@ -397,8 +395,8 @@ impl Queries {
         self.connection_error = Some(error);
     }
 
-    /// Ends the queries whose timeout has expired. `withdraw` removes the current step of a query from the transmit buffer. It returns
-    /// `true` if no byte of the step was sent.
+    /// Ends the queries that have timed out. The `withdraw` callback tries to remove a query's current step from the transmit buffer. It
+    /// must return `true` only if the step was still completely unsent.
     pub fn handle_timeout(&mut self, now: Tick, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((_, id)) = self
             .deadlines
@@ -418,7 +416,7 @@ impl Queries {
         }
     }
 
-    /// Ends all queries, because the client is closed. `withdraw` does the same as in [`handle_timeout`](Queries::handle_timeout).
+    /// Ends all queries when the client closes. See [`handle_timeout`](Queries::handle_timeout) for the `withdraw` callback.
     pub fn close(&mut self, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((id, _)) = self.pending.first_key_value() {
             let id = *id;
@@ -432,7 +430,7 @@ impl Queries {
 
     // ---- helpers ----
 
-    /// Whether the query is a removal that was sent but has no reply yet. The store may have executed such a removal.
+    /// Whether the query has sent a [`QueryStep::Remove`] and is waiting for the reply. If so, the lock may already be released.
     fn is_unanswered_removal(&self, id: QueryId, unsent: bool) -> bool {
         self.pending.get(&id).is_some_and(|pending| {
             pending.is_sent && !unsent && matches!(pending.progress, Progress::Remove { .. })
@@ -450,8 +448,8 @@ impl Queries {
         if let Some(list_result) = list.take_if_complete() {
             return self.finish(id, Ok(Answer::Listed(list_result)));
         }
-        // Each step extends the deadline, unless a lost connection has restarted the query. The exception keeps the query from running
-        // forever.
+        // Extend the deadline after each step. Stop extending it once the query has restarted, so that restarts cannot keep the query
+        // running forever.
         if list.restarts == 0 {
             self.deadlines.remove(&(pending.deadline, id));
             pending.deadline = pending.deadline.max(now + self.timeout);
@@ -460,7 +458,7 @@ impl Queries {
         self.schedule(id);
     }
 
-    /// Schedules the current step of a query, for the first time or again.
+    /// Queues the current step of a query to be sent or resent.
     pub(crate) fn schedule(&mut self, id: QueryId) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.is_sent = false;

@@ -1,7 +1,7 @@
-//! The data that a store keeps for one lock, and how each command changes this data. This is the reference for all stores.
+//! The data that a store keeps for one lock, and how each command changes this data. This is the reference implementation for all stores.
 //!
-//! The simplest store loads a [`Record`], executes a command on it and saves it again, all in one transaction. Other stores have their own
-//! scripts or statements. Tests with random commands compare these stores with this implementation.
+//! The simplest store loads a [`Record`], executes a command on it and saves it again, all in one transaction. Other stores implement the
+//! same logic in scripts or database statements. Randomized tests check that they behave like this module.
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
@@ -18,21 +18,21 @@ use crate::store::{
 };
 use crate::time::micros;
 
-/// The minimum (one minute) and maximum (30 days) lifetime of a forced release's note, in microseconds. Within these limits, the note is
-/// kept until the removed lease would have ended.
+/// A force-release note is kept for the remaining time of the removed lease, but at least one minute and at most 30 days. These are the two
+/// limits, in microseconds.
 const NOTE_LIFETIME_LIMITS_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
-/// The largest number of waiters that one command adds to the holders of a shared lock.
+/// The maximum number of waiters that one command admits to a shared lock.
 const MAX_ADMITTED_WAITERS: usize = 100;
 
 /// The bytes of a key or a token.
 pub type Bytes = Box<[u8]>;
 
-/// The data that a store keeps for one lock. All times are Unix time in microseconds, by the clock of the store.
+/// The data that a store keeps for one lock. All times are Unix time in microseconds, on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// The holder, or all holders of a shared lock. A holder whose lease has ended stays in this list until another client acquires the
-    /// lock. Until then, the holder can still renew its lease.
+    /// The holder, or all holders of a shared lock. An expired holder stays in this list until another client acquires the lock. While it
+    /// is in the list, it can still renew its lease.
     pub holders: Vec<HolderEntry>,
     /// The fence that the holders of a shared lock have in common.
     pub shared_fence: Option<u64>,
@@ -40,7 +40,7 @@ pub struct Record {
     pub queue: Vec<QueueEntry>,
     /// The last fence that was created.
     pub fence: Option<u64>,
-    /// The note of a forced release, and the time until which it is kept.
+    /// A note that records who released the lock by force, and the expiry time of the note.
     pub force_release_note: Option<(Bytes, u64)>,
 }
 
@@ -51,14 +51,14 @@ pub struct HolderEntry {
     pub token: Bytes,
     /// The time at which the lease ends. `u64::MAX` if another program wrote the token without an expiry time.
     pub until: u64,
-    /// How many clients can hold the lock at the same time, as requested by this holder.
+    /// The maximum number of simultaneous holders that this holder allows.
     pub sharing: Sharing,
 }
 
 /// A waiter in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueEntry {
-    /// The token that identifies the waiter. When it is this waiter's turn, the lock is reserved with this token.
+    /// The token that identifies the waiter. When the waiter's turn comes, the store adds this token to the holders to reserve the lock.
     pub token: Bytes,
     /// The time at which the waiter joined the queue. The waiter with the earliest time gets the lock first.
     pub joined_at: u64,
@@ -66,12 +66,12 @@ pub struct QueueEntry {
     pub until: u64,
     /// How long the lock stays reserved for the waiter when its turn comes.
     pub lease: Duration,
-    /// How many clients can hold the lock at the same time, as requested by this waiter.
+    /// The maximum number of simultaneous holders that this waiter allows.
     pub sharing: Sharing,
 }
 
 impl Record {
-    /// Executes a command. `now` is Unix time in microseconds, by the clock of the store.
+    /// Executes a command. `now` is Unix time in microseconds, on the store's clock.
     pub fn execute(&mut self, now: u64, command: &Command<'_>) -> Reply<'static> {
         let tokens = &command.tokens;
         match command.action {
@@ -112,8 +112,8 @@ impl Record {
         }
     }
 
-    /// Releases the lock by force and leaves a note. `remover_label` is the label of the client that releases the lock. If `only_token` is
-    /// set, removes only this token. Returns the first removed token, or `None` if nothing was removed.
+    /// Releases the lock by force, and records who did it. `remover_label` is the label of the client that releases the lock. If
+    /// `only_token` is set, removes only this token. Returns the first removed token, or `None` if nothing was removed.
     pub fn remove(
         &mut self,
         now: u64,
@@ -155,8 +155,10 @@ impl Record {
         self.holders.iter().filter(move |holder| holder.until > now)
     }
 
-    /// Whether the record can be deleted. A new fence is never lower than the current time in microseconds. So the last fence is needed
-    /// only until the current time exceeds it.
+    /// Whether the record can be deleted.
+    ///
+    /// A new fence is always at least the current time in microseconds. Once the clock has passed the last fence, the next fence will be
+    /// larger even without this record.
     pub fn can_be_deleted(&self, now: u64) -> bool {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
@@ -173,8 +175,8 @@ impl Record {
         Reply::Granted { fence }
     }
 
-    /// Grants the lock in two cases: the lock is reserved for the request, or the lock has room and no earlier waiter. Otherwise the
-    /// request joins the queue, unless it makes only one attempt or the queue is full.
+    /// Grants the lock if it is reserved for this request. Also grants it if there is room for another holder and no waiter is ahead in the
+    /// queue. Otherwise the request joins the queue, unless the queue is full or the request is a single attempt.
     fn acquire_in_order(
         &mut self,
         now: u64,
@@ -252,7 +254,8 @@ impl Record {
         attempt: u32,
         reserved_index: Option<usize>,
     ) -> Reply<'static> {
-        // All holders have the same fence. Otherwise the protected resource would accept only the writes of the newest holder.
+        // All holders share one fence. If each had its own, the protected resource would reject all holders except the one with the highest
+        // fence.
         let shared_fence = self
             .shared_fence
             .filter(|shared_fence| Some(*shared_fence) > command.fence);
@@ -294,7 +297,7 @@ impl Record {
                 let is_placeholder = |holder: &HolderEntry| {
                     holder.until > now && *holder.token == *placeholder.as_bytes()
                 };
-                // If there is already a placeholder, an earlier release was executed, but its reply was lost.
+                // A placeholder already exists if the client is retrying a release whose reply was lost.
                 let had_placeholder = self.holders.iter().any(is_placeholder);
                 self.holders.retain(|holder| !has_own_token(holder));
                 if was_held {
@@ -349,12 +352,12 @@ impl Record {
         self.holders = vec![HolderEntry {
             token: waiter.token,
             until: now + micros(waiter.lease),
-            // The reservation is exclusive. Other clients can share the lock only after the waiter has acquired it.
+            // Reserve the lock exclusively, even if the waiter wants a shared lock. Others can join after the waiter has acquired it.
             sharing: Sharing::Exclusive,
         }];
     }
 
-    /// Adds the next waiters to the holders of a shared lock, until it has as many holders as allowed.
+    /// Moves waiters from the front of the queue to the holders of a shared lock, as long as there is room.
     fn admit_waiters(&mut self, now: u64) {
         for _ in 0..MAX_ADMITTED_WAITERS {
             let next_waiter = self
@@ -372,14 +375,14 @@ impl Record {
         }
     }
 
-    /// Adds a holder to a shared lock. If this holder already has an entry, because the command was repeated, the new entry replaces the
-    /// old one.
+    /// Adds a holder to a shared lock. Replaces any entry with the same token, so that a retried command does not add the holder twice.
     fn add_holder(&mut self, holder: HolderEntry) {
         self.holders.retain(|other| other.token != holder.token);
         self.holders.push(holder);
     }
 
-    /// Whether one more client can hold the lock. Each holder and the new client have set a limit, and the lowest of these limits applies.
+    /// Whether one more client can hold the lock. The current holders and the new client each specify a maximum number of holders. The
+    /// lowest maximum applies.
     fn has_room(&self, sharing: Sharing) -> bool {
         let limits = self
             .holders
@@ -402,7 +405,7 @@ impl Record {
     /// Returns the state of the lock for a request whose token was not found.
     fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
-            // The request's token is not among the holders of the shared lock, so report the token as gone.
+            // The holders of a shared lock do not replace each other, so report a missing token as gone, not as replaced.
             true => KeyState {
                 force_release_note: self.note(now),
                 ..KeyState::new(KeyHolder::Nobody)
@@ -424,8 +427,7 @@ impl Record {
             }
             Some(entry) => KeyHolder::Token(Cow::Owned(entry.token.to_vec())),
         };
-        // The remaining time is reported only for an exclusive lock. For a shared lock, one holder's lease does not show when a place
-        // becomes free.
+        // Report the remaining time only for an exclusive lock. A shared lock has several leases, and this one may not be the first to end.
         let exclusive_holder = entry.filter(|entry| !entry.sharing.is_shared());
         let expiring_holder = exclusive_holder.filter(|entry| entry.until < u64::MAX);
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));

@@ -5,15 +5,15 @@
 //!
 //! 1. Read from the transport into [`recv_space`](RedisClient::recv_space) and call [`received`](RedisClient::received). Repeat this until
 //!    the transport has no more bytes.
-//! 2. Call [`handle_timeout`](RedisClient::handle_timeout). Always read first. Otherwise the client could treat a reply as overdue although
-//!    it has arrived in time.
+//! 2. Call [`handle_timeout`](RedisClient::handle_timeout). Always do step 1 first. Otherwise a command could time out while its reply is
+//!    waiting to be read.
 //! 3. Call [`poll_output`](RedisClient::poll_output) and do what the returned [`Output`] says. Repeat this until the output is
 //!    [`Output::Idle`]. If the transport accepts no more bytes, go to the next step.
 //! 4. Sleep until [`deadline`](RedisClient::deadline), until the transport is readable, or until another thread makes a request. If some
 //!    bytes could not be sent, also wake up when the transport is writable.
 //!
-//! Read the clock again for every call. If several threads share the client, each of them can make requests. After a request, the same
-//! thread has to do step 3.
+//! Read the clock again for every call. If several threads share the client, each of them can make requests. A thread that makes a request
+//! must then run step 3 itself.
 //!
 //! ```
 //! use core::time::Duration;
@@ -81,7 +81,7 @@ use events::{handle_push, report_no_notifications};
 use queries::RequestTag;
 use server_checks::ServerChecks;
 
-/// The number of unsent bytes at which the client stops encoding operations. An operation that is not encoded yet is easy to cancel.
+/// The client stops encoding operations when the transmit buffer has this many bytes. Operations are easier to cancel before encoding.
 const MAX_UNSENT_BYTES: usize = 16 * 1024;
 /// The upper bound of the delay before the first attempt to reconnect. The bound doubles with each failure, up to
 /// [`RedisConfig::max_reconnect_delay`].
@@ -97,14 +97,14 @@ pub enum Output<'a> {
     Query(QueryResult),
     /// Report this event to the observers of the connection.
     Connection(ConnectionEvent),
-    /// Abort the connection, or the attempt to connect. Do not close the connection gracefully, because bytes that were already passed to
-    /// the transport must not reach the server later.
+    /// Abort the connection, or the attempt to connect. Do not close it gracefully: the transport must discard its buffered bytes, so that
+    /// they cannot reach the server later.
     Disconnect,
     /// Connect, then call [`RedisClient::handle_connected`] or [`RedisClient::handle_connect_failed`].
     Connect,
     /// Send as many of these bytes as the transport accepts, then call [`RedisClient::transmitted`].
     Transmit(&'a [u8]),
-    /// There is nothing to do before the next input or [`RedisClient::deadline`].
+    /// There is nothing to do until new input arrives or [`RedisClient::deadline`] is reached.
     Idle,
 }
 
@@ -128,8 +128,8 @@ enum Resubscribe {
 
 /// A client for Redis and Valkey. It does no I/O itself. The [module](self) describes how to drive it.
 ///
-/// A clone of the client holds the same locks with the same tokens. Copying a virtual machine has the same effect. [Token
-/// rotation](crate::leases::Options::rotate) detects that two copies use the same server.
+/// A clone of the client holds the same locks with the same tokens, just like a process in a cloned virtual machine. If both copies use the
+/// same server, [token rotation](crate::leases::Options::rotate) detects the conflict.
 #[derive(Clone, Debug)]
 pub struct RedisClient {
     config: RedisConfig,
@@ -143,20 +143,19 @@ pub struct RedisClient {
     must_disconnect: bool,
     /// The number of failed connections since the last successful write to a lock.
     failed_connections: u32,
-    /// Why the connection has to end, and the text to report. The client first processes all received bytes, and then ends the connection.
+    /// A fault that will end the connection after all received bytes are processed, and its error message.
     pending_fault: Option<(ConnectionFault, Vec<u8>)>,
     resubscribe: Resubscribe,
     partial_reply: PartialReply,
-    /// The longest time by which waiting for replicas can delay a pending reply.
+    /// The longest time that the server may wait for replicas during one of the unanswered commands.
     longest_replica_wait: Duration,
-    /// The last reported reason why the server sends no notifications. `None` if no reason was reported, or if a notification has arrived
-    /// since then.
+    /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to `None` when a notification arrives.
     reported_polling_reason: Option<NoNotifications>,
     rng: Rng,
 }
 
 impl RedisClient {
-    /// Creates a client that is not connected yet. `seed` determines the random part of all delays.
+    /// Creates a client that is not connected yet. `seed` initializes the random jitter of all delays.
     pub fn new(config: RedisConfig, seed: u64) -> RedisClient {
         RedisClient {
             connection: Connection::new(config.connection.clone()),
@@ -218,8 +217,8 @@ impl RedisClient {
         self.state == ConnectionState::Up && self.leases.needs_random()
     }
 
-    /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). [`poll_output`](RedisClient::poll_output) can have outputs
-    /// before this time.
+    /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). The deadline does not cover pending output, so call
+    /// [`poll_output`](RedisClient::poll_output) before you sleep.
     #[inline]
     pub fn deadline(&self) -> Deadline {
         let connection_deadline = match self.state {
@@ -236,8 +235,7 @@ impl RedisClient {
 
     // ---- requests ----
 
-    /// Requests a lock. The result is reported as an event. After [`close`](RedisClient::close), every request fails, and an event reports
-    /// the failure.
+    /// Requests a lock. The result is reported as an event. After [`close`](RedisClient::close), the result is always a failure.
     ///
     /// # Errors
     /// The errors of [`LeaseTable::acquire`]. In this case, no command is sent.
@@ -264,13 +262,13 @@ impl RedisClient {
         self.leases.abandon(now, id);
     }
 
-    /// Ends the request or releases the lock, because its future or its guard was dropped. No more events of this lease are reported.
+    /// Ends a request whose future was dropped, or releases a lock whose guard was dropped. The lease produces no more events.
     pub fn drop_guard(&mut self, now: Tick, id: LeaseId) {
         self.leases.drop_guard(now, id);
     }
 
-    /// Ends a request or releases its lock, like [`drop_guard`](RedisClient::drop_guard). Call this instead if the caller has never
-    /// received the lock. See [`LeaseTable::cancel`].
+    /// Like [`drop_guard`](RedisClient::drop_guard), but for a request whose lock was never handed to the application. See
+    /// [`LeaseTable::cancel`].
     pub fn cancel(&mut self, now: Tick, id: LeaseId) {
         self.leases.cancel(now, id);
     }
@@ -292,7 +290,7 @@ impl RedisClient {
         }
     }
 
-    /// Tells the client that the transport could not connect. `reason_text` is a text for people and may be empty.
+    /// Tells the client that the transport could not connect. `reason_text` is a human-readable message and can be empty.
     pub fn handle_connect_failed(&mut self, now: Tick, reason_text: &str) {
         if matches!(self.state, ConnectionState::Opening(_)) {
             self.handle_fault(now, ConnectionFault::ConnectFailed, reason_text.as_bytes());
@@ -306,12 +304,12 @@ impl RedisClient {
         }
     }
 
-    /// Returns the buffer into which the driver reads from the transport.
+    /// Returns the buffer for incoming bytes. The driver fills it from the transport.
     pub fn recv_space(&mut self) -> &mut [u8] {
         self.connection.recv_space()
     }
 
-    /// Processes the first `n` bytes of [`recv_space`](RedisClient::recv_space). Read the clock for `now` after reading from the transport.
+    /// Processes the first `n` bytes of [`recv_space`](RedisClient::recv_space). Get `now` from the clock after you have read these bytes.
     pub fn received(&mut self, now: Tick, n: usize) {
         self.connection.received(n);
         let fault = self.process_received(now);
@@ -333,7 +331,7 @@ impl RedisClient {
         self.connection.transmitted(n);
     }
 
-    /// Provides the random bytes for the next token of a lock with token rotation. See [`LeaseTable::provide_random`].
+    /// Provides the random bytes for the next token rotation. See [`LeaseTable::provide_random`].
     pub fn provide_random(&mut self, fresh: Option<[u8; 16]>) {
         self.leases.provide_random(fresh);
     }
@@ -357,7 +355,7 @@ impl RedisClient {
     // ---- output ----
 
     /// Returns what to do next. The [module](self) describes the order of the calls.
-    #[inline(always)] // The caller's `match` then merges with the checks here, and no `Output` is copied.
+    #[inline(always)] // Lets the compiler merge these branches with the caller's `match`, which avoids copying the `Output`.
     pub fn poll_output(&mut self, now: Tick) -> Output<'_> {
         while let Some(op) = self.leases.poll_cancelled() {
             self.withdraw(now, &op);
@@ -380,7 +378,7 @@ impl RedisClient {
                 return Output::Connect;
             }
             ConnectionState::Up => {
-                // Encode operations as late as possible, because an operation that is not encoded yet is easy to cancel.
+                // Encode operations as late as possible, because they are easier to cancel before encoding.
                 while self.wants_to_send() && self.connection.unsent_len() < MAX_UNSENT_BYTES {
                     self.encode_next_request(now);
                 }
@@ -577,8 +575,8 @@ impl RedisClient {
         self.queries.handle_connection_up();
     }
 
-    /// Ends the connection, or the attempt to connect, because of a fault. `reason_text` is the text to report if the server has sent no
-    /// error text.
+    /// Ends the connection, or the attempt to connect, because of a fault. Reports the server's error message if there is one, and
+    /// `reason_text` otherwise.
     fn handle_fault(&mut self, now: Tick, fault: ConnectionFault, reason_text: &[u8]) {
         let was_up = self.state == ConnectionState::Up;
         let failure = Failure::Connection(fault);
@@ -625,8 +623,8 @@ impl RedisClient {
         self.state = ConnectionState::Down(now + self.reconnect_delay());
     }
 
-    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. While locks are held, the
-    /// delay is at most a quarter of their shortest reply timeout.
+    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. The delay never exceeds a
+    /// quarter of any held lock's reply timeout.
     fn reconnect_delay(&mut self) -> Duration {
         let max_delay = MAX_FIRST_RECONNECT_DELAY * (1 << self.failed_connections.min(7));
         let max_delay = max_delay

@@ -1,10 +1,12 @@
-//! Writes that count only after replicas have confirmed them.
+//! Support for waiting until replicas have confirmed a write.
 //!
 //! If a lease requires replicas, the client sends `WAIT n ms` on the same connection after every write. The server then waits until `n`
 //! replicas have received the write, but at most `ms` milliseconds. If the write must also be on disk, the client sends `WAITAOF 1 n ms`
-//! instead. The write does not count if fewer than `n` replicas confirm it, or if the server returns an error or no reply. But the server
-//! does not undo such a write. So if an attempt to acquire the lock is not confirmed, the client removes its token from the server. If a
-//! renewal is not confirmed, the client renews the lease again.
+//! instead.
+//!
+//! The client treats the write as failed if fewer than `n` replicas confirm it, or if the server returns an error or does not reply.
+//! However, the server does not roll the write back. So after an unconfirmed attempt to acquire a lock, the client has to remove its token
+//! from the server. An unconfirmed renewal is retried.
 //!
 //! ```
 //! use core::time::Duration;
@@ -22,7 +24,7 @@ use core::time::Duration;
 /// The highest number of replicas that a lease can require.
 pub(crate) const MAX_REPLICAS: u8 = 15;
 
-/// How many replicas have to confirm every write of a lease, and within which time.
+/// How many replicas must confirm each write, and how long to wait for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replicas {
     /// The number of replicas, from 1 to 15.
@@ -50,7 +52,7 @@ pub enum ReplicasFault {
 }
 
 impl Confirmed {
-    /// Creates the pair of numbers. A number above 15 is stored as 15.
+    /// Packs both counts into one byte. A count above 15 is stored as 15.
     pub const fn new(confirmed: u8, required: u8) -> Confirmed {
         let confirmed = if confirmed > MAX_REPLICAS {
             MAX_REPLICAS

@@ -13,9 +13,9 @@ use core::time::Duration;
 
 use crate::time::micros;
 
-/// A SplitMix64 generator: eight bytes of state, and the same sequence for the same seed.
+/// A SplitMix64 generator with eight bytes of state. The same seed always produces the same sequence.
 ///
-/// Its numbers are random enough for the delays between retries. They are not used for tokens, whose random bytes come from the caller.
+/// Its numbers are random enough for the delays between retries. Tokens do not use this generator: the caller supplies their random bytes.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -37,7 +37,7 @@ impl Rng {
     /// Returns a random duration from zero to `max`, both included, in whole microseconds.
     pub fn duration_up_to(&mut self, max: Duration) -> Duration {
         let range = u128::from(micros(max)) + 1;
-        // Multiplying and shifting is faster than dividing. Some results are slightly more likely than others, which does not matter for a
+        // Scale the number to the range with a multiplication and a shift, which is faster than `%`. The small bias does not matter for a
         // delay.
         let micros = (u128::from(self.next_u64()) * range) >> 64;
         Duration::from_micros(micros as u64)

@@ -1,7 +1,8 @@
 //! The interface between the lease table and the stores. A store executes a [`Command`] and returns a [`Reply`].
 //!
-//! The lease table ([`LeaseTable`](crate::leases::LeaseTable)) decides what to do next and what a reply means. A store executes each
-//! command atomically, by its own clock, and knows nothing about leases. [`Record`](crate::record::Record) is the reference implementation.
+//! The lease table ([`LeaseTable`](crate::leases::LeaseTable)) decides what to do next and what a reply means. A store knows nothing about
+//! leases. It executes each command atomically, and uses its own clock to expire keys. [`Record`](crate::record::Record) is the reference
+//! implementation.
 //!
 //! | action | the store writes | condition | reply |
 //! |---|---|---|---|
@@ -52,11 +53,12 @@ pub struct Command<'a> {
     pub tokens: Tokens<'a>,
     /// The TTL for the token that the store writes.
     pub ttl: Duration,
-    /// If set, the grant atomically creates a [fence](crate::fence) above this number. All holders of a shared lock have the same fence.
+    /// If set, the store creates a [fencing token](crate::fence) greater than this number, in the same atomic step as the grant. All
+    /// holders of a shared lock have the same fencing token.
     pub fence: Option<u64>,
     /// How many clients can hold the lock at the same time.
     pub sharing: Sharing,
-    /// The request's earlier unanswered attempts, whose tokens the store removes. Empty for an exclusive lock.
+    /// The earlier attempts of this request that got no reply. The store removes their tokens. Empty for an exclusive lock.
     pub unanswered_attempts: &'a [u32],
     /// What to do with the key.
     pub action: Action<'a>,
@@ -69,29 +71,29 @@ pub enum Action<'a> {
     Acquire {
         /// The attempt.
         attempt: u32,
-        /// Set for a fair lock, which is granted in the order of the requests.
+        /// The queue options of a fair (first come, first served) lock. `None` for other locks.
         queue: Option<QueueOptions>,
     },
-    /// If the key has the token of attempt `old_attempt`, writes the token of attempt `new_attempt` with a new TTL. `old_attempt` and
-    /// `new_attempt` are the same for a renewal that keeps the token.
+    /// Compares and swaps the token: if the key contains the old token, writes the new token and restarts the TTL. In a plain renewal, both
+    /// tokens are the same.
     Swap {
-        /// The attempt whose token the key must have.
+        /// The attempt number of the old token.
         old_attempt: u32,
-        /// The attempt whose token is written.
+        /// The attempt number of the new token.
         new_attempt: u32,
     },
-    /// Reads the key. The lease table expects the key to have the token of this attempt.
+    /// Reads the key. If the lock is still held, the key contains the token of `attempt`.
     Read {
         /// The attempt.
         attempt: u32,
     },
     /// Releases the lock if the key has the token of one of these attempts.
     Release {
-        /// The attempts whose tokens the store removes. The attempts of the held lock come first, followed by the other unanswered
-        /// attempts.
+        /// The attempt numbers of the tokens to remove. The tokens of the held lock come first, followed by any that unanswered attempts
+        /// may have left behind.
         attempts: &'a [u32],
-        /// How many entries at the start of `attempts` belong to the held lock. If the key has the token of such an attempt, the lock was
-        /// still held.
+        /// How many entries at the start of `attempts` belong to the held lock. If the key contains the token of such an entry, the store
+        /// sets `was_held` in [`Reply::Released`].
         holding_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -103,15 +105,16 @@ pub enum Action<'a> {
 pub enum AfterRelease<'a> {
     /// Deletes the key.
     Delete,
-    /// If the lock is still held, replaces its token with [`Tokens::placeholder`], which expires after this duration. If the key has the
-    /// token of an unanswered attempt instead, deletes the key.
+    /// Keeps the key taken for this duration, by replacing the holder's token with [`Tokens::placeholder`]. If the key contains only a
+    /// leftover token from an unanswered attempt, the store deletes the key instead.
     KeepTaken(Duration),
-    /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. The request that releases the lock leaves the
+    /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. Also removes the releasing request from the
     /// queue.
     HandOver {
         /// The [`Waiter::lease`] of the request that releases the lock.
         waiter_lease: Duration,
-        /// The next waiter in the releasing process. This waiter joins the store's queue, or keeps its place if it is already queued.
+        /// The next request of the same process that waits for this lock. It joins the store's queue, or keeps its place if it is already
+        /// queued.
         next_request: Option<(Tokens<'a>, Waiter)>,
     },
 }
@@ -128,12 +131,12 @@ pub struct QueueOptions {
 /// A waiter in the queue of a fair lock. [`Tokens::waiter_token`] identifies it.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
-    /// How long the waiter keeps its place in the queue without another attempt. A key that was handed over to the waiter stays reserved
-    /// for the same time.
+    /// How long the waiter keeps its place in the queue after its last attempt. This is also how long the key stays reserved for the waiter
+    /// after a hand-over.
     pub lease: Duration,
     /// How long the request has waited so far.
     pub waited: Duration,
-    /// How many clients can hold the lock at the same time, as requested by this waiter.
+    /// The sharing mode that this waiter has requested.
     pub sharing: Sharing,
 }
 
@@ -143,7 +146,7 @@ pub struct Tokens<'a> {
     pub(crate) names: &'a Names,
     pub(crate) requested_at_ms: u64,
     pub(crate) secret: &'a [u8; 16],
-    /// The attempts that token rotation has created, each with its own secret.
+    /// The attempt number and the new secret of each token rotation.
     pub(crate) rotated_secrets: &'a [(u32, [u8; 16])],
     /// The number of the newest attempt.
     pub(crate) newest_attempt: u32,
@@ -162,11 +165,11 @@ pub enum Reply<'a> {
     Refused(KeyState<'a>),
     /// The key is taken, and the request could not join the queue, because the queue is full.
     QueueFull(KeyState<'a>),
-    /// The lock is released: the key no longer has any of the command's tokens.
+    /// The release is complete: the key now contains none of the tokens listed in the command.
     Released {
         /// Whether the lock was still held when the store executed the release. See `holding_count` in [`Action::Release`].
         was_held: bool,
-        /// The note of a force release: see [`KeyState::force_release_note`].
+        /// Identifies the client that released the lock by force: see [`KeyState::force_release_note`].
         force_release_note: Option<Cow<'a, [u8]>>,
     },
     /// The store returned an error.
@@ -196,7 +199,8 @@ pub struct KeyState<'a> {
     pub remaining: Option<Duration>,
     /// Whether the store sends a notification for the next change of the key.
     pub will_notify: bool,
-    /// The note of a forced release, if there is one. Its form is `LABEL.TOKEN`: the label of the releasing client, and the removed token.
+    /// The note that a forced release has left in the store, if any. The format is `LABEL.TOKEN`, where `LABEL` identifies the client that
+    /// forced the release, and `TOKEN` is the removed token.
     pub force_release_note: Option<Cow<'a, [u8]>>,
 }
 
@@ -207,8 +211,8 @@ pub enum KeyHolder<'a> {
     Nobody,
     /// The key has this token.
     Token(Cow<'a, [u8]>),
-    /// The key has a token that the lease table already knows. With `Some(attempt)`, the request itself wrote the token in that attempt.
-    /// With `None`, the token belongs to someone else, and the store has reported it as [`ReplyPart::KeyHolder`].
+    /// The key has a token that the lease table already knows. `Some(attempt)` means that this request wrote the token in the given
+    /// attempt. `None` means that the token belongs to another holder, and was already reported as [`ReplyPart::KeyHolder`].
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SeveralRequests,
@@ -216,19 +220,19 @@ pub enum KeyHolder<'a> {
     Unknown,
 }
 
-/// A part of a reply that the store reports before the reply is complete.
+/// A piece of information that a store reports early, before the whole [`Reply`] is available.
 #[derive(Clone, Copy, Debug)]
 pub enum ReplyPart<'a> {
     /// The key has this token.
     KeyHolder(&'a [u8]),
-    /// The note of a force release: see [`KeyState::force_release_note`].
+    /// Identifies the client that released the lock by force: see [`KeyState::force_release_note`].
     ForceReleaseNote(&'a [u8]),
     /// The text of an error reply. Empty if there was no error.
     ErrorText(&'a [u8]),
 }
 
 impl<'a> Tokens<'a> {
-    /// Returns the tokens of a request with this secret. This is only for the tests of a store. In a program, the lease table creates the
+    /// Creates the tokens for a request with the given secret. Use this only to test a store. Outside tests, the lease table creates the
     /// tokens.
     pub const fn new(names: &'a Names, secret: &'a [u8; 16], newest_attempt: u32) -> Tokens<'a> {
         Tokens {
@@ -253,8 +257,8 @@ impl<'a> Tokens<'a> {
         self.make_token(kind, secret, attempt)
     }
 
-    /// Returns the token that the store writes when it hands the key over to this request. This token also identifies the waiter in the
-    /// queue.
+    /// Returns the token that identifies this request in the queue. In a hand-over, the store writes this token to the key to reserve the
+    /// lock.
     pub fn waiter_token(&self) -> Token {
         self.make_token(TokenKind::Reserved, self.secret, 0)
     }
@@ -264,7 +268,7 @@ impl<'a> Tokens<'a> {
         self.make_token(TokenKind::Placeholder, self.secret, 0)
     }
 
-    /// Returns the attempt of this request that wrote `token`. `None` for a token of another request.
+    /// Returns the number of the attempt that wrote `token`, or `None` if the token belongs to another request.
     pub fn attempt_of(&self, token: &[u8]) -> Option<u32> {
         let attempt = Token::parse(token)?.attempt;
         let is_own = attempt <= self.newest_attempt && self.token(attempt).as_bytes() == token;
@@ -305,7 +309,7 @@ impl From<FenceFault> for Reply<'_> {
     }
 }
 
-// The output omits the secret.
+// The `Debug` output omits the secret.
 impl core::fmt::Debug for Tokens<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.debug_struct("Tokens")
@@ -324,7 +328,7 @@ pub struct OwnedCommand {
     fence: Option<u64>,
     sharing: Sharing,
     unanswered_attempts: Box<[u32]>,
-    /// The action without its borrowed data. The fields `attempts` and `next_request` contain that data.
+    /// The action, with its two borrowed fields left empty. Owned copies of them are stored in `attempts` and `next_request` below.
     action: Action<'static>,
     attempts: Box<[u32]>,
     next_request: Option<(OwnedTokens, Waiter)>,
@@ -396,7 +400,7 @@ impl Command<'_> {
 }
 
 impl OwnedCommand {
-    /// Returns the command. `names` must be the names of the lease table that created the command.
+    /// Returns a borrowed [`Command`]. `names` must come from the lease table that created the original command.
     pub fn borrow<'a>(&'a self, names: &'a Names) -> Command<'a> {
         let mut action: Action<'a> = self.action;
         if let Action::Release {
@@ -449,7 +453,7 @@ impl OwnedTokens {
     }
 }
 
-// The output omits the secret.
+// The `Debug` output omits the secret.
 impl core::fmt::Debug for OwnedTokens {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.debug_struct("OwnedTokens")

@@ -1,8 +1,8 @@
-//! Points in time ([`Tick`]), and when the driver has to call again ([`Deadline`]).
+//! Points in time ([`Tick`]) and the driver's next wake-up time ([`Deadline`]).
 //!
-//! This crate reads no clock. The driver passes the current `Tick` as `now` to every call that depends on time. The clock of the driver
-//! must never go back, and must keep running while the computer is suspended. The driver also chooses the epoch: the point in time from
-//! which ticks are counted.
+//! This crate never reads a clock. The driver passes the current `Tick` as `now` to every call that depends on time. The clock of the
+//! driver must never go back, and must keep running while the computer is suspended. The driver also chooses the epoch: the point in time
+//! from which ticks are counted.
 //!
 //! ```
 //! use core::time::Duration;
@@ -38,9 +38,9 @@ impl Tick {
     /// The latest tick, about 584,000 years after the epoch.
     pub const MAX: Tick = Tick(NonZeroU64::MAX);
 
-    /// Returns the tick that is `micros` microseconds after the epoch. Zero is allowed.
+    /// Returns the tick that is `micros` microseconds after the epoch.
     pub const fn from_micros(micros: u64) -> Tick {
-        // The stored number is one higher, so that zero can represent `None`. This is why `Option<Tick>` takes only eight bytes.
+        // Store `micros + 1`, which is never zero. The compiler can then use zero for `None`, so `Option<Tick>` takes only eight bytes.
         match NonZeroU64::new(micros.saturating_add(1)) {
             Some(n) => Tick(n),
             None => Tick::MAX,
@@ -81,9 +81,9 @@ impl fmt::Debug for Tick {
     }
 }
 
-/// Returns the whole microseconds of a duration, at most `u64::MAX`.
+/// Converts a duration to whole microseconds, saturating at `u64::MAX`.
 pub(crate) const fn micros(span: Duration) -> u64 {
-    // For a duration from `Duration::from_micros`, this `match` lets the compiler optimize away the conversion to `Duration` and back.
+    // This `match` is easy to optimize: the compiler can reduce `micros(Duration::from_micros(n))` to `n`.
     match span.as_micros() {
         micros if micros > u64::MAX as u128 => u64::MAX,
         micros => micros as u64,
@@ -92,12 +92,11 @@ pub(crate) const fn micros(span: Duration) -> u64 {
 
 /// The time at which the driver has to call `handle_timeout`, and the reason.
 ///
-/// While there are outputs that the driver has not taken, the deadline is `Now`. Once the driver has taken all of them, the deadline is
-/// `Never` or later than the current time. If the driver calls late, renewals and retries are late too, but a lost lock is never reported
-/// as held.
+/// The deadline is `Now` while output is pending. Once the driver has polled all output, the deadline is either `Never` or in the future.
+/// If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never reported as held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deadline {
-    /// There are outputs that the driver has to take before it sleeps.
+    /// Output is pending. The driver must poll it before going to sleep.
     Now,
     /// Call `handle_timeout` at this tick.
     At(Tick, DeadlineReason),
@@ -140,24 +139,24 @@ impl Deadline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum DeadlineReason {
-    /// The next renewal of a held lock.
+    /// A held lock is due for renewal.
     RenewDue,
-    /// The loss of a held lock, because no renewal has been confirmed in time.
+    /// The client gives up a held lock, because no renewal was confirmed in time.
     GiveUp,
-    /// The next read of the key by a holder, or the next attempt of a waiter after a notification.
+    /// The key may have changed, so a holder reads it again, or a waiter tries again to acquire the lock.
     ReadDue,
-    /// The next attempt of a waiting request.
+    /// A waiting request makes its next attempt.
     Retry,
-    /// The end of a request's wait.
+    /// A waiting request times out.
     WaitEnds,
-    /// The latest time for the reply to a release. If there is no reply by then, the release is reported as unconfirmed.
+    /// The reply to a release is overdue, so the client reports the release as unconfirmed.
     ReleaseReplyOverdue,
-    /// The next try to remove the tokens that a request or a lock has left on the server.
+    /// The client tries again to remove leftover tokens from the server.
     CleanUpRetry,
-    /// The time at which all tokens on the server have expired. After that, no clean-up is needed.
+    /// All tokens of the request have expired on the server, so there is nothing left to clean up.
     CleanUpUnneeded,
-    /// The latest time for a reply. If there is no reply by then, the client closes the connection.
+    /// A reply is overdue, so the client closes the connection.
     ReplyOverdue,
-    /// The next try to connect.
+    /// The client tries to connect again.
     Reconnect,
 }

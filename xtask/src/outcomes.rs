@@ -138,12 +138,12 @@ impl OutcomeTable {
             "# Outcomes\n\n\
              With this page, you can look up what can happen to a lock. Each row says what the caller gets, and what is left on the \
              server.\n\n\
-             The column *wait* is about a request that is allowed to wait for its lock:\n\n\
-             - *within wait*: the request tries again until its wait is over.\n\
+             The column *wait* says what happens to a request that is allowed to wait for its lock:\n\n\
+             - *within wait*: the request keeps trying until its `wait` time has passed.\n\
              - *ends*: the request fails at once, because waiting cannot help.\n\
              - *n/a*: the event does not affect a waiting request.\n\n\
-             The column *tests* names the tests. A test whose name has underscores is a function: `git grep \"fn NAME\"` finds \
-             its file. Most of them\nrun on [every store](runtimes.md) on which the event can happen. A test whose name has \
+             In the column *tests*, a name with underscores is a test function: `git grep \"fn NAME\"` finds \
+             its file. Most of these tests\nrun on [every store](runtimes.md) on which the event can happen. A test whose name has \
              hyphens runs on Redis and\nValkey (`tests/src/rows`).\n\n\
              `cargo xtask outcomes` generates this page from `tests/outcomes.toml`.\n",
         );

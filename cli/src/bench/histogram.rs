@@ -16,7 +16,7 @@ pub(super) struct Histogram {
 }
 
 const BUCKET_COUNT: usize = 496;
-/// The length of the longest bar. With a bar of this length, a row still fits into 80 columns.
+/// The length of the longest bar, chosen so that a row fits into 80 columns.
 const MAX_BAR_LENGTH: u64 = 50;
 
 impl Default for Histogram {
@@ -62,8 +62,8 @@ impl Histogram {
         Duration::ZERO
     }
 
-    /// Formats the histogram with one row for each power of two. A row shows its upper limit, the percentage of durations that it contains,
-    /// and optionally a bar.
+    /// Formats the histogram with one row for each power of two. Each row shows the upper bound of its range, the percentage of durations
+    /// in that range, and optionally a bar.
     pub(super) fn rows(&self, with_bars: bool) -> String {
         let powers_of_two = self.buckets.chunks(8);
         let mut row_counts: Vec<u64> = powers_of_two.map(|buckets| buckets.iter().sum()).collect();
@@ -88,7 +88,7 @@ impl Histogram {
             let percent = *row_count as f64 * 100.0 / self.count as f64;
             let _ = write!(text, "  <{upper_limit:>12} {percent:5.1}%");
             if with_bars && *row_count > 0 {
-                // Even the smallest share gets a bar of one character.
+                // A bar is at least one character long.
                 let bar_length = (row_count * MAX_BAR_LENGTH / max_row_count).max(1);
                 let _ = write!(
                     text,

@@ -13,8 +13,7 @@ use super::histogram::Histogram;
 use crate::exit::ExitError;
 use crate::store::SelectedStore;
 
-/// How long the holder waits before it releases the lock. During this time, the waiting client makes its first attempt, which fails because
-/// the lock is still held.
+/// How long the holder keeps the lock. This gives the other client time to find the lock held and start waiting.
 const HOLD_TIME: Duration = Duration::from_millis(5);
 /// The maximum time to wait for a lock. This limit is reached only if something is wrong.
 const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -45,7 +44,7 @@ pub(super) fn acquire_and_release(
                 Ok::<Histogram, Error>(durations)
             })
         });
-        // `collect` starts all threads now. Without it, each thread would start only after the previous one has ended.
+        // Iterators are lazy: without `collect`, the threads would run one after the other.
         let threads: Vec<_> = threads.collect();
         let mut total = Histogram::default();
         for thread in threads {

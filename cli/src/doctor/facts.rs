@@ -10,7 +10,7 @@ use crate::output::format_duration;
 
 /// The clock check warns if the server's clock and the local clock differ by more than this limit.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
-/// The check warns if the free disk space is below this limit. The SQLite file is small, but its journal can grow for a while.
+/// `tenure doctor` warns if the free disk space is below this limit. The SQLite file is small, but its journal can temporarily grow.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
 
@@ -273,7 +273,7 @@ fn check_persistence(info: &StoreInfo) -> Option<Check> {
     })
 }
 
-/// Returns the server's error message for the first refused query other than `TIME`.
+/// Returns the error message of the first query that the server refused. Ignores the `TIME` query.
 fn first_refusal(info: &StoreInfo) -> String {
     let refused = info.refused.iter();
     let refused = refused.filter(|(fact, _)| &**fact != "TIME");
@@ -305,7 +305,7 @@ mod tests {
             check_clock(&info, query_start_and_end).status
         };
         assert_eq!(status(5_000, (at(4_000), at(6_000))), CheckStatus::Ok);
-        // The server may have read its clock at any time during this slow query, so the check does not warn.
+        // The query is slow, and the server's time lies between its start and its end. So there is no evidence that the clocks differ.
         assert_eq!(status(5_000, (at(4_000), at(60_000))), CheckStatus::Ok);
         assert_eq!(status(7_100, (at(4_000), at(6_000))), CheckStatus::Warn);
         assert_eq!(status(2_900, (at(4_000), at(6_000))), CheckStatus::Warn);

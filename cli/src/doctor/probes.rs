@@ -28,8 +28,7 @@ const NAME_PREFIX: &str = "tenure-doctor";
 const LEASE: Duration = Duration::from_secs(5);
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
-/// With a lease of 1 s, the server must reply to a renewal within this time. If the server takes longer, the client reconnects. See
-/// `LeaseConfig`.
+/// The reply timeout for renewals when the lease is 1 s (see `LeaseConfig`). If a reply takes longer, the client reconnects.
 const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 /// How long to wait until the server reports that a lock was released.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,8 +46,8 @@ impl<'a> Probe<'a> {
 
     /// Measures how long the store takes to reply to `inspect`. An error reply also counts as a round trip.
     ///
-    /// Returns `None` if a database refuses the request. After a refusal, the client pauses before it connects again, so the measured times
-    /// would be too long.
+    /// Returns `None` if a file store or a database reports an error. After such an error, the client may wait before it reconnects, which
+    /// would distort the measurement.
     pub(super) fn measure_round_trips(&self) -> Option<Check> {
         let mut durations = Vec::with_capacity(ROUND_TRIP_COUNT);
         for _ in 0..ROUND_TRIP_COUNT {
@@ -82,8 +81,8 @@ impl<'a> Probe<'a> {
 
     /// Checks which operations this user is allowed to execute on the store.
     ///
-    /// If the test lock cannot be acquired, the remaining checks are skipped. The exception is a permission error from Redis or Valkey,
-    /// where each command has its own permission.
+    /// If the test lock cannot be acquired, skips the remaining checks. After a permission error from Redis or Valkey, the checks continue,
+    /// because these servers may still allow other commands.
     pub(super) fn check_operations(&self, config: &Config) -> Vec<Check> {
         let mut checks = match self.request().acquire() {
             Ok(lock) => self.check_renew_and_release(lock),
@@ -127,8 +126,8 @@ impl<'a> Probe<'a> {
             check_optional_feature("inspect", "+getrange +pttl", || {
                 self.locks.inspect(name).map(|_| true)
             }),
-            // Each lock name gets its own fence counter, which stays on the server for one day. Use a fixed name here, so that repeated
-            // runs leave only one counter behind.
+            // The server keeps a fence counter for each lock name for one day. Use a fixed name, so that all runs of `tenure doctor` share
+            // one counter.
             check_optional_feature("fences", "+eval +evalsha +get +time +set", || {
                 let request = self.locks.lock(NAME_PREFIX).lease(LEASE).fenced();
                 release(request.wait(LEASE).acquire()?)
@@ -139,7 +138,7 @@ impl<'a> Probe<'a> {
                 || release(self.request().fair().acquire()?),
             ),
             check_optional_feature("at-least", "+eval +evalsha +get +set", || {
-                // Release the lock before its minimum hold time ends. Only an early release needs all of the permissions listed above.
+                // Release the lock before its minimum hold time ends. A later release would not test all of these permissions.
                 let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
                 let request = self.locks.lock(format!("{name}:at-least"));
                 release(request.options(options).wait(LEASE).acquire()?)
@@ -162,7 +161,7 @@ impl<'a> Probe<'a> {
         self.locks.lock(&self.name).lease(LEASE).wait(LEASE)
     }
 
-    /// Returns the permissions that every lock needs on this server.
+    /// Returns the ACL permissions that are needed to acquire, renew and release a lock on this server.
     fn lock_permissions(&self) -> &'static str {
         let has_version = |minimum| {
             self.server
@@ -195,7 +194,7 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
             let acquired_at = Instant::now();
             release(lock).map(|_| acquired_at)
         });
-        // During this pause, the waiting client makes its first attempt, which fails because the lock is still held.
+        // Give the other client time to find the lock held and start waiting.
         thread::sleep(Duration::from_millis(100));
         let released_at = Instant::now();
         release(lock)?;

@@ -20,7 +20,7 @@ pub(super) struct CheckedStore {
     is_tls: bool,
 }
 
-/// Collects what the client reports about its connection. A report can arrive shortly after a call such as `connect` has returned.
+/// Collects the client's connection events. They are delivered asynchronously, so an event can arrive shortly after `connect` has returned.
 #[derive(Default)]
 pub(super) struct ConnectionReports {
     reported: Mutex<Reported>,
@@ -33,7 +33,7 @@ struct Reported {
     notification_problem: Option<String>,
 }
 
-/// How long to wait until the client reports something about its connection.
+/// How long to wait for a connection event from the client.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the reply to a request.
 const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,8 +56,7 @@ impl CheckedStore {
 
     /// Runs all checks.
     pub(super) fn run_checks(&self) -> Vec<Check> {
-        // The client reports the server version only for Redis and Valkey. For a file or a database, `endpoint()` is `None`, and there is
-        // no report to wait for.
+        // Only Redis and Valkey connections report a server version. Do not wait for one if the store is a file or a database.
         let server = match self.config.endpoint() {
             Some(_) => self.reports.server(),
             None => ServerInfo::default(),

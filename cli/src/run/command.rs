@@ -18,7 +18,7 @@ use crate::text::readable;
 /// A change in the state of a child process.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ProcessChange {
-    /// The process has exited, or has died of a signal.
+    /// The process has exited, or was killed by a signal.
     Ended(Pid, Ending),
     /// The process was suspended by the signal with this number.
     Stopped(Pid, i32),
@@ -73,8 +73,7 @@ pub(super) fn spawn(
 
 /// Returns the next change in the state of the command, or `None` if nothing has changed.
 ///
-/// The first process of a container is the parent of all orphans, and must reap them. So if `tenure` is the first process, this function
-/// also returns the changes of other processes.
+/// If `tenure` has PID 1, as in a container, it must reap all orphaned processes. This function then reports their state changes too.
 pub(super) fn next_change(command: Pid) -> Option<ProcessChange> {
     let options = WaitOptions::NOHANG | WaitOptions::UNTRACED;
     loop {
@@ -123,7 +122,7 @@ fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> ExitError 
             format!("{program}: {error}; a script must start with a line such as #!/bin/sh"),
         ),
         _ if error.kind() == ErrorKind::NotFound => {
-            // Also show the lock name. If the user forgot the name, `tenure` has mistaken the first word of the command for it.
+            // Show the lock name too. If the user forgot to give one, the first word of the command was used as the lock name.
             let name = readable(args.name.as_bytes());
             let text = format!("command `{program}` was not found (the lock is `{name}`)");
             ExitError::new(NOT_FOUND, "not-found", text)

@@ -56,7 +56,7 @@ impl EventLog {
         writer.write_line(fields(object).finish());
     }
 
-    /// Fails if the events cannot be written. A slow reader is not an error.
+    /// Fails if writing an event has failed. A timeout is not an error: it only means that the other program reads slowly.
     pub(super) fn check_writable(&self) -> Result<(), ExitError> {
         match self.flush() {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {
@@ -85,10 +85,9 @@ impl EventLog {
     }
 }
 
-/// Takes over a file descriptor from the parent process. Returns a copy that the command does not inherit.
+/// Duplicates a file descriptor that the parent process has passed to `tenure`. The command does not inherit the duplicate.
 ///
-/// A program that reads the events from a pipe waits until every process has closed the pipe. If the command inherited the pipe, the
-/// reading program would also wait for the command.
+/// If the command inherited the event pipe, the reader of the pipe would not see end-of-file until the command exits.
 fn take_inherited_file(number: i32) -> io::Result<File> {
     let file = match copy_descriptor(number) {
         Ok(duplicate) => duplicate,

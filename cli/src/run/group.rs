@@ -24,8 +24,8 @@ impl Group {
         let current_group = getpgid(Some(command)).ok();
         let _ = match self {
             Group::Whole(group) if current_group == Some(group) => return,
-            // The command has created a new group, for example with `setsid`. This group also contains the processes that the command has
-            // started since then.
+            // The command has created its own process group, for example with `setsid`. Signal that whole group, to reach the command's
+            // child processes too.
             Group::Whole(_) if current_group == Some(command) => {
                 kill_process_group(command, signal)
             }

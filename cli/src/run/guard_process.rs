@@ -1,7 +1,7 @@
 //! The guard process, which kills the command if `tenure` itself is killed.
 //!
-//! The guard process starts before the command, and leads the process group of the command. Because the group exists first, `tenure` can
-//! give it the terminal before the command reads any input. While the guard process lives, no other group can get the same ID.
+//! The guard process starts first and creates the process group that the command joins. `tenure` can therefore move the group to the
+//! foreground before the command reads any input. While the guard process lives, the system cannot reuse the group's ID.
 //!
 //! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe closes when `tenure` dies for any reason.
 //! The guard process then kills its group, including itself. After a normal run, `tenure` kills the guard process.
@@ -26,7 +26,7 @@ const GUARD_PROCESS_NAME: &str = "tenure-guard";
 /// A handle to the guard process.
 pub(super) struct GuardProcess {
     child: Child,
-    /// Whether the guard process has ended and was reaped. If so, its process ID can belong to another process.
+    /// Whether the guard process has ended and was reaped. After that, the system may reuse its process ID.
     is_reaped: bool,
 }
 
@@ -90,7 +90,7 @@ fn executable_path() -> io::Result<PathBuf> {
     if link.exists() {
         return Ok(link.to_owned());
     }
-    // Without /proc, the kernel still provides the path with which this program was started.
+    // Without /proc, ask the kernel for the path that was used to start this program.
     #[cfg(target_os = "linux")]
     {
         let path = OsStr::from_bytes(rustix::param::linux_execfn().to_bytes());
@@ -129,7 +129,7 @@ fn run_guard() {
     let _ = io::stdin().read_line(&mut line);
     let process = line.trim().parse().ok().and_then(Pid::from_raw);
     let process = process.map(WatchedProcess::new);
-    // The read ends when `tenure` dies, because the pipe closes then.
+    // Block until `tenure` dies, which closes the pipe.
     let _ = io::stdin().read_to_end(&mut Vec::new());
     if let Some(process) = process {
         process.kill();
@@ -139,7 +139,7 @@ fn run_guard() {
 
 /// The command, which the guard process kills even if the command has left the group.
 ///
-/// On Linux, a file descriptor identifies the process. A process ID is not safe, because the ID can belong to another process later.
+/// On Linux, this is a pidfd instead of a process ID, because the system can reuse a process ID for another process.
 #[cfg(target_os = "linux")]
 struct WatchedProcess(Option<std::os::fd::OwnedFd>);
 
@@ -172,8 +172,8 @@ impl WatchedProcess {
     }
 }
 
-/// Closes all inherited file descriptors. A program that reads the output of the command from a pipe waits until every process has closed
-/// the pipe. If the guard process kept the pipe open, the program would also wait for the guard process.
+/// Closes all inherited file descriptors except the standard streams. Otherwise the guard process could keep a pipe open, and the program
+/// that reads from the pipe would not see end-of-file.
 fn close_inherited_files() {
     let Ok(entries) = fs::read_dir("/dev/fd") else {
         return;

@@ -7,9 +7,9 @@ use crate::args::RunArgs;
 use crate::exit::ExitError;
 use crate::output::LineWriter;
 
-/// Prints messages. Without a terminal, a successful run prints nothing, because cron sends all output by mail.
+/// Prints messages. By default, a successful run is silent unless standard error is a terminal, because cron emails any output of a job.
 pub(super) struct Messages {
-    /// `None` if the system cannot start a thread. Messages are then not printed.
+    /// `None` if the writer thread could not be started. In that case, no messages are printed.
     writer: Option<LineWriter>,
     is_quiet: bool,
     is_verbose: bool,

@@ -64,12 +64,12 @@ impl Refusal {
             return Ok(report_nested(args, name, messages, event_log));
         }
         if let (Refusal::TimedOut(Holder::UNKNOWN), None) = (self, &reply) {
-            // `tenure` does not know who holds the lock, or whether the lock is free. Return an error and not a refusal, because
-            // `--conflict-exit-code 0` turns a refusal into a success.
+            // The store did not reply, so the lock may even be free. Report this as an error. If it were reported as a conflict,
+            // `--conflict-exit-code 0` would hide the problem.
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
-        // If `find_holder` has found nobody, show the holder that the store reported when it refused the lock.
+        // If `find_holder` returned no holder, use the holder from the failed attempt.
         let inspection = reply.flatten();
         let holder_info =
             inspection.map_or_else(|| holder.into(), |inspection| HolderInfo::from(&inspection));
@@ -78,7 +78,7 @@ impl Refusal {
         let is_stale = args.stale_after.is_some_and(|limit| held_for > limit);
         let name = readable(name.as_bytes());
         let advice = match self {
-            // Do not recommend `--wait`, because the rest of the minimum hold time is longer than `RECOMMENDED_WAIT`.
+            // The minimum hold time keeps the lock taken for longer than `RECOMMENDED_WAIT`, so `--wait 30s` would not help.
             Refusal::HeldByOther(_)
                 if holder_info.released_early && holder_info.remaining > Some(RECOMMENDED_WAIT) =>
             {
@@ -129,7 +129,7 @@ impl Refusal {
     }
 }
 
-/// Reports that an outer `tenure run`, which has started this process, already holds the requested lock.
+/// Reports a nested run: this process was started by another `tenure run` that already holds the same lock.
 pub(super) fn report_nested(
     args: &RunArgs,
     name: &OsStr,
@@ -147,8 +147,8 @@ pub(super) fn report_nested(
 
 /// Returns the holder of the lock, or `Some(None)` if the lock is free.
 ///
-/// Returns `None` if the store reports an error, or does not reply within [`INSPECT_TIMEOUT`]. This timeout is short, because `tenure`
-/// handles no signals until this function returns.
+/// Returns `None` if the store reports an error or does not reply within [`INSPECT_TIMEOUT`]. The timeout is short, because `tenure` cannot
+/// react to signals while it waits here.
 fn find_holder(name: &OsStr, locks: &Locks) -> Option<Option<Inspection>> {
     let (sender, reply) = channel();
     let (name, locks) = (name.to_owned(), locks.clone());

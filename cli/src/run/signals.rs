@@ -26,8 +26,8 @@ pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
         .filter(|signal| !ignored.contains(signal));
     let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT]).collect();
     let mut signals = Signals::new(&handled)?;
-    // `tenure` inherits blocked signals from its parent. Unblock all signals in `handled`. For example, without SIGCHLD, `tenure` would not
-    // notice the end of the command.
+    // `tenure` inherits its parent's signal mask, so unblock the signals that it handles. For example, if SIGCHLD stayed blocked, `tenure`
+    // would never notice that the command has ended.
     let to_unblock = handled
         .into_iter()
         .filter_map(|signal| NixSignal::try_from(signal).ok());

@@ -75,13 +75,13 @@ struct RunningCommand<'a> {
 
 /// How often to check whether the processes of the group have ended.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest delay between TERM and KILL on a system without `/proc`. There, `tenure` cannot see whether the group has ended.
+/// The longest delay between TERM and KILL on a system without `/proc`, where `tenure` cannot check whether the processes have ended.
 const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
-/// After KILL, how long to wait until the processes have ended. A process that hangs in the kernel can outlive this timeout, but its
-/// program never runs again.
+/// How long to wait for the processes to exit after KILL. A process that is stuck in the kernel can take longer. That is safe, because a
+/// killed process never runs its own code again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// After a lock is lost, `tenure` sends KILL at least 1 s before the stop window ends. On a busy machine, killed processes need this margin
-/// to exit. If the window is shorter than 4 s, the margin is a quarter of the window.
+/// The time that killed processes may need to exit on a busy machine. When a lock is lost, `tenure` sends KILL at least this long before
+/// the stop window ends. If the stop window is shorter than 4 s, `tenure` reserves only a quarter of it.
 const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
 
 impl Supervisor<'_> {
@@ -152,9 +152,8 @@ impl Supervisor<'_> {
             }
         }
         let command = command::spawn(self, store, command_group)?;
-        // Send the command's process ID to the guard process, because the command may leave the guard's process group. With --foreground,
-        // the command is never in that group. If `tenure` is killed before the guard process has read the ID, a command outside the group
-        // keeps running.
+        // Send the command's process ID to the guard process, because the command may be in another process group (always with
+        // --foreground). If `tenure` is killed before the guard process has read the ID, a command in another group keeps running.
         let _ = guard_process.watch_process(command);
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
@@ -254,7 +253,7 @@ impl Supervisor<'_> {
             return RunResult {
                 ending: Ending::Status(args.lost_exit_code),
                 reason: "lost",
-                // If `tenure` noticed the loss only at the release, the command has already ended by itself. So do not start it again.
+                // A `late_loss` does not restart the command, because the command had already finished when `tenure` noticed the loss.
                 should_lead_again: lock_was_lost && !was_asked_to_end,
             };
         }
@@ -319,7 +318,7 @@ impl RunningCommand<'_> {
         }
     }
 
-    /// Waits for the next event. Returns the error `Timeout` when it is time to check or to kill the group.
+    /// Waits for the next event. Returns `Timeout` when it is time to send KILL, or to check whether the processes have ended.
     fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
         let inbox = self.supervisor.inbox;
         let timeout = match (self.kill_at, self.command_ending, self.killed_at) {
@@ -358,8 +357,8 @@ impl RunningCommand<'_> {
                 ProcessChange::Ended(process, ending) if process == self.command => {
                     let ending = self.choose_own_ending(ending);
                     self.command_ending = Some(ending);
-                    // If `tenure` or a key such as Ctrl-C has ended the command, the rest of the group must end too. Some of those
-                    // processes may have ignored the signal.
+                    // If the command was ended by `tenure` or from the keyboard (Ctrl-C), end the rest of its process group too. The other
+                    // processes received the same signal, but may have ignored it.
                     let ended_on_request = match ending {
                         Ending::Signal(signal) => self.sent_signals.contains(&signal),
                         Ending::KeyboardSignal(_) => true,
@@ -370,7 +369,8 @@ impl RunningCommand<'_> {
                         let grace = self.supervisor.args.grace;
                         self.terminate(match self.group.have_all_ended() {
                             Some(_) => grace,
-                            // Without /proc, `tenure` cannot see when the other processes have ended, so it sends KILL earlier.
+                            // Without /proc, `tenure` cannot see the other processes exit and has to wait for the whole grace period. Keep
+                            // that wait short.
                             None => grace.min(MAX_GRACE_WITHOUT_PROCFS),
                         });
                     }
@@ -386,11 +386,10 @@ impl RunningCommand<'_> {
         }
     }
 
-    /// Returns how `tenure` must end after the command has ended with `ending`. `tenure` ends in the same way as the command, with two
-    /// exceptions:
+    /// Decides how `tenure` itself ends. Normally, it uses the command's exit status or signal (`ending`). There are two exceptions:
     ///
-    /// - If a key such as Ctrl-C has ended the command, the process group of `tenure` must receive the signal as well.
-    /// - If the command ignored INT and was then killed, `tenure` dies of INT.
+    /// - If the command was ended from the keyboard (Ctrl-C), `tenure` also sends the signal to its own process group.
+    /// - If the command ignored INT and was then killed, `tenure` terminates itself with INT instead of KILL.
     fn choose_own_ending(&self, ending: Ending) -> Ending {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
@@ -450,7 +449,8 @@ impl RunningCommand<'_> {
             self.kill_at = Some(Instant::now());
             return self.kill_if_due();
         }
-        // With --foreground, `tenure` and the command are in the same group. So the terminal has already sent its INT or QUIT to both.
+        // With --foreground, `tenure` and the command share a process group, so both receive INT and QUIT from the terminal. Do not send
+        // the signal a second time.
         let already_received = self.supervisor.args.foreground
             && matches!(signal, SIGINT | SIGQUIT)
             && self
@@ -519,7 +519,7 @@ impl RunningCommand<'_> {
             return self.send_signal(Signal::CONT);
         }
         if !can_be_resumed() {
-            // No shell can resume the command. So after TSTP, TTIN or TTOU, resume the command at once.
+            // No shell could resume the command later. So if the terminal suspended the command, resume it now.
             if is_stopped_by_terminal {
                 self.send_signal(Signal::CONT);
             }
@@ -546,8 +546,8 @@ impl RunningCommand<'_> {
         let _ = low_level::raise(SIGSTOP);
     }
 
-    /// Suspends the processes of the command, but not the guard process. A suspended `tenure` cannot renew the lock, so the command must
-    /// not keep running.
+    /// Suspends the command before `tenure` suspends itself, because a suspended `tenure` cannot renew the lock. The guard process keeps
+    /// running.
     fn suspend_command(&mut self) {
         self.is_suspended = true;
         self.send_signal(Signal::STOP);

@@ -7,15 +7,15 @@ use nix::sys::signal::{SigSet, Signal as NixSignal};
 use rustix::process::{Pid, getpgid, getpgrp, getsid};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
-/// The terminal of the session to which this process belongs.
+/// The controlling terminal of this process.
 pub(super) struct Terminal {
     device: File,
-    /// Whether another process group has received the terminal from `tenure`.
+    /// Whether `tenure` has given the terminal to another process group.
     is_handed_over: bool,
 }
 
 impl Terminal {
-    /// Opens the terminal of the session. Returns `None` if the session has no terminal.
+    /// Opens the controlling terminal. Returns `None` if this process has none.
     pub(super) fn open() -> Option<Terminal> {
         let device = File::options()
             .read(true)
@@ -28,16 +28,15 @@ impl Terminal {
         })
     }
 
-    /// Returns whether standard input and standard output are both a terminal. If they are, the command probably needs the terminal.
+    /// Returns whether both standard input and standard output are terminals, which suggests that the command is interactive.
     ///
-    /// In a pipeline, another program such as a pager may need the terminal. So in a pipeline, `tenure` hands the terminal over only when
-    /// the command tries to use it.
+    /// In a pipeline, another program such as a pager may need the terminal. The command then gets the terminal only when it tries to use
+    /// it.
     pub(super) fn has_terminal_input_and_output() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }
 
-    /// Gives the terminal to a process group. Does nothing if this process runs in the background, because another group then has the
-    /// terminal.
+    /// Makes `group` the foreground process group of the terminal. Does nothing if `tenure` itself is in the background.
     pub(super) fn hand_over(&mut self, group: Pid) {
         if !self.is_handed_over && self.is_tenure_in_foreground() {
             self.is_handed_over = tcsetpgrp(&self.device, group).is_ok();
@@ -48,7 +47,7 @@ impl Terminal {
         self.is_handed_over
     }
 
-    /// Returns whether the process group of `tenure` has the terminal.
+    /// Returns whether `tenure` is in the foreground process group of the terminal.
     pub(super) fn is_tenure_in_foreground(&self) -> bool {
         tcgetpgrp(&self.device).is_ok_and(|group| group == getpgrp())
     }
@@ -59,8 +58,7 @@ impl Terminal {
             return;
         }
         self.is_handed_over = false;
-        // `tenure` is a background process now. The kernel sends SIGTTOU to a background process that takes the terminal. Block this
-        // signal, because it would stop `tenure`.
+        // `tenure` is in the background now, so `tcsetpgrp` would suspend it with SIGTTOU. Block that signal during the call.
         let mask = SigSet::from(NixSignal::SIGTTOU);
         let _ = mask.thread_block();
         let _ = tcsetpgrp(&self.device, getpgrp());
@@ -74,8 +72,8 @@ impl Drop for Terminal {
     }
 }
 
-/// Returns whether a shell could resume this process if it were suspended. Assumes that the session leader is the shell, which must be
-/// alive and in another process group.
+/// Returns whether a shell could resume this process if it were suspended. The session leader counts as such a shell if it is alive and in
+/// another process group.
 pub(super) fn can_be_resumed() -> bool {
     getsid(None).is_ok_and(|shell| shell != getpgrp() && getpgid(Some(shell)).is_ok())
 }

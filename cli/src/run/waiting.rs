@@ -27,7 +27,7 @@ pub(super) enum WaitResult {
     /// Another client holds the lock with this name.
     Refused(OsString, Refusal),
     Failed(Error),
-    /// An outer `tenure run` holds the lock with this name until this process ends, so waiting would deadlock.
+    /// This process was started by another `tenure run` that holds the same lock, so waiting would deadlock.
     Nested(OsString),
     /// `tenure` has received this signal.
     Interrupted(i32),
@@ -35,7 +35,7 @@ pub(super) enum WaitResult {
 
 /// The delay before `tenure` prints the message "waiting for NAME".
 const MESSAGE_DELAY: Duration = Duration::from_millis(50);
-/// The suffix for the name of a test lock. If the requested lock is free but is not granted, `tenure` tries the test lock to find out why.
+/// The suffix for the name of a test lock. If the store does not grant a free lock, `tenure` requests a test lock to get an error message.
 const TEST_LOCK_SUFFIX: &[u8] = b":probe";
 /// The lease of the test lock.
 const TEST_LOCK_LEASE: Duration = Duration::from_secs(5);
@@ -96,8 +96,8 @@ fn acquire_one(
         .map_err(|error| start_failure(&error))?;
     // Dropping `holder_queries` stops the thread that asks the store who holds the lock.
     let mut holder_queries = None;
-    // The holder is needed only for messages and to detect a deadlock. A deadlock occurs if the holder is an outer `tenure run` that has
-    // started this process.
+    // `tenure` looks up the holder only to show it in messages, or to detect a deadlock. Waiting would deadlock if this process was started
+    // by the `tenure run` that holds the lock.
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
     let could_wait_for_itself =
         inherited_locks::runs_under_any_lock() && args.wait_limit() != WaitLimit::NoWait;
@@ -105,8 +105,7 @@ fn acquire_one(
         (shows_messages || could_wait_for_itself).then(|| Instant::now() + MESSAGE_DELAY);
     let mut last_holder = None;
     let (mut store_problem, mut reason_not_granted) = (None, None);
-    // A problem with the store is normally reported when the wait times out. `--wait forever` never times out, so report the problem at
-    // once.
+    // Store problems are normally reported when the wait times out. With `--wait forever` there is no timeout, so report them at once.
     let reports_store_problem = shows_messages || args.wait_limit() == WaitLimit::Forever;
     let readable_name = readable(name.as_bytes());
     loop {
@@ -210,12 +209,12 @@ fn start_holder_queries(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free. Skip the test lock (see below), because the suffix would make its name too long.
+                        // The lock is free, but its name is too long to append the suffix. Do not request a test lock.
                         None if name.len() + TEST_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }
-                        // The lock is free, but the store has not granted it, perhaps because the store refuses all writes. Try to acquire
-                        // a test lock: if that fails too, the error says why.
+                        // The lock is free, yet our request is still waiting. The store may be refusing all writes. Request a test lock to
+                        // see which error the store returns.
                         None => {
                             let test_lock_name = [name.as_bytes(), TEST_LOCK_SUFFIX].concat();
                             let test_lock = locks.lock(test_lock_name).lease(TEST_LOCK_LEASE);

@@ -54,7 +54,8 @@ pub(super) fn path() -> Option<PathBuf> {
 
 /// Returns whether this process runs as root and the folder belongs to another user.
 ///
-/// Under `sudo`, `HOME` can still be the home directory of the original user. That user could not open a file that root creates there.
+/// Under `sudo`, `HOME` can still point to the original user's home directory. If root created the store there, that user could no longer
+/// open it.
 fn is_root_in_other_users_folder(folder: &Path) -> bool {
     let mut existing_folders = folder
         .ancestors()

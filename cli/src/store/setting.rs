@@ -21,14 +21,14 @@ pub(super) enum StoreSource {
     Environment,
     /// The file that contains the URL.
     File(PathBuf),
-    /// No setting selects the store. `tenure` uses the user's own SQLite file.
+    /// No store is configured, so `tenure` uses the user's own SQLite file.
     Default,
 }
 
 /// The folder with the settings for the whole machine.
 const MACHINE_SETTINGS_FOLDER: &str = "/etc/tenure";
 
-/// Returns the URL of the store and the setting that contains the URL. Returns `None` if no setting selects a store.
+/// Returns the URL of the store and where it is configured, or `None` if no store is configured.
 pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, StoreSource)>, ExitError> {
     if let Some(url) = &args.store {
         return match url.is_empty() {
@@ -72,8 +72,8 @@ pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, StoreSour
 /// Returns the value of an environment variable, or `None` if the variable is not set.
 ///
 /// # Errors
-/// Fails if the value is empty. This can happen when a script fails to look up the URL. Using the default store instead would be unsafe,
-/// because other machines cannot see locks in a local file.
+/// Fails if the variable is empty, for example because a script could not look up the URL. Falling back to the default store would be
+/// unsafe: it is a local file, so other machines would not see the locks.
 fn non_empty_variable(name: &str) -> Result<Option<OsString>, ExitError> {
     match env::var_os(name) {
         Some(value) if value.is_empty() => Err(ExitError::usage(format!(

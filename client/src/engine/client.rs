@@ -1,4 +1,4 @@
-//! Connects a lease table to an engine: passes the commands of the leases to the engine, and the replies back to the lease table.
+//! Connects a lease table to an engine. Commands go from the table to the engine, and replies go back.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::shared_state::create_shared;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
-/// The shortest time limit for opening the store.
+/// The minimum timeout for opening the store.
 const MIN_OPEN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before the first attempt to open the store again. The delay doubles after each failure, up to the maximum reconnect delay.
 const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
@@ -62,10 +62,10 @@ pub(super) struct EngineClient<E: Engine> {
     failures: u32,
     /// Results and events that have not been reported yet.
     machine_events: VecDeque<MachineEvent>,
-    /// How often to call [`Engine::changes`], and whether its result lists every changed key.
+    /// The latest result of [`Engine::polling_settings`].
     polling_settings: PollingSettings,
-    /// The waiters whose last attempt was refused. They try again as soon as another client changes the store. Empty if the store reports
-    /// which keys have changed.
+    /// The waiters whose last attempt was refused. They all try again after any change by another client. This set is used only if the
+    /// store cannot report which keys have changed.
     refused_waiters: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
     last_checked_at: Option<Tick>,
@@ -76,7 +76,7 @@ pub(super) struct EngineClient<E: Engine> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EngineState {
-    /// The store is not open. The value is the time of the next attempt to open it.
+    /// The store is not open. The client tries to open it at the given time.
     Closed(Tick),
     Opening,
     Open,
@@ -113,7 +113,7 @@ impl<E: Engine> EngineClient<E> {
         match self.connection {
             EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
                 self.connection = EngineState::Opening;
-                // A waiting caller sometimes executes the job on its own thread. So the job must end before the caller's wait ends.
+                // This job may run on the thread of a caller that waits for a lock, so it must not block past that caller's deadline.
                 let due = self.leases.timer().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
                 let limit = self
@@ -157,7 +157,7 @@ impl<E: Engine> EngineClient<E> {
     /// Returns the time limit for an operation.
     fn time_limit(&self, op: &Op, now: Tick) -> Duration {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
-            // A waiting caller sometimes executes the command on its own thread. So the command must end before the caller's wait ends.
+            // The command may run on the caller's own thread, so it must not block past the caller's deadline.
             Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
@@ -176,7 +176,7 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
     fn next_change_check_at(&self) -> Option<Tick> {
-        // If `checks_while_idle` is set, the check also releases locks whose leases have ended. So the check is needed even if
+        // A store that sets `checks_while_idle` releases expired locks during this check. Such a store needs the check even if
         // notifications are disabled.
         let is_enabled = self.settings.notifications || self.polling_settings.checks_while_idle;
         let can_check = is_enabled && self.connection == EngineState::Open;
@@ -207,7 +207,7 @@ impl<E: Engine> EngineClient<E> {
         if let Some(step) = self.clock_comparison.compare(clock_readings, margin) {
             self.machine_events
                 .push_back(MachineEvent::ClockStepped(step));
-            // The store's clock was set to another time. Renew every lock, so that the store measures each lease with the changed clock.
+            // The store's clock has jumped. Renew every lock, so that the store computes the expiry times from the new time.
             self.leases.handle_connection_up(now);
         }
         match result {
@@ -250,8 +250,8 @@ impl<E: Engine> EngineClient<E> {
             JobResult::Queried(id, Err(error)) => {
                 let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
                 match error.fault {
-                    // The client repeats the query when the store is open again. The exception is a forced release that the store may
-                    // already have executed.
+                    // The client retries the query after it has reopened the store. It does not retry a forced release that may already
+                    // have been executed.
                     StoreFault::Io => {
                         self.queries
                             .handle_no_reply(id, error.maybe_executed, fault);
@@ -298,16 +298,16 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
         match error.fault {
-            // The store is still open, so there is no need to open it again. But tell the lease table that the store does not work at the
-            // moment. If a lease ends before the store works again, the table skips the release of that lock.
+            // The store is still open, but temporarily unusable. Report this to the lease table as a lost connection. The table then does
+            // not try to release locks whose leases end during the outage.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
             _ => self.reopen(now, error, EngineState::Open),
         }
     }
 
-    /// Marks the store as closed, and schedules the next attempt to open it. `state_at_error` is the connection state when the error
-    /// occurred. If the state has changed since then, this method does nothing.
+    /// Marks the store as closed, and schedules the next attempt to open it. Does nothing if the connection is no longer in
+    /// `state_at_error`, the state in which the error occurred.
     fn reopen(&mut self, now: Tick, error: StoreError, state_at_error: EngineState) {
         if self.connection != state_at_error {
             return;
@@ -412,7 +412,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 let token = engine.remove(&key, &remover_label, only_token.as_deref())?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
-                        // Notify the holder and the waiters at once if they belong to this client.
+                        // The holder or some waiters may belong to this client. Notify them at once.
                         leases.handle_changed(now, &key);
                     }
                     queries.handle_removed(id, token.map(|token| LockInfo::of(Some(&token))));
@@ -432,7 +432,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
     })
 }
 
-/// Passes the state of a key to the queries. `fallback_ttl` is the TTL to pass if the store reports no remaining time.
+/// Passes the state of a key to the query `id`. Uses `fallback_ttl` if the store reports no remaining time.
 fn report_key_to_queries(
     now: Tick,
     queries: &mut Queries,

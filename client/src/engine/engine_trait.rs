@@ -1,4 +1,4 @@
-//! The trait [`Engine`], which every store with a blocking interface implements, and its types.
+//! The [`Engine`] trait and related types. Every store with a blocking interface implements this trait.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ pub use tenure_core::record::Bytes;
 
 /// Stores the keys of locks.
 ///
-/// All clients of a store must use the same clock. The store reads this clock within each atomic step. If a lease has ended according to
-/// this clock, another client can acquire the lock. As long as no other client has acquired the lock, the holder can still renew its lease.
-/// So a holder can keep its lock even if the clock is set forward.
+/// All clients of a store must use the same clock. The store reads this clock within each atomic step. Once this clock says that a lease
+/// has expired, another client can acquire the lock. If no other client has acquired it, the holder can still renew the expired lease. This
+/// rule lets a holder keep its lock when the clock jumps forward.
 ///
 /// Other clients must see either all changes of a step or none of them.
 pub trait Engine: Send + 'static {
@@ -51,13 +51,12 @@ pub trait Engine: Send + 'static {
     /// Returns an error if the store cannot be read.
     fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError>;
 
-    /// Removes the token of a key by force, and returns this token. If `only_token` is set, removes the token only if it is equal to
-    /// `only_token`.
+    /// Releases a lock by force, and returns the token that was removed. If `only_token` is set, removes the token only if it matches.
     ///
-    /// Also stores a note for the former holder. The note consists of `remover_label`, a `.` and the token. When the former holder sends
-    /// another command for this key, the reply must contain the note as
-    /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note). Keep the note until the lease of the removed
-    /// token ends, but for at least one minute.
+    /// Also stores a note that tells the former holder who released its lock. The note has the format `{remover_label}.{token}`. When the
+    /// former holder sends another command for this key, return the note in
+    /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note). Keep the note until the removed lease would have
+    /// expired, and for at least one minute.
     ///
     /// # Errors
     /// Returns an error if the removal failed. After an error, the token still exists, unless
@@ -102,8 +101,8 @@ pub trait Engine: Send + 'static {
         false
     }
 
-    /// Gives the store its [`ChangeNotifier`], with which it can report changes at once. The client calls this once, before it opens the
-    /// store. Default: the store ignores the notifier.
+    /// Gives the store a [`ChangeNotifier`], so that it can report changes without waiting to be polled. The client calls this once, before
+    /// it opens the store. The default implementation ignores the notifier.
     fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {
         drop(change_notifier);
     }
@@ -124,12 +123,12 @@ pub struct PollingSettings {
     /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
     /// attempt after each change. Default: `false`.
     pub reports_all_keys: bool,
-    /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. If `interval_while_waiting` is longer,
-    /// the client uses that interval instead. If the store does not use its [`ChangeNotifier`], a holder notices a forced release only at
-    /// the next call. Default: 500 ms.
+    /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. The client never uses a shorter delay
+    /// than `interval_while_waiting`. A holder can take this long to notice a forced release, unless the store uses its [`ChangeNotifier`].
+    /// Default: 500 ms.
     pub interval_while_held: Duration,
-    /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Set this to `true` while the store needs
-    /// these calls to release expired locks. Default: `false`.
+    /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Set this to `true` while the store
+    /// relies on `changes` to release its expired locks. Default: `false`.
     pub checks_while_idle: bool,
 }
 
@@ -144,12 +143,13 @@ impl Default for PollingSettings {
     }
 }
 
-/// Makes the client call [`Engine::changes`] at once. A store that learns of changes from its server can use this, from any thread.
+/// Makes the client call [`Engine::changes`] at once. This is useful for stores whose server sends change notifications. It can be used
+/// from any thread.
 #[derive(Clone)]
 pub struct ChangeNotifier(Arc<dyn Fn() + Send + Sync>);
 
 impl ChangeNotifier {
-    /// Creates a notifier that calls `notify`, for tests of a store.
+    /// Creates a notifier that calls `notify`. Use this to test a store.
     pub fn new(notify: impl Fn() + Send + Sync + 'static) -> ChangeNotifier {
         ChangeNotifier(Arc::new(notify))
     }

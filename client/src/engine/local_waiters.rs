@@ -12,13 +12,14 @@ use crate::process::OwnerProcess;
 struct WaitingClient {
     key: Bytes,
     change_notifier: ChangeNotifier,
-    /// The process of the client. A forked process inherits this entry, but must not wake a client of its parent process.
+    /// The process that added this entry. A forked process inherits the entry, but must not wake a client of its parent.
     process: OwnerProcess,
 }
 
-/// The waiting clients, in the order in which they began to wait. This module never waits for the mutex, because the mutex could stay
-/// locked forever in a forked process. If the mutex is locked, no client is woken, and the waiting clients notice the release at their next
-/// check.
+/// The waiting clients, in order of arrival.
+///
+/// Always use `try_lock`: if another thread holds the mutex during a fork, the mutex stays locked forever in the child process. If
+/// `try_lock` fails, no client is woken, but waiting clients still notice the release by polling.
 static WAITING_CLIENTS: Mutex<Vec<WaitingClient>> = Mutex::new(Vec::new());
 
 /// Records that this client waits for a key.
@@ -45,7 +46,7 @@ pub(super) fn stop_waiting(change_notifier: &ChangeNotifier, key: &[u8]) {
     }
 }
 
-/// Wakes the next client that waits for this key. Skips the client that has just released the lock, which `change_notifier` identifies.
+/// Wakes the next client that waits for this key. `change_notifier` identifies the releasing client, which is skipped.
 pub(super) fn wake_next(change_notifier: &ChangeNotifier, key: &[u8]) {
     let Ok(mut waiting) = WAITING_CLIENTS.try_lock() else {
         return;

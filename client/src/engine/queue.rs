@@ -1,6 +1,6 @@
 //! The job queue of an engine. A worker thread executes the jobs. A blocking caller can also execute jobs while it waits for its reply.
 //!
-//! Only one thread at a time uses the engine, and it takes the jobs in order. So the commands of a lease are executed in order.
+//! Jobs run one at a time, in the order in which they were queued. This keeps the commands of each lease in order.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -37,12 +37,12 @@ pub(super) enum Job<E> {
 /// One step of a query.
 pub(super) type QueryJob<E> =
     Box<dyn FnOnce(&mut E) -> Result<QueryResultHandler, StoreError> + Send>;
-/// A function that passes the result of a query step to [`Queries`]. It also reports changed keys to the lease table.
+/// A function that passes the result of a query step to [`Queries`], and tells the lease table if the step has changed a key.
 pub(super) type QueryResultHandler = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
 
-/// An operation of a lease, and its command.
+/// A lease operation, and the command that performs it.
 type OpCommand = (Op, Box<OwnedCommand>);
-/// An operation of a lease, and the reply of the engine.
+/// A lease operation, and the engine's reply to it.
 type OpReply = (Op, Result<Reply<'static>, StoreError>);
 
 /// The result of a job.
@@ -53,16 +53,16 @@ pub(super) enum JobResult {
     Queried(QueryId, Result<QueryResultHandler, StoreError>),
 }
 
-/// A finished job: its result, and what the clocks showed when it started.
+/// The result of a job, with the clock readings from its start.
 pub(super) struct FinishedJob {
     pub(super) result: JobResult,
-    /// What the clocks showed just before the job: the runtime's clock, then the store's clock, then the runtime's clock again.
+    /// Three clock readings from just before the job, in this order: the runtime's clock, the store's clock, the runtime's clock again.
     pub(super) clock_readings: (Tick, u64, Tick),
     /// The value of [`Engine::polling_settings`] after the job.
     pub(super) polling_settings: PollingSettings,
 }
 
-/// The job queue and the engine.
+/// An engine with its queue of jobs.
 pub(super) struct JobQueue<E> {
     /// `None` after the client has ended.
     engine: Mutex<Option<E>>,
@@ -137,8 +137,8 @@ impl<E: Engine> JobQueue<E> {
         drop(old_waker);
     }
 
-    /// Makes sure that the remaining jobs are executed and the engine is then dropped. Does nothing in a forked process, which must not
-    /// release the locks of its parent.
+    /// Stops the queue: the remaining jobs still run, and then the engine is dropped. Does nothing in a forked process, because the jobs
+    /// could release the locks of the parent process.
     pub(super) fn stop(&self) {
         if !self.owner_process.is_current() {
             return;
@@ -177,8 +177,8 @@ impl<E: Engine> JobQueue<E> {
         }
     }
 
-    /// Executes the next job, or several commands in one batch. If another thread is using the engine, `wait` decides whether this method
-    /// waits for the engine or returns `None` at once.
+    /// Executes the next job, or several commands in one batch. If another thread is using the engine and `wait` is `false`, returns `None`
+    /// instead of blocking.
     ///
     /// Returns the waker of the driver, or `None` if no job was executed.
     fn run_next_job(&self, wait: bool) -> Option<Option<Waker>> {
@@ -189,7 +189,8 @@ impl<E: Engine> JobQueue<E> {
         };
         let engine = engine.as_mut()?;
         let (job, limit) = lock(&self.state).jobs.pop_front()?;
-        // The client counts the lease from the start of the job, so read the clocks first.
+        // Read the clocks before the job runs. The client counts the lease from this reading, so a later reading would make the lease seem
+        // longer than it is.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match job {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(limit))),
@@ -216,8 +217,8 @@ impl<E: Engine> JobQueue<E> {
         Some(state.driver_waker.clone())
     }
 
-    /// Moves the next commands from the queue to `commands`, up to `max_commands` in total. Stops before a command whose time limit is
-    /// shorter than `limit`, and before any other kind of job.
+    /// Moves commands from the front of the queue into the batch `commands`, until the batch has `max_commands` entries. Stops early if the
+    /// next job is not a command, or if its time limit is shorter than `limit`.
     fn add_following_commands(
         &self,
         commands: &mut Vec<OpCommand>,
@@ -265,7 +266,7 @@ impl<E: Engine> JobRunner for JobQueue<E> {
         let queue = Arc::clone(&self);
         let thread_builder = thread::Builder::new().name("tenure-store".to_owned());
         if thread_builder.spawn(move || queue.run_worker()).is_err() {
-            // The system cannot start a thread, so the current thread executes the jobs.
+            // The worker thread could not be started, so execute the jobs on the current thread.
             lock(&self.state).has_worker = false;
             let driver_waker = std::iter::from_fn(|| self.run_next_job(true)).last();
             driver_waker.flatten().into_iter().for_each(Waker::wake);
@@ -279,8 +280,7 @@ impl<E: Engine> JobRunner for JobQueue<E> {
 
 impl<E> Drop for JobQueue<E> {
     fn drop(&mut self) {
-        // In a forked process, the engine still belongs to the parent process. Dropping the engine could close the connection of the
-        // parent.
+        // In a forked process, leak the engine. Dropping it could close a connection that the parent process still uses.
         if !self.owner_process.is_current() {
             let engine = self.engine.get_mut();
             let engine = engine.unwrap_or_else(PoisonError::into_inner);
@@ -313,7 +313,7 @@ fn catch_panic<T>(call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, Sto
         .unwrap_or_else(|_| Err(unanswered_error("it has panicked")))
 }
 
-/// Creates the error for a job without a reply. The engine may have executed the job.
+/// Creates the error for an engine that panicked or returned too few replies. It is unknown whether the job was executed.
 fn unanswered_error(what: &str) -> StoreError {
     let text = format!("{what}, which is a bug of the store");
     StoreError {
@@ -335,7 +335,7 @@ mod tests {
     use super::super::engine_trait::KeyInfo;
     use super::*;
 
-    /// An engine that needs one second to inspect keys: `inspect` advances the test's clock by one second.
+    /// An engine that simulates a slow store: `inspect` advances the test's clock by one second.
     struct SlowEngine(Arc<AtomicU64>);
 
     impl Engine for SlowEngine {

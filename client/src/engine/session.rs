@@ -7,22 +7,21 @@ use tenure_core::time::Tick;
 
 use super::engine_trait::{Bytes, ChangeNotifier, StoreError};
 
-/// A session on a database server, and the statements for its locks.
+/// A database session that can lock and unlock names.
 ///
-/// A method can fail although the session is still open. [`has_ended`](Session::has_ended) returns whether the session is known to have
-/// ended.
+/// An error from a method does not always mean that the session has ended. The engine calls [`has_ended`](Session::has_ended) to find out.
 pub trait Session: Send + 'static {
     /// Identifies a lock on the server.
     type Name: Clone + Eq + Hash + Send;
 
-    /// How often the engine checks that the session still exists, while the session has locks. Default: 500 ms. Set a shorter interval if
-    /// the session cannot report a closed connection through its [`ChangeNotifier`].
+    /// How often the engine checks that the session is alive while locks are held. Default: 500 ms. If your implementation cannot call the
+    /// [`ChangeNotifier`] when the connection closes, set a shorter interval to detect lost locks sooner.
     const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
     /// Opens a session. The engine calls this only when no session is open.
     ///
     /// # Errors
-    /// Returns why no session was opened. The text of the error should tell the user what to do.
+    /// Returns an error if the session cannot be opened. The error message should tell the user what to do.
     fn open(&mut self, limit: Duration) -> Result<(), StoreError>;
 
     /// Closes the session, if one is open, without waiting for the server.
@@ -34,7 +33,7 @@ pub trait Session: Send + 'static {
     /// Returns the name under which the server stores the lock with this key. The engine calls this only after it has opened a session.
     fn name(&self, key: &[u8]) -> Self::Name;
 
-    /// Sets how long the session can be idle before the server ends it. The new limit applies from the next statement on. `None` removes
+    /// Sets how long the session can be idle before the server ends it. The new limit takes effect with the next statement. `None` removes
     /// the limit.
     fn set_idle_limit(&mut self, limit: Option<Duration>);
 
@@ -53,7 +52,8 @@ pub trait Session: Send + 'static {
     /// Returns which session has locked each of these names.
     ///
     /// # Errors
-    /// Returns an error if the server did not reply. If the session has ended, this method must fail even if `names` is empty.
+    /// Returns an error if the server did not reply. The engine also uses this method to check that the session is alive. So it must fail
+    /// if the session has ended, even if `names` is empty.
     fn owners(&mut self, names: &[Self::Name], limit: Duration) -> Result<Vec<Owner>, StoreError>;
 
     /// Returns facts about the server: see [`Engine::facts`](super::Engine::facts).
@@ -68,7 +68,7 @@ pub trait Session: Send + 'static {
         drop(change_notifier);
     }
 
-    /// Returns the time of a clock that never goes back.
+    /// Returns the current time of a monotonic clock.
     fn now(&self) -> Tick;
 }
 
@@ -83,7 +83,7 @@ pub enum Owner {
     OtherSession {
         /// A human-readable description of the session.
         label: String,
-        /// The statement with which an administrator can end that session.
+        /// The SQL statement that an administrator can run to end that session.
         kill_session_sql: String,
     },
 }

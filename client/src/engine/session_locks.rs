@@ -1,4 +1,4 @@
-//! The engine for locks that belong to a database session. The server releases them when the session ends.
+//! The engine for session locks. A session lock belongs to a database session, and the server releases the lock when the session ends.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -16,30 +16,33 @@ use super::session::{Owner, Session};
 
 /// The largest number of names in one statement.
 const MAX_NAMES_PER_STATEMENT: usize = 1_000;
-/// How long the engine remembers that a request waits for a key. The client does not tell the engine when a request ends. So after this
-/// time, the engine forgets the key and reports it as changed. A request that still waits then makes another attempt, and the engine
-/// remembers the key again.
+/// How long a key stays in `awaited_keys` after its last refused attempt.
+///
+/// The engine does not know when a request stops waiting, so it removes the key after this time. It also reports the key as changed, which
+/// makes any waiting request try again. If that attempt is refused, the key is added again.
 const FORGET_AWAITED_KEY_AFTER: Duration = Duration::from_secs(5);
-/// After a session ends, the engine reports its locks as changed for at most this long. The client checks each reported lock, and tells its
-/// holder that the lock is lost.
+/// How long the engine keeps reporting lost locks after a session has ended. The engine reports their keys as changed. The client then
+/// checks each key, finds that the lock is lost, and notifies the holder.
 const REPORT_LOSSES_FOR: Duration = Duration::from_secs(5);
 
 /// An [`Engine`] whose locks belong to one [`Session`].
 ///
-/// If a session requests a lock that it already holds, a database server grants the lock again. So the engine keeps a list of the locked
-/// names and their tokens, and never locks a name twice. When the session ends, all its locks are lost. The engine never acquires a lost
-/// lock again without a new request.
+/// On a database server, session locks are reentrant: a session can acquire a lock that it already holds. Two requests of the same client
+/// could then hold the lock at the same time. To prevent this, the engine records each locked name with its token, and never locks a name
+/// twice.
+///
+/// When the session ends, all its locks are lost. The engine does not reacquire them automatically.
 #[derive(Debug)]
 pub struct SessionLocks<S: Session> {
     session: S,
-    /// Why no session is open. `None` while a session is open.
+    /// The reason why the session is closed, or `None` while it is open.
     session_error: Option<StoreError>,
     /// The names that the session has locked, or may have locked.
     locked: HashMap<S::Name, LockedName>,
-    /// The keys for which requests wait, each with the time of the last refused attempt.
+    /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
-    /// The keys whose locks were lost when the session ended. A key is removed from this set when the client has checked its lock. After
-    /// `report_losses_until`, the engine no longer reports these keys.
+    /// The keys whose locks were lost when the session ended. The engine reports each key as changed until the client has checked it, or
+    /// until the deadline `report_losses_until` has passed.
     lost_keys: HashSet<Bytes>,
     report_losses_until: Tick,
     change_notifier: ChangeNotifier,
@@ -51,8 +54,8 @@ struct LockedName {
     key: Bytes,
     token: Bytes,
     lease: Duration,
-    /// The end of the lease, after which the engine unlocks the name. Until the server has confirmed the lock, the field contains the time
-    /// of the request.
+    /// The end of the lease, when the engine unlocks the name. The initial value is the time of the attempt, so a lock counts as expired
+    /// until the server confirms it.
     held_until: Tick,
 }
 
@@ -60,7 +63,7 @@ struct LockedName {
 type NamedCommand<'a, N> = (N, &'a Command<'a>);
 type Replies = Vec<Result<Reply<'static>, StoreError>>;
 
-/// What the server must do for a command.
+/// The kind of SQL statement that a command needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StatementKind {
     Release,
@@ -92,7 +95,7 @@ impl<S: Session> SessionLocks<S> {
         }
     }
 
-    /// Executes commands, each for a different name. All commands of the same kind share one statement.
+    /// Executes a group of commands in which no lock name occurs twice. All commands of the same kind share one statement.
     fn execute_group(
         &mut self,
         named_commands: &[NamedCommand<'_, S::Name>],
@@ -132,7 +135,7 @@ impl<S: Session> SessionLocks<S> {
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns whether the session has locked the name for this attempt, or may have locked it.
+    /// Returns whether the name is recorded in `locked` with the token of this attempt. The server may not have confirmed the lock.
     fn possibly_holds(&self, (name, command): &NamedCommand<'_, S::Name>, attempt: u32) -> bool {
         let token = command.tokens.token(attempt);
         let locked = self.locked.get(name);
@@ -180,8 +183,8 @@ impl<S: Session> SessionLocks<S> {
         }
         let (now, had_no_locks) = (self.session.now(), self.locked.is_empty());
         for (name, command) in named_commands {
-            // Record the name before sending the statement, because the server may lock the name even if its reply is lost. `held_until`
-            // stays `now` until the server confirms the lock.
+            // Record the name before sending the statement. If the reply is lost, the name may be locked, and the engine must unlock it
+            // later. With `held_until: now`, the lock counts as expired until the server confirms it.
             let locked = LockedName {
                 key: command.key.into(),
                 token: new_token(command),
@@ -208,7 +211,7 @@ impl<S: Session> SessionLocks<S> {
         let mut owners = Vec::new();
         if !refused.is_empty() {
             self.set_idle_limit();
-            // The owners are needed only for display. So if this query fails, ignore the error and report an unknown holder.
+            // The holders are only informational. If the query fails, ignore the error and report the holders as unknown.
             owners = self.session.owners(&refused, limit).unwrap_or_default();
         }
         let mut owners = owners.into_iter();
@@ -224,8 +227,8 @@ impl<S: Session> SessionLocks<S> {
         granted.into_iter().map(reply).map(Ok).collect()
     }
 
-    /// Locks the names that are free. If the session has ended while it had no locks, opens a new session and tries again. This is safe,
-    /// because no lock was lost.
+    /// Locks the names that are free. If the session has ended but held no locks, nothing was lost, so this method opens a new session and
+    /// tries again.
     fn lock(
         &mut self,
         names: &[S::Name],
@@ -307,8 +310,8 @@ impl<S: Session> SessionLocks<S> {
         result
     }
 
-    /// Returns the replies to commands whose statement failed with `error`. If the session has ended, the replies say that the session's
-    /// locks are free.
+    /// Handles a failed statement, and returns a reply for each of its commands. If the session is now closed, each reply says that the
+    /// lock is no longer held. Otherwise, each command fails with the error.
     fn replies_after_error(
         &mut self,
         named_commands: &[NamedCommand<'_, S::Name>],
@@ -324,8 +327,8 @@ impl<S: Session> SessionLocks<S> {
 
     /// Decides whether to keep the session after an error, and returns the error for the client.
     ///
-    /// The session is kept only if it still exists and holds at least one lock. Otherwise the session is closed, and the server unlocks all
-    /// its names. Closing also frees any lock that the server granted in a reply that was lost.
+    /// The session is kept only if it still exists and holds at least one lock. Otherwise, the engine closes the session. The server then
+    /// releases all locks of the session, including any lock whose grant never reached the client.
     fn handle_error(&mut self, error: StoreError) -> StoreError {
         let now = self.session.now();
         let is_in_use = self.locked.values().any(|locked| locked.held_until > now);
@@ -355,8 +358,10 @@ impl<S: Session> SessionLocks<S> {
         self.session_error().unwrap_or(error)
     }
 
-    /// Returns why no session is open, or `None` if a session is open. This error makes the client open a new session. Until the client has
-    /// noticed all lost locks, the error is `Busy` instead, which makes the client wait.
+    /// Returns the reason why the session is closed, or `None` if it is open.
+    ///
+    /// The client reacts to the error by opening a new session, but it must learn about its lost locks first. So while the engine is still
+    /// reporting lost locks, this method returns `Busy`, which makes the client wait.
     fn session_error(&self) -> Option<StoreError> {
         let error = self.session_error.clone()?;
         let are_losses_reported =
@@ -370,16 +375,18 @@ impl<S: Session> SessionLocks<S> {
         })
     }
 
-    /// Sets the idle limit of the session to the longest lease of its locks. The server ends a session that is idle for longer. The server
-    /// measures the idle time from the arrival of the last statement. The client counts a lease from the earlier moment of sending, so the
-    /// session does not time out before the lease ends. If the client freezes, its locks become free soon after their leases have ended.
+    /// Sets the session's idle limit to the longest lease among its locks. If the client freezes, the server ends the idle session, so the
+    /// locks become free soon after their leases end.
+    ///
+    /// The session cannot time out before a lease ends. The lease starts when the client sends a statement, but the idle time starts later,
+    /// when the server receives it.
     fn set_idle_limit(&mut self) {
         let longest_lease = self.locked.values().map(|locked| locked.lease).max();
         self.session.set_idle_limit(longest_lease);
     }
 
-    /// Unlocks names whose leases have ended. Returns the keys for which requests should make another attempt. A key is returned if its
-    /// lock is free, or if [`FORGET_AWAITED_KEY_AFTER`] has passed since the last attempt.
+    /// Unlocks the names whose leases have ended, and returns the keys that waiting requests should try again. A key is returned if its
+    /// lock is free, or if its last attempt is older than [`FORGET_AWAITED_KEY_AFTER`].
     fn check_changes(&mut self) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -461,7 +468,8 @@ impl<S: Session> Engine for SessionLocks<S> {
             }
         }
         if self.session_error.is_some() {
-            // The reply to a renewal or a release has already reported that the lock is lost. So the engine no longer reports the key.
+            // The session is closed, so the replies to renewals and releases already tell the client that these locks are lost. Remove
+            // their keys from `lost_keys`, because they need no second report.
             let is_acquire =
                 |command: &Command<'_>| matches!(command.action, Action::Acquire { .. });
             let renewals_and_releases = commands.iter().filter(|command| !is_acquire(command));
@@ -591,7 +599,7 @@ fn new_token(command: &Command<'_>) -> Bytes {
     }
 }
 
-/// Creates a token that is only used to show who holds a lock. `label` describes the holder's session. No client owns this token.
+/// Creates a dummy token that contains `label`, the description of another session. It is used only to display the holder.
 fn token_for_display(label: &str) -> Vec<u8> {
     let label = escape(label.as_bytes(), usize::MAX);
     Token::new(&label, 0, &[0; 16], 0).as_bytes().to_vec()

@@ -1,4 +1,4 @@
-//! The driver: the task that reads, renews and reconnects.
+//! The driver: the background task that reads replies, renews locks and reconnects.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,13 +17,13 @@ use crate::machine::{Machine, Received};
 use crate::runtime::{Runtime, Timer};
 use crate::watchers::{self, WaitReason};
 
-/// While any lock is held, the driver wakes at least this often. The driver then checks the clock, because a timer does not count the time
-/// for which the computer was suspended.
+/// While any lock is held, the driver wakes at least this often to check the clock. Timers stop while the machine is suspended, so a timer
+/// alone could report an expiry much too late.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of rounds in one poll of the driver. After these rounds, other tasks can run.
+/// The maximum number of rounds (read, handle timeouts, write) before the driver yields to other tasks.
 const MAX_ROUNDS: usize = 32;
 
-/// At shutdown, how long the client waits for the server to confirm the next release.
+/// At shutdown, how long the client waits for each reply to a release.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
 /// At shutdown, how long the client waits in total for the server to confirm all releases.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
@@ -36,10 +36,10 @@ const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Durati
 /// The driver ends after every handle and guard has been dropped, or after [`Locks::close`](crate::Locks::close). In both cases, it first
 /// waits until every lock has been released or has expired.
 ///
-/// If the driver is dropped earlier, for example because its runtime ends, the client is closed. Requests then fail, and held locks are
-/// reported as lost. The drop blocks until the server has confirmed the releases in progress. The drop gives up after 1 s without a reply,
-/// and after 5 s in any case. Both limits double if the client has used locks with [replicas](crate::LockOptions::replicas), because these
-/// locks have a separate connection.
+/// If the driver is dropped earlier, for example because its runtime shuts down, the client is closed. Requests then fail, and held locks
+/// are reported as lost. Dropping the driver blocks the thread until the server has confirmed the pending releases. The thread waits at
+/// most 1 s for each reply, and at most 5 s in total. Locks with [replicas](crate::LockOptions::replicas) use a second connection, which
+/// can double both limits.
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
 pub struct Driver {
     /// The driver of the main connection.
@@ -89,16 +89,17 @@ impl Future for Driver {
     }
 }
 
-/// A future inside a larger task. The task polls this future only after the future's own waker was called.
+/// A future that runs inside a parent task but has its own waker. The future is polled only when it has been woken, not every time the
+/// parent task runs.
 struct SubTask {
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
     wake_flag: Arc<FlaggingWaker>,
     waker: Waker,
-    /// The waker of the larger task at the last poll.
+    /// The parent task's waker from the most recent poll.
     task_waker: Waker,
 }
 
-/// Wakes the larger task, and records that the [`SubTask`] was woken.
+/// Marks a [`SubTask`] as woken, and wakes its parent task.
 struct FlaggingWaker {
     is_woken: AtomicBool,
     task_waker: Mutex<Waker>,
@@ -108,7 +109,7 @@ impl SubTask {
     fn new(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> SubTask {
         let task_waker = Waker::noop().clone();
         let wake_flag = Arc::new(FlaggingWaker {
-            // Start with `true`, because nothing can wake the subtask before its first poll.
+            // Start as woken, because otherwise the subtask would never get its first poll.
             is_woken: AtomicBool::new(true),
             task_waker: Mutex::new(task_waker.clone()),
         });
@@ -170,12 +171,12 @@ struct ConnectionDriver<M: Machine, B: Runtime> {
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<B::Timer>>>,
     reusable_buffers: ReusableBuffers,
-    /// Whether the driver has already yielded once, so that other tasks could add requests to the current batch.
+    /// Whether the driver has already yielded for the current batch. It yields once, to let other tasks add their requests.
     has_yielded: bool,
 }
 
 impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
-    /// Runs the driver once. The result is ready when the client has ended.
+    /// Runs the driver once. Returns `Ready` when the client has ended.
     fn run_once(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let ConnectionDriver {
             shared,
@@ -191,7 +192,7 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
         let mut state = shared.lock();
         let old_waker = watchers::replace_waker(&mut state.driver_waker, cx);
         if state.requests_left_to_driver > 0 && !std::mem::replace(has_yielded, true) {
-            // Let other tasks run first. If they make more requests, all these requests are sent in the same write.
+            // Yield, so that other tasks can add their requests to the same write.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -226,7 +227,8 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
                 state.reader_selector.end_permit();
             }
             if may_have_more {
-                // Process all received data before checking for timeouts, because the data could confirm a renewal that was in time.
+                // Process all received data before checking for timeouts. The data could contain the reply to a renewal that would
+                // otherwise time out.
                 shared.flush(state, now, wakers);
                 continue;
             }
@@ -248,8 +250,8 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
             if state.machine.leases().holds_any() {
                 due = due.min(now + CLOCK_CHECK_INTERVAL);
             }
-            // If the timer is already set to an earlier time, leave the timer unchanged. Firing too early costs only one additional check,
-            // and most deadlines are cancelled anyway.
+            // If the timer is already set to an earlier time, do not reset it. An early wake-up costs only one extra check, and most
+            // deadlines are cancelled before they are due.
             if due < state.timer_due || state.timer_due <= now {
                 state.timer_due = due;
                 if due != Tick::MAX {
@@ -292,8 +294,8 @@ impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
             return self.shared.leak();
         }
         let is_observed = self.shared.is_observed();
-        // First close the client, which sends its last commands and reports its last events. Then report the unanswered releases as
-        // unconfirmed.
+        // Close the client first, so that it sends its last commands and reports its last events. Then wait for the replies, and report any
+        // release without a reply as unconfirmed.
         self.shared.change_state(|state, now, _| state.close(now));
         self.shared.wait_for_releases();
         let driver_waker = self.shared.change_state(|state, now, wakers| {
@@ -306,11 +308,10 @@ impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
 }
 
 impl<M: Machine, B: Runtime> Shared<M, B> {
-    /// Blocks this thread until the replies to the last releases have arrived. The runtime has ended or the process is about to end, so
-    /// perhaps no other thread will read these replies. If the client closed the socket before the replies arrived, the server might never
-    /// execute the last releases.
+    /// Blocks until the server has replied to the last releases. If the socket were closed earlier, the server might never execute them.
+    /// This thread reads the replies itself, because the runtime has shut down or the process is about to exit.
     ///
-    /// Checks for replies repeatedly instead of waiting on the socket, because the driver could still run and read the replies.
+    /// The driver may still be running and read a reply first. A wait on the socket would miss that reply, so this method polls in a loop.
     pub(super) fn wait_for_releases(&self) {
         let latest_end = Instant::now() + MAX_TOTAL_WAIT;
         let (mut awaited, mut give_up_at) = (None, latest_end);

@@ -20,10 +20,10 @@ use crate::store::{EndAction, PendingQuery, Store};
 use crate::token::OwnerToken;
 use crate::watchers::WaitReason;
 
-/// The maximum number of secrets that are read from the system at once.
+/// The maximum number of random secrets that one system call generates.
 const SECRETS_PER_READ: usize = 16;
 
-/// The store that [`Locks`](crate::Locks) and its guards use. After the last reference to this handle is dropped, the driver ends.
+/// The [`Store`] implementation that [`Locks`](crate::Locks) and its guards use. Dropping the handle closes the client and ends the driver.
 pub(crate) struct Handle<M: Machine, B: Runtime> {
     pub(crate) shared: Arc<Shared<M, B>>,
     pub(crate) store_for_replicated_locks: Option<StoreForReplicatedLocks>,
@@ -62,7 +62,7 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
         })
     }
 
-    /// Returns the random secret for the token of a request. For a batch of requests, one system call provides several secrets.
+    /// Returns the random secret for a request's token. For a batch of requests, generates several secrets at once to save system calls.
     fn new_secret(&self, state: &mut ClientState<M>) -> Result<[u8; 16], Error> {
         if let Some(secret) = state.spare_secrets.pop() {
             return Ok(secret);
@@ -80,7 +80,7 @@ impl<M: Machine, B: Runtime> Drop for Handle<M, B> {
         if self.is_forked() {
             return self.shared.leak();
         }
-        // No guard and no future exists any more, so closing the client cannot disturb a request or a held lock.
+        // All guards and futures have been dropped, so no request or held lock still needs the client.
         let driver_ended = self.shared.change_state(|state, now, _| {
             state.close(now);
             state.driver_ended
@@ -145,8 +145,8 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
             return Ok(());
         };
         let is_observed = self.shared.is_observed();
-        // A caller of `release` waits for the reply, so the driver has time to send the command. After the drop of a guard, the process
-        // could end at once, so this thread must send the command now.
+        // A caller of `release` awaits the reply, so the driver has time to send the command. When a guard is dropped, the process could
+        // exit right afterwards, so this thread must send the command now.
         let driver_may_send = end_action == EndAction::Release;
         self.shared
             .apply_change(driver_may_send, |state, now, wakers| {
@@ -156,7 +156,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
                     false => None,
                 };
                 let ended = lock_state.begin_release(wakers);
-                // If the loss was already reported, the release only has to remove the key, as after the drop of a guard.
+                // If the lock was already reported as lost, treat the release like a dropped guard: only the key still has to be removed.
                 let end_action = match end_action {
                     EndAction::Release if ended == Ended::Lost => EndAction::Drop,
                     end_action => end_action,
@@ -184,7 +184,8 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
                         });
                 }
                 state.machine.end(now, id, end_action);
-                // The caller knows about the loss or no longer waits for a result, so the store can forget the lock.
+                // The store can forget the lock if there is nothing left to report: the caller no longer waits for a result, or already
+                // knows that the lock is lost.
                 if was_dropped || ended == Ended::Lost {
                     let slot = state.locks.get_mut(id.index());
                     slot.and_then(|slot| slot.take_if(|present| Arc::ptr_eq(present, lock_state)));
@@ -342,7 +343,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
     }
 }
 
-/// Converts a loss to the event that the lease table would report.
+/// Converts an [`Error::Lost`] to the equivalent event of the lease table. Returns `None` for other errors.
 fn lost_event(error: Error) -> Option<EventKind> {
     let Error::Lost(Lost { cause, by, stop_by }) = error else {
         return None;

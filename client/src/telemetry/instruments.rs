@@ -24,7 +24,7 @@ pub(super) enum Metric {
     LateRenewals,
 }
 
-/// A label: its names in OpenTelemetry and in Prometheus, and its value.
+/// A metric label: `([OpenTelemetry name, Prometheus name], value)`.
 pub(super) type Label = ([&'static str; 2], &'static str);
 
 const STORE: [&str; 2] = ["tenure.store", "tenure_store"];

@@ -7,8 +7,8 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 
 /// Writes [metrics](crate::telemetry#metrics) to the global recorder of the crate [`metrics`](::metrics).
 ///
-/// Install the recorder before the client connects. The Prometheus exporter writes histograms as summaries unless you configure buckets.
-/// The dashboard of this project needs buckets.
+/// Install the recorder before the client connects. To use Tenure's Grafana dashboard, configure histogram buckets in the Prometheus
+/// exporter. Without buckets, the exporter writes histograms as summaries.
 ///
 /// ```
 /// # use tenure_client as tenure;

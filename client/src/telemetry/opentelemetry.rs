@@ -8,9 +8,8 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 
 /// Writes [metrics](crate::telemetry#metrics) to an OpenTelemetry meter.
 ///
-/// Your program must use the same version of OpenTelemetry as this crate. With another version, the meter has another type, and the program
-/// does not compile. This compile error is intended. If the observer used the global meter, a version mismatch would silently lose the
-/// metrics.
+/// Your program must use the same version of OpenTelemetry as this crate. You pass the meter explicitly, so that a version mismatch is a
+/// compile error. If the observer used the global meter, a mismatch would go unnoticed and the metrics would be lost.
 ///
 /// ```
 /// # use tenure_client as tenure;

@@ -10,9 +10,9 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 
 /// Writes spans and log events with the crate [`tracing`](::tracing).
 ///
-/// Each request has a span named `tenure.acquire`, with the fields `tenure.lock.name` and `tenure.lock.outcome`. The parent of this span is
-/// the span in which the request was made. The span ends when the request ends, not when the lock is released. So the span is exported
-/// soon, even if the lock is held for days.
+/// Each request has a span named `tenure.acquire`, with the fields `tenure.lock.name` and `tenure.lock.outcome`. Its parent is the span in
+/// which the request was made. The span covers only the wait for the lock, so it can be exported at once, even if the lock is then held for
+/// days.
 ///
 /// Events after the end of the request have no parent span. Their levels are:
 ///

@@ -8,7 +8,7 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
 use crate::error::{TLS_FAILED, TLS_REFUSED};
 
-/// Creates an error for a problem that can disappear without a change of the settings.
+/// Creates an error for a problem that can go away even if the settings stay the same.
 pub(super) fn temporary_error(why: impl AsRef<str>) -> io::Error {
     io::Error::other(format!("{TLS_FAILED}{}", why.as_ref()))
 }
@@ -19,7 +19,7 @@ fn permanent_error(why: impl AsRef<str>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Explains an error of rustls. `name` is the name of the server, if it is known.
+/// Explains a rustls error. `name` is the name of the server, if it is known.
 pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io::Error {
     let name = name.map_or("the server".into(), ServerName::to_str);
     match error {
@@ -64,7 +64,8 @@ pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io:
 
 fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
     let what = match error {
-        // `BadSignature` occurs if a trusted authority has the right name but another key, usually because the authority was created again.
+        // `BadSignature` means that a trusted authority has the issuer's name but a different key. Usually, the authority was recreated
+        // with a new key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "is not signed by a trusted authority; set ca to the certificate of its authority"
         }

@@ -1,4 +1,4 @@
-//! The TLS stream. Rustls does no input or output itself, so this stream connects rustls with the stream of the runtime.
+//! The TLS stream. Rustls does no I/O itself, so this stream moves the bytes between rustls and the runtime's stream.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -10,14 +10,13 @@ use rustls::pki_types::ServerName;
 use super::explain;
 use crate::runtime::Stream;
 
-/// An open TLS connection. Its inner stream is the stream of the runtime, which transports the encrypted data.
+/// An open TLS connection. It wraps the runtime's stream (the inner stream), which carries the encrypted data.
 ///
-/// If the inner stream does not accept all data, this stream keeps the remaining encrypted data in a buffer. The client counts the buffered
-/// data as written. Until the buffer is empty, [`Stream::is_flushed`] returns `false`, and this stream accepts no more data. So the buffer
-/// never contains the data of more than one write, which is at most 64 KiB.
+/// Encrypted data that the inner stream does not accept is buffered, and reported to the caller as written. Until the buffer is empty,
+/// [`Stream::is_flushed`] returns `false`, and this stream accepts no more data. This limits the buffer to one write (at most 64 KiB).
 ///
-/// The client closes the connection without the closing message of TLS. The server does not need this message, because it ignores
-/// incomplete commands.
+/// The client closes the connection without sending `close_notify`, the TLS alert that protects against truncated data. Truncation is
+/// harmless here, because the server ignores incomplete commands.
 pub(crate) struct TlsStream<S> {
     stream: S,
     tls: ClientConnection,
@@ -26,8 +25,8 @@ pub(crate) struct TlsStream<S> {
 }
 
 impl<S: Stream> TlsStream<S> {
-    /// Makes the TLS handshake on an open stream. Returns when the client has accepted the server's certificate and has sent its own last
-    /// message of the handshake.
+    /// Performs the TLS handshake on an open stream. Returns when the client has accepted the server's certificate and sent its last
+    /// handshake message.
     pub(super) async fn open(
         stream: S,
         tls: ClientConnection,
@@ -48,8 +47,8 @@ impl<S: Stream> TlsStream<S> {
         name: &ServerName<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            // A server that refuses the client sends an alert and closes the connection. So after a failed write, continue to read until
-            // the alert has arrived.
+            // A write can fail because the server has rejected the client and closed the connection. Keep reading after a failed write, to
+            // receive the TLS alert that gives the reason.
             if self.pending_error.is_none() {
                 self.pending_error = ready!(self.poll_flush(cx)).err();
             }
@@ -68,7 +67,7 @@ impl<S: Stream> TlsStream<S> {
                 (Err(error), None) => return Poll::Ready(Err(error)),
             }
             if let Err(error) = self.tls.process_new_packets() {
-                // Send an alert with the reason to the server, but do not wait if the inner stream accepts no data at the moment.
+                // Try to send the alert that tells the server why the handshake failed. Do not wait if the write would block.
                 let _ = self.flush();
                 return Poll::Ready(Err(explain::explain_error(&error, Some(name))));
             }
@@ -114,8 +113,8 @@ impl<S: Stream> TlsStream<S> {
         }
     }
 
-    /// Reads all data that is available. Data must not stay in the TLS buffer, because buffered data does not wake the caller. If an error
-    /// occurs after some data was read, the next read returns the error.
+    /// Reads all available data into `bytes`. Data must not stay in the TLS buffer, because nothing would wake the caller to read it. If an
+    /// error occurs after some data was read, the next read returns the error.
     fn fill_buffer(
         &mut self,
         bytes: &mut [u8],
@@ -131,8 +130,7 @@ impl<S: Stream> TlsStream<S> {
                     continue;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                // The connection was closed without a closing message. Return the data that was read before. The next read then returns
-                // this error.
+                // The server closed the connection without `close_notify`. Return the data read so far. The next read returns the error.
                 Err(_) if filled > 0 => return Poll::Ready(Ok(filled)),
                 Err(error) => return Poll::Ready(Err(error)),
             }
@@ -199,13 +197,13 @@ impl<S: Stream> Stream for TlsStream<S> {
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
         let written = self.tls.writer().write(bytes)?;
-        // The data counts as written even if sending fails now, because some of the data may already have been sent.
+        // Report success even if the flush fails, because part of the data may already have reached the server.
         self.flush_deferring_error();
         Ok(written)
     }
 
     fn is_flushed(&self) -> bool {
-        // After an error, return `false`. The driver then runs again, and its next read returns the error.
+        // Return `false` while an error is pending, so that the driver runs again and gets the error from its next read.
         !self.tls.wants_write() && self.pending_error.is_none() && self.stream.is_flushed()
     }
 
@@ -228,7 +226,8 @@ type MaybeContext<'a, 'b> = Option<&'a mut Context<'b>>;
 struct StreamReader<'a, 'b, S> {
     stream: &'a mut S,
     cx: MaybeContext<'a, 'b>,
-    /// Whether the inner stream had no data. This flag is needed because the inner stream can also return `WouldBlock` for other reasons.
+    /// Whether the last read found no data. A `WouldBlock` error alone does not show this, because the inner stream can also return that
+    /// error for other reasons.
     pending: bool,
 }
 

@@ -17,11 +17,11 @@ pub(super) const DATABASE_PARAMETERS: &str =
 pub(crate) struct UrlQuery<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> UrlQuery<'a> {
-    /// Parses the parameters. Fails if a parameter is unknown or occurs twice, because a misspelt parameter must not be ignored. `known`
-    /// contains a list of the allowed names. For the URL of a server, `known` also contains a second list: the names that need TLS.
+    /// Parses the parameters. Fails if a parameter is unknown or occurs twice, so that typos are noticed. `known[0]` lists the allowed
+    /// names. For a server URL, `known[1]` lists the names that are allowed only with TLS.
     ///
-    /// The error message contains the name of an unknown parameter only if the name is a plain word and has a value. Otherwise the message
-    /// contains the position of the parameter, because the name could be a part of a password.
+    /// An unknown parameter could really be part of a password. The error message therefore shows its name only if the parameter has the
+    /// form `word=value` and `text` contains no `@`. Otherwise, the message shows the parameter's position.
     pub(super) fn parse(text: &'a str, known: &[&str]) -> Result<UrlQuery<'a>, Error> {
         let mut query = UrlQuery(Vec::new());
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
@@ -45,11 +45,11 @@ impl<'a> UrlQuery<'a> {
         Ok(query)
     }
 
-    /// Returns the parameters whose names are in `known`, and the text of all other parameters.
+    /// Parses the parameters that `known` lists. Returns them together with a query string of all other parameters.
     pub(super) fn split_known(text: &'a str, known: &str) -> Result<(UrlQuery<'a>, String), Error> {
         let (mut query, mut unknown) = (UrlQuery::default(), Vec::new());
-        // Some database drivers have their own parameter `connect_timeout`, whose value is a number of seconds without a unit. Leave such a
-        // value to the database driver.
+        // Some database drivers also have a `connect_timeout` parameter, which takes a plain number of seconds. If the value has no unit,
+        // pass the parameter on to the database driver.
         let is_seconds = |value: &str| value.bytes().all(|byte| byte.is_ascii_digit());
         let is_known = |name: &str, value: &str| {
             known.split(", ").any(|known_name| known_name == name)
@@ -109,7 +109,7 @@ impl<'a> UrlQuery<'a> {
     }
 }
 
-/// Parses a whole number with a unit of time. `Config::redis_config` checks the range.
+/// Parses a duration such as `250ms`, `5s` or `1m`. `Config::redis_config` later checks that the duration is in the allowed range.
 fn parse_duration(name: &str, value: &str) -> Result<Duration, Error> {
     let units = [("ms", 1), ("s", 1_000), ("m", 60_000)];
     let duration = units.iter().find_map(|(unit, ms)| {

@@ -11,7 +11,7 @@ use crate::resp::Arg;
 use crate::store::{Action, AfterRelease, Command, Tokens, Waiter};
 use crate::time::micros;
 
-/// `CLIENT CACHING YES`. The server then sends notifications for the keys that the next command reads.
+/// `CLIENT CACHING YES` makes the next command subscribe to changes of the keys that it reads.
 const CLIENT_CACHING: [Arg<'_>; 3] = [
     Arg::Bytes(b"CLIENT"),
     Arg::Bytes(b"CACHING"),
@@ -284,8 +284,8 @@ fn script_arguments(
     }
 }
 
-/// Returns the entry of a request in the queue: `lease token`, or `lease token limit` for a shared lock. `lease` is the waiter lease in
-/// milliseconds. The server writes the token to the key when it hands the lock over to the request.
+/// Returns a request's queue entry: `<lease> <token>`, or `<lease> <token> <limit>` for a shared lock. `<lease>` is the waiter lease in
+/// milliseconds. When the server hands the lock over to this request, it writes `<token>` to the lock's key.
 fn queue_entry(tokens: Tokens<'_>, lease: Duration, sharing: Sharing) -> Vec<u8> {
     let ms = lease.as_millis().to_string();
     let mut entry = [ms.as_bytes(), b" ", tokens.waiter_token().as_bytes()].concat();

@@ -16,10 +16,10 @@ pub(super) fn wait_command(replicas: Replicas, mut on_command: impl FnMut(&[Arg<
     }
 }
 
-/// Returns a failure if too few replicas have confirmed the write, and `None` if enough replicas have confirmed it.
+/// Returns a failure if too few replicas have confirmed the write, and `None` otherwise.
 ///
-/// The reply to `WAIT` covers only writes on the same connection. If the client has written nothing on this connection, the server replies
-/// immediately, and the reply proves nothing.
+/// `WAIT` must be sent on the same connection as the write. On a connection without writes, the server replies immediately, even if the
+/// replicas do not have the write yet.
 pub(super) fn parse_confirmation(replicas: Replicas, reply: &Value<'_>) -> Option<Failure> {
     let number_at = |at: usize| reply.as_items()?.iter().nth(at)?.as_int();
     let (primary_count, replica_count) = match replicas.on_disk {

@@ -19,7 +19,7 @@ use crate::resp::{Arg, Value};
 use crate::store::{self, KeyHolder, KeyState, ReplyPart};
 use crate::time::Tick;
 
-/// An operation, and the form in which it is sent to the server.
+/// An operation, and the Redis commands that are chosen to perform it.
 ///
 /// Use this type if your program has its own connection, for example through a client library. Take each operation from the [`LeaseTable`],
 /// send its commands, and pass the replies to [`handle_reply`](Exchange::handle_reply) in the order of the commands:
@@ -61,10 +61,10 @@ use crate::time::Tick;
 pub struct Exchange {
     /// The operation.
     pub op: Op,
-    /// The form in which the operation is sent.
+    /// Which commands perform the operation, for example `SET` or a script.
     pub form: CommandForm,
-    /// Whether to subscribe to changes of the key. If the operation reads the key, the last read command creates the subscription. If the
-    /// operation writes the key, the client subscribes with an additional `GET` after the write.
+    /// Whether to subscribe to changes of the key. Only a read can subscribe. An operation that reads the key subscribes with its last read
+    /// command. An operation that writes the key sends an extra `GET` after the write.
     pub subscribes: bool,
     /// How many replicas have to confirm the write. `WAIT` or `WAITAOF` then follows the write. `None` if the operation needs no
     /// confirmation.
@@ -80,24 +80,24 @@ pub struct PartialReply {
     details: ReplyDetails,
 }
 
-/// Additional facts from the earlier replies to an exchange.
+/// What the client remembers from the earlier replies of an exchange, apart from the result.
 #[derive(Clone, Copy, Debug, Default)]
 struct ReplyDetails {
-    /// The number of tokens that the server has tried to release.
+    /// The number of release commands that the server has answered so far.
     released_tokens: u8,
-    /// Whether one of the released tokens held the lock.
+    /// Whether the request still held the lock when it was released.
     was_held: bool,
     error: Option<ServerError>,
-    /// Whether `CLIENT CACHING YES` failed. If it failed, the next read does not subscribe.
+    /// Whether `CLIENT CACHING YES` failed. In that case, the read that follows it does not subscribe to the key.
     caching_failed: bool,
     /// Whether the `GET` after a write has subscribed to changes of the key.
     is_subscribed: bool,
-    /// Whether the `GET` after a write shows that the key has changed since the write.
+    /// Whether the key changed between the write and the `GET` that follows it.
     has_changed: bool,
 }
 
 impl Exchange {
-    /// Returns the operation in a form that this server supports.
+    /// Creates the exchange for `op`, choosing commands that this server supports.
     pub fn new(capabilities: &Capabilities, op: Op) -> Exchange {
         Exchange::with_form(capabilities, op, capabilities.form(&op))
     }
@@ -109,8 +109,8 @@ impl Exchange {
             subscribes: false,
             replicas: None,
         };
-        // Only a waiter subscribes as part of its operation. A holder writes the key whenever it renews the lock, and writing a key ends
-        // the writer's subscription. So a holder subscribes afterwards, with a separate read.
+        // Only a waiter subscribes to the key as part of its operation. A holder subscribes later, with a separate read, because each
+        // renewal writes the key and a write cancels the writer's subscription.
         let is_waiting_request = op.waits && (exchange.joins_queue() || form.reads_ttl());
         exchange.subscribes = capabilities.is_tracking()
             && (is_waiting_request || form == CommandForm::ReadAndSubscribe);
@@ -118,15 +118,13 @@ impl Exchange {
         exchange
     }
 
-    /// Returns the number of replies to additional commands. The additional commands are `CLIENT CACHING YES`, the `GET` after a write, and
-    /// `WAIT`.
+    /// Returns how many replies belong to the extra commands of this exchange: `CLIENT CACHING YES`, the `GET` after a write, and `WAIT`.
     pub fn extra_replies(&self) -> u8 {
         u8::from(self.subscribes) * (1 + u8::from(self.writes()))
             + u8::from(self.replicas.is_some())
     }
 
-    /// Handles a reply. `reply.tag` is the exchange to which the reply belongs. If the operation needs another exchange, this method
-    /// returns that exchange. Send it next.
+    /// Handles a reply to the exchange in `reply.tag`. If the operation needs more commands, returns the exchange that you must send next.
     ///
     /// `partial` stores the earlier replies to the same exchange. Use one [`PartialReply`] for each connection.
     #[must_use = "the operation is not complete before the returned exchange was sent"]
@@ -151,7 +149,7 @@ impl Exchange {
         if reply.remaining_replies == 0 {
             partial.details = ReplyDetails::default();
         }
-        // If the lease no longer needs the operation, the client does not send the next form.
+        // Send no follow-up commands if the lease is no longer waiting for this operation.
         let form = next_form.filter(|_| leases.awaits(&exchange.op))?;
         let fair = leases.lease(exchange.op.id).is_some_and(Lease::is_fair);
         Some(Exchange::with_form(
@@ -164,8 +162,8 @@ impl Exchange {
         ))
     }
 
-    /// Ends an exchange that will get no further reply, because the connection has ended. `maybe_executed` is `false` only if no byte of
-    /// the exchange was sent.
+    /// Ends an exchange whose connection was lost before all replies arrived. Pass `false` for `maybe_executed` only if no byte of the
+    /// exchange was sent.
     ///
     /// Call this once for each unanswered exchange, in the order in which the exchanges were sent. Any replies stored in `partial` belong
     /// to the oldest exchange. Afterwards, call [`LeaseTable::handle_connection_down`].
@@ -179,14 +177,14 @@ impl Exchange {
     ) {
         let Exchange { op, form, .. } = *self;
         let earlier_reply = core::mem::take(partial).meaning.filter(|(meaning, _)| {
-            // The server has written the token, but the replicas have not confirmed the write. So the lock does not count as granted.
+            // Ignore a grant that still needs confirmation by replicas, because the reply to `WAIT` will never arrive.
             let is_granted = matches!(meaning, ReplyMeaning::Reply(store::Reply::Granted { .. }));
             !(is_granted && self.replicas.is_some())
         });
         let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
             // The result of the operation is known. Only replies to additional commands are missing.
             Some((ReplyMeaning::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
-            // The reply says that the client has to send the operation in another form. So the server has not executed the operation.
+            // An earlier reply showed that the operation was not executed and needs different commands.
             Some((ReplyMeaning::Resend(form), sent_at)) => {
                 (form.fallback_reply(op.kind), false, sent_at)
             }
@@ -222,7 +220,7 @@ impl Exchange {
         self.op.fair || self.op.keep_taken
     }
 
-    /// Returns the start of the operation's script command: `EVAL` and the text, or `EVALSHA` and the hash.
+    /// Returns the first two arguments of the command that runs the operation's script: `EVAL <source>` or `EVALSHA <hash>`.
     #[inline]
     pub(super) fn script(&self) -> [Arg<'static>; 2] {
         Script::of(&self.op).first_args(match self.form {
@@ -231,8 +229,8 @@ impl Exchange {
         })
     }
 
-    /// Handles a reply. Returns the form to send next, or `None` if the operation is complete or more replies follow.
-    #[inline(never)] // Inlining would slow down the handling of grants.
+    /// Handles a reply. Returns which commands to send next, or `None` if the operation is complete or more replies follow.
+    #[inline(never)] // Inlining would slow down the fast path in `handle_reply`.
     fn next_form(
         &self,
         reply: &Response<'_, Exchange>,
@@ -243,12 +241,11 @@ impl Exchange {
     ) -> Option<CommandForm> {
         let (op, value) = (self.op, &reply.value);
         let confirmation_replies = u8::from(self.replicas.is_some());
-        // This is the reply to `CLIENT CACHING YES`. The remaining replies belong to the read that subscribes and to `WAIT`, if it was
-        // sent.
+        // This is the reply to `CLIENT CACHING YES`. Only one read command and an optional `WAIT` come after it.
         if self.subscribes && reply.remaining_replies == 1 + confirmation_replies {
             match value.error().map(ServerError::of) {
                 None => {}
-                // The server is busy or still loads its data. The next attempt tries to subscribe again.
+                // The server is busy or is still loading its data. The next attempt tries to subscribe again.
                 Some(error) if error.is_temporary() => partial.details.caching_failed = true,
                 Some(_) => capabilities.set_tracking(false),
             }
@@ -313,8 +310,8 @@ impl Exchange {
         Some(store::Reply::Granted { fence })
     }
 
-    /// After a grant, schedules a read that subscribes the holder to changes of its key. Holders of a shared lock do not subscribe, because
-    /// every renewal by another holder would cause a notification.
+    /// Schedules a read of the key after a grant, so that the server notifies the holder when the key changes. Holders of a shared lock do
+    /// not subscribe, because every renewal by another holder would cause a notification.
     fn subscribe_later(&self, leases: &mut LeaseTable, capabilities: &Capabilities) {
         if !self.op.shared && !self.subscribes && capabilities.is_tracking() {
             leases.request_first_read(self.op.id);
@@ -337,7 +334,7 @@ impl Exchange {
         if let CommandForm::Script(_) = form {
             capabilities.scripts.handle_reply(Script::of(&op), error);
         }
-        // This reply contains the record of a forced release, and not the value of the key.
+        // This reply comes from the helper key that records a forced release, not from the lock's key.
         if matches!(form, CommandForm::ReadRemoval(_))
             || form == CommandForm::ReadRemovalAndToken && reply.remaining_replies == 1
         {
@@ -357,7 +354,7 @@ impl Exchange {
                 ReplyMeaning::Resend(CommandForm::ReadToken)
             }
             (CommandForm::Set, Value::Null) if is_acquire => {
-                // The server sends no notifications to a user without permission to read.
+                // This user is not allowed to read the key, so the server will send no notifications about it.
                 capabilities.tracking = Tracking::Off;
                 refused_reply(KeyHolder::Unknown)
             }
@@ -368,13 +365,13 @@ impl Exchange {
                 self.handle_missing_token(leases)
             }
             (CommandForm::ReadType, Value::Simple(b"none")) => refused_reply(KeyHolder::Nobody),
-            // The key belongs to a shared lock, so the request joins the queue. Outside the queue, the request could wait forever while new
-            // clients keep joining the holders.
+            // A sorted set means that the lock is shared. Join the queue, because otherwise a steady stream of new shared holders could
+            // keep this request waiting forever.
             (CommandForm::ReadType, Value::Simple(b"zset")) if op.waits && !op.fair => {
                 leases.make_fair(op.id);
                 ReplyMeaning::Resend(capabilities.form(&Op { fair: true, ..op }))
             }
-            // A sorted set or a string can be a lock, so the key counts as held by an unknown client.
+            // Locks are stored as sorted sets or strings, so assume that an unknown client holds the lock.
             (CommandForm::ReadType, Value::Simple(b"zset" | b"string")) => {
                 refused_reply(KeyHolder::Unknown)
             }
@@ -389,7 +386,7 @@ impl Exchange {
             {
                 refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind)))
             }
-            // The key no longer has this request's token. Read the key again, together with the record of a forced release.
+            // The key no longer contains this request's token. Read the key again, and also check for a forced release.
             (CommandForm::ReadAndSubscribe, _) => {
                 ReplyMeaning::Resend(CommandForm::ReadRemovalAndToken)
             }
@@ -441,13 +438,13 @@ impl Exchange {
             {
                 refused_reply(KeyHolder::Nobody)
             }
-            // This type of reply does not fit the command. So it is unknown whether the server has executed the command.
+            // The reply has an unexpected type, so the client cannot tell whether the server executed the command.
             _ => failed_reply(Failure::Server(ServerError::Other), self.writes()),
         })
     }
 
-    /// Handles a reply to a command that releases the lock. The client sends either one script for all tokens, or one command for each
-    /// token. With separate commands, it first sends the tokens that may hold the lock.
+    /// Handles a reply to a release. A request can have several tokens to remove, one for each attempt. The client sends either one script
+    /// for all tokens, or one command per token. With separate commands, the tokens of the held lock come first.
     fn parse_release(
         &self,
         reply: &Response<'_, Exchange>,
@@ -465,7 +462,7 @@ impl Exchange {
                             < lease.attempts_on_server().of_held_lock().len(),
                     )
                 };
-                // If a single script releases all tokens, its reply says whether one of them held the lock.
+                // If a single script removes all tokens, the script itself reports whether the request held the lock.
                 let is_held =
                     count > 0 && (self.releases_with_one_script() || may_have_held() == Some(true));
                 details.was_held |= is_held;
@@ -476,13 +473,13 @@ impl Exchange {
         match details.error {
             _ if reply.remaining_replies > 0 => None,
             None => Some(released_reply(details.was_held)),
-            // Remember whether an earlier command released the lock before the error. A retry would find no key, so it could not tell
-            // whether this request held the lock.
+            // An earlier command may have released the lock before this error. Pass on `was_held`, because a retry would find the key
+            // already deleted and could not tell whether this request held the lock.
             Some(error) => Some(capabilities.handle_error(form, &op, error, details.was_held)),
         }
     }
 
-    /// Handles the reply to `PTTL`. Returns the result of the earlier replies, completed with the remaining time of the holder's lease.
+    /// Handles the reply to `PTTL`: adds the holder's remaining lease time to the result of the earlier replies.
     fn handle_ttl(
         &self,
         earlier_reply: Option<(ReplyMeaning, Tick)>,
@@ -499,7 +496,7 @@ impl Exchange {
             capabilities.tracking = Tracking::Off;
         }
         if let ReplyMeaning::Reply(store::Reply::Refused(key_state)) = &mut meaning {
-            // `PTTL` is the read that subscribes to the key. If `PTTL` has failed, the client must not rely on a notification.
+            // The client subscribes to the key by reading it with `PTTL`. If `PTTL` failed, the client must not rely on notifications.
             let will_notify =
                 self.subscribes && !details.caching_failed && capabilities.tracking == Tracking::On;
             key_state.will_notify = will_notify && error.is_none();
@@ -529,22 +526,23 @@ impl Exchange {
             return;
         };
         let error = value.error().map(ServerError::of);
-        // Ignore everything after the first space. After a shared lock was handed over to a waiter, the key contains `token limit`.
+        // The token ends at the first space. After a shared lock is handed over to a waiter, the key contains `<token> <limit>`.
         let token = value.as_bytes();
         let token = token.and_then(|token| token.split(|byte| *byte == b' ').next());
         if error == Some(ServerError::NoPerm) {
-            // The server sends no notifications to a user without permission to read.
+            // This user is not allowed to read the key, so the server will send no notifications about it.
             capabilities.tracking = Tracking::Off;
         } else if matches!(error, None | Some(ServerError::WrongType)) {
             details.is_subscribed =
                 capabilities.tracking == Tracking::On && !details.caching_failed;
-            // If several clients hold the lock, `GET` returns an error, and there is no token to compare.
+            // A shared lock is stored as a sorted set, so `GET` fails with `WRONGTYPE` and returns no token to compare.
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
             details.has_changed = has_other_token && error.is_none();
         }
         let mut outcome = None;
         if let ReplyMeaning::Reply(store::Reply::Refused(key_state)) = meaning {
-            // The key may have changed before the subscription began. Only two changes matter: a release, and a hand-over to this request.
+            // The key may have changed between the refused attempt and this `GET`. That matters only if the lock is now free, or was handed
+            // over to this request.
             let is_own_token = token.is_some_and(|token| {
                 tokens.waiter_token().as_bytes() == token || tokens.attempt_of(token).is_some()
             });
@@ -592,8 +590,8 @@ impl Exchange {
         expected_token.is_some_and(|expected_token| expected_token.as_bytes() == token)
     }
 
-    /// Passes the holder's token to the lease table. This must happen now, because the next read overwrites the token in the receive
-    /// buffer. The result says whether the token belongs to the request of this operation.
+    /// Returns whether the token found in the key belongs to this request. Another holder's token is copied to the lease table now, because
+    /// the next read overwrites the receive buffer.
     fn report_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
         let tokens = leases.tokens(self.op.id);
         let own_attempt = tokens.and_then(|tokens| tokens.attempt_of(token));
@@ -603,8 +601,8 @@ impl Exchange {
         KeyHolder::KnownToken(own_attempt)
     }
 
-    /// Interprets a reply that reports a token mismatch but does not show the key's current token. If an earlier token rotation got no
-    /// reply, assumes that the key has the token from that rotation.
+    /// Handles a reply that says only that the key does not contain the expected token. If an earlier token rotation got no reply, assumes
+    /// that the rotation succeeded. Otherwise, assumes that nobody holds the lock.
     fn handle_missing_token(&self, leases: &LeaseTable) -> ReplyMeaning {
         let rotated_attempt = leases
             .lease(self.op.id)
@@ -616,7 +614,8 @@ impl Exchange {
         )
     }
 
-    /// Returns how the lock was lost. Returns `None` if the reply shows no loss, or if nobody needs to know the cause.
+    /// Returns how the lock was lost. Returns `None` if the reply shows no loss, or if the operation is not renewing or releasing a held
+    /// lock.
     fn key_loss(&self, reply: &store::Reply<'_>, leases: &LeaseTable) -> Option<KeyLoss> {
         let loss = match reply {
             store::Reply::Refused(key_state) => match key_state.holder {
@@ -632,7 +631,7 @@ impl Exchange {
         leases.wants_removal_report(&self.op).then_some(loss)
     }
 
-    /// Passes the result of the operation to the lease. If the operation is not complete, returns the form to send next instead.
+    /// Passes the result of the operation to the lease table. If the operation needs more commands, returns their form instead.
     fn apply_reply(
         &self,
         now: Tick,
@@ -651,7 +650,7 @@ impl Exchange {
         let mut is_free = false;
         if let store::Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
-            // If another request holds the lock, the next step reads when the holder's lease ends.
+            // If another request holds the lock, read the key's TTL next, to learn when that lease ends.
             let requests_lock = matches!(op.kind, OpKind::Acquire { .. } | OpKind::Adopt { .. });
             if key_state.holder == KeyHolder::KnownToken(None)
                 && requests_lock
@@ -696,7 +695,7 @@ fn renews(kind: OpKind) -> bool {
     matches!(kind, OpKind::Renew { .. } | OpKind::Rotate { .. })
 }
 
-/// Returns the attempt whose token the operation expects to find in the key.
+/// Returns which token the operation expects in the key. A token is identified by its attempt number.
 fn expected_attempt(kind: OpKind) -> Option<u32> {
     match kind {
         OpKind::Adopt { old, .. } | OpKind::Rotate { old, .. } => Some(old),

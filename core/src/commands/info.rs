@@ -8,8 +8,8 @@ use crate::names::escape;
 use crate::queries::{Queries, QueryId};
 use crate::resp::{Arg, Value};
 
-/// The sections of `INFO` that [`store_info_commands`] requests, in this order. `TIME` is sent before them, because `INFO` is slow and
-/// would delay the reading of the server's clock.
+/// The sections of `INFO` that [`store_info_commands`] requests, in this order. That function sends `TIME` first, so that the slow `INFO`
+/// commands do not delay the clock reading.
 const STORE_INFO_SECTIONS: [&str; 4] = ["server", "memory", "persistence", "replication"];
 
 /// A section of `INFO` that can reveal a [`Risk`].
@@ -21,7 +21,7 @@ pub enum InfoSection {
     Persistence,
 }
 
-/// A setting of the server that endangers locks. With such a setting, locks work only until the memory is full or the server restarts.
+/// A server setting that can cause locks to be lost, either when the server runs out of memory or when it restarts.
 ///
 /// ```
 /// use tenure_core::commands::{InfoSection, Risk};
@@ -39,7 +39,7 @@ pub enum Risk {
     /// that is still held. The first holder notices the loss at its next renewal.
     #[non_exhaustive]
     Evicts {
-        /// The `maxmemory-policy` of the server, escaped.
+        /// The server's `maxmemory-policy`, with special characters escaped.
         policy: Box<str>,
     },
     /// The server has no append-only file. When the server restarts, it loses the locks that were granted after the last snapshot, or all
@@ -57,8 +57,10 @@ impl InfoSection {
         ["INFO".into(), section.into()]
     }
 
-    /// Returns `Some(Some(risk))` if the reply shows a risk, `Some(None)` if it shows no risk, and `None` if it does not contain the
-    /// setting. Some managed services refuse the command or omit fields.
+    /// Checks the reply to `INFO` for a risky setting.
+    ///
+    /// Returns `Some(Some(risk))` if the setting is risky, and `Some(None)` if it is safe. Returns `None` if the reply does not contain the
+    /// setting: some managed services refuse `INFO` or omit fields.
     pub fn risk(self, reply: &Value<'_>) -> Option<Option<Risk>> {
         let text = reply.as_bytes()?;
         let field =
@@ -170,7 +172,7 @@ mod tests {
             Some(None)
         );
         assert_eq!(risk("maxmemory:1\nmaxmemory_policy:noeviction"), Some(None));
-        // The risk is unknown if the reply does not contain both a valid `maxmemory` and a policy.
+        // If `maxmemory` or the policy is missing or cannot be parsed, the risk is unknown.
         assert_eq!(risk("maxmemory_human:1\r\nmaxmemory_policy:x"), None);
         assert_eq!(risk("maxmemory:1\r\n"), None);
         assert_eq!(risk("maxmemory:many\r\nmaxmemory_policy:x\r\n"), None);

@@ -13,12 +13,12 @@ use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
 use crate::resp::{Arg, Value};
 use crate::time::Tick;
 
-/// The client reads a token only up to this byte index. Without a limit, the reply could be very large if another program has stored its
-/// data under the key.
+/// The end index for the `GETRANGE` that reads a token. It keeps the reply small, even if another program has stored a large value under
+/// the key.
 const LAST_TOKEN_BYTE_INDEX: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
-/// The client reads the fence counter only up to this byte index.
+/// The end index for the `GETRANGE` that reads the fence counter.
 const LAST_COUNTER_DIGIT_INDEX: u64 = 19;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
@@ -64,8 +64,8 @@ impl QueryExchange {
         QueryExchange { id, script_form }
     }
 
-    /// Calls `on_command` with the arguments of each command. Send the commands in the order in which `on_command` receives them. Returns
-    /// the number of commands, or 0 if the query has ended.
+    /// Calls `on_command` with the arguments of each command. Send the commands in the same order. Returns the number of commands, or 0 if
+    /// the query has ended.
     pub fn commands(self, queries: &Queries, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {
         let mut command_count = 0;
         let mut on_command = |args: &[Arg<'_>]| {
@@ -151,8 +151,8 @@ impl QueryExchange {
         command_count
     }
 
-    /// Tells `leases` about the keys that the server may have deleted because of this query. A client gets no notifications for changes
-    /// that it causes itself. Call this method before [`handle_reply`](QueryExchange::handle_reply).
+    /// Tells `leases` which keys this query may have deleted. This is necessary because the server does not notify a client of the client's
+    /// own changes. Call this method before [`handle_reply`](QueryExchange::handle_reply).
     ///
     /// A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a command accesses
     /// it.
@@ -172,8 +172,8 @@ impl QueryExchange {
                     leases.handle_changed(now, key);
                 }
             }
-            // The client cannot tell which expired keys the server has deleted. `SCAN` does not return them, and the client forgets the
-            // keys of a cancelled query.
+            // The query may have deleted expired keys, but the client does not know which ones. `SCAN` does not return expired keys. For a
+            // cancelled query (`None`), the client no longer has the list of keys.
             (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
                 leases.handle_maybe_expired(now);
             }

@@ -1,7 +1,7 @@
-//! The scripts that Redis and Valkey run for operations without a native command.
+//! Lua scripts for the operations that Redis and Valkey cannot do with a built-in command.
 //!
-//! The server does not undo the writes of a script that fails. Therefore each script makes all checks before its first write. A script that
-//! grants a lock writes the key of the lock last, so no error can follow the grant.
+//! If a script fails, the server does not undo its writes. Therefore each script makes all checks before its first write. A script that
+//! grants a lock writes the lock's key last, so that it cannot fail after it has granted the lock.
 
 use crate::error::ServerError;
 use crate::lease::OpKind;
@@ -33,9 +33,10 @@ pub enum ScriptForm {
 }
 
 impl KnownScripts {
-    /// Returns how to send a script. Until the server has executed the script once on this connection, the client sends the full text and
-    /// not the hash. An unknown hash fails with `NOSCRIPT` and needs a retry. A process that exits right after a release might never send
-    /// that retry.
+    /// Returns how to send a script: as text until the server has executed it once on this connection, and as a hash after that.
+    ///
+    /// If the server does not know a hash, it replies with `NOSCRIPT`, and the client has to retry. A process that exits right after it
+    /// releases a lock might never send that retry.
     pub(super) fn how_to_send(self, script: &Script) -> ScriptForm {
         match self.0 & script.cache_bit {
             0 => ScriptForm::Text,
@@ -43,7 +44,7 @@ impl KnownScripts {
         }
     }
 
-    /// Uses the reply to a script to record whether the server has cached the script.
+    /// Records whether the server has cached the script, based on the server's reply.
     pub(super) fn handle_reply(&mut self, script: &Script, error: Option<ServerError>) {
         match error {
             None => self.0 |= script.cache_bit,
@@ -60,7 +61,7 @@ impl Script {
             OpKind::Acquire { .. } if op.fair => &ACQUIRE_FAIR,
             OpKind::Adopt { .. } if op.shared => &ACQUIRE_FAIR,
             OpKind::Acquire { .. } | OpKind::Adopt { .. } if op.fenced => &ACQUIRE_FENCED,
-            // This script is also correct for a fair lock: the first waiter gets the lock when the minimum hold time ends.
+            // A fair lock needs no hand-over here: the first waiter gets the lock when the minimum hold time ends.
             OpKind::Clear if op.keep_taken => &MINIMUM_HOLD,
             OpKind::Clear if op.fair => &HAND_OVER,
             OpKind::Clear => &CLEAR,
@@ -81,8 +82,8 @@ impl Script {
 
 /// Returns whether a script may have written something before it failed with this error.
 ///
-/// If a server cannot accept writes, for example because its memory is full, the script fails before it has written anything. The server
-/// checks its memory, role, replicas and disk only at the script's first write.
+/// Errors such as `OOM` and `READONLY` mean that the script wrote nothing, because the server checks for them only at the script's first
+/// write. This applies to all errors about the server's memory, role, replicas and disk.
 pub(super) fn may_have_written(error: ServerError) -> bool {
     matches!(
         error,
@@ -120,8 +121,8 @@ redis.call('SET',",
     };
 }
 
-/// Reads the value of the lock's key into the Lua variable `v`. If the key belongs to a shared lock, `v` is false and the variable `set` is
-/// true. If the key has a type or content that no lock uses, the script returns 0.
+/// Reads the value of the lock's key into the Lua variable `v`. For a shared lock, `v` is false and the variable `set` is true. If the key
+/// is neither a string nor the sorted set of a shared lock, the script returns 0.
 macro_rules! read_token_or_holders {
     () => {
         "local v,set=redis.pcall('GET',KEYS[1]),false \
@@ -131,12 +132,19 @@ v,set=false,true end "
     };
 }
 
-/// Defines the Lua function `count`, which reads the state of a shared lock. The function sets `held` to the number of holders, `most` to
-/// the lowest holder limit that any holder requested, and `common` to the shared fence. `ms` is the time of the server in milliseconds.
+/// Defines the Lua function `count`, which reads the state of a shared lock into three variables:
 ///
-/// The key of a shared lock is a sorted set. A member with a positive score is the token of a holder, and its score is the time at which
-/// the lease ends. A member with a negative score is either the fence, with the prefix `f`, or a limit on the number of holders. The score
-/// of a limit is `-t`, where `t` is the time at which the last lease with that limit ends.
+/// - `held`: the number of holders
+/// - `most`: the maximum number of holders, which is the lowest limit that any holder requested
+/// - `common`: the fence that the holders share
+///
+/// `ms` must contain the server's time in milliseconds.
+///
+/// The key of a shared lock is a sorted set with three kinds of members:
+///
+/// - The token of a holder. The score is the expiry time of the holder's lease.
+/// - A limit on the number of holders. The score is `-t`, where `t` is the latest expiry time of the leases with this limit.
+/// - The fence, with the prefix `f`. The score is negative.
 macro_rules! count_holders {
     () => {
         "local held,most,common=0,1/0,nil \
@@ -151,8 +159,8 @@ if held==0 then redis.call('DEL',KEYS[1]) set,most,common=false,1/0,nil end end 
 /// Defines two Lua functions. `add` adds a holder to a shared lock. `admit` takes waiters from the queue and adds them as holders, at most
 /// 100 at once.
 ///
-/// An admitted waiter holds the lock with the token from its queue entry. Its first lease as a holder is as long as its waiter lease. For a
-/// shared lock, a queue entry ends with the requested holder limit, or with `*` for no limit.
+/// An admitted waiter holds the lock with the token from its queue entry. This token expires after the waiter lease (see [`ACQUIRE_FAIR`]).
+/// For a shared lock, a queue entry ends with the maximum number of holders, or with `*` for no limit.
 macro_rules! add_holders {
     () => {
         "local function add(token,last,limit) \
@@ -167,7 +175,7 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
     };
 }
 
-/// Removes the waiters whose waiter lease has ended. `ms` is the time of the server in milliseconds.
+/// Removes expired waiters from the queue. `ms` must contain the server's time in milliseconds.
 macro_rules! remove_dead_waiters {
     () => {
         "for _,m in ipairs(redis.call('ZRANGEBYSCORE',a,'-inf',ms)) do \
@@ -175,8 +183,8 @@ redis.call('ZREM',q,m) redis.call('ZREM',a,m) end "
     };
 }
 
-/// Hands the lock over to the waiter `h[1]`, and removes the waiter from the queue. The key expires after one waiter lease, so a waiter
-/// that no longer exists cannot keep the lock for long.
+/// Hands the lock over to the first waiter, `h[1]`, and removes that waiter from the queue. The key gets the waiter lease as its TTL, so a
+/// waiter that has crashed cannot block the lock for long.
 macro_rules! hand_over {
     () => {
         "local p,e=string.match(h[1],'^(%d+) (.+)$') \
@@ -184,7 +192,8 @@ redis.call('ZREM',q,h[1]) redis.call('ZREM',a,h[1]) redis.call('SET',KEYS[1],e,'
     };
 }
 
-/// Adds the waiter `w` to the queue with the score `s`, or renews its waiter lease. The queue expires when the last waiter lease ends.
+/// Adds the waiter `w` to the queue with the score `s`. If `w` is already in the queue, extends its expiry time. The whole queue expires
+/// when all its waiters have expired.
 macro_rules! join_queue {
     () => {
         "local p=string.match(w,'^(%d+) ') \
@@ -194,11 +203,14 @@ redis.call('PEXPIREAT',q,last) redis.call('PEXPIREAT',a,last) "
     };
 }
 
-/// Computes the score `s` of the waiter `w`: the time at which it began to wait, by the clock of the server. A waiter that is already in
-/// the queue keeps its old score if the new one is higher. So a slow command does not move the waiter back in the queue.
+/// Computes the score `s`, which determines the place of the waiter `w` in the queue. The score is the server's time minus the time that
+/// the waiter has already waited.
 ///
-/// If the new score is lower, it replaces the old score. This matters if the server's clock is set back, because new waiters then get lower
-/// scores than older waiters. Each older waiter regains its place with its next attempt.
+/// If the waiter is already in the queue, the script uses the lower of the old and the new score:
+///
+/// - A delayed command produces a score that is too high. The old score stays, so the waiter keeps its place.
+/// - If the server's clock is set back, new waiters get lower scores and overtake older waiters. At its next attempt, an older waiter gets
+///   a lower score too, and so regains its place.
 macro_rules! compute_score {
     ($age:literal) => {
         concat!(
@@ -210,8 +222,8 @@ if was and was<s then s=was end "
     };
 }
 
-/// Renews a lease: sets the TTL if the key has the token. Returns 1 if the lease was renewed. Otherwise returns the current token of the
-/// key.
+/// Renews a lease: sets the TTL if the key contains the given token. Returns 1 if the lease was renewed. Otherwise returns the token that
+/// the key contains.
 ///
 /// Arguments: the token, and the TTL in milliseconds.
 pub const RENEW: Script = Script {
@@ -223,8 +235,8 @@ pub const RENEW: Script = Script {
     cache_bit: 1,
 };
 
-/// Replaces a token: if the key has the old token, writes the new token with its TTL. Returns 1 if the token was replaced. Otherwise
-/// returns the current token of the key.
+/// Replaces a token: if the key contains the old token, writes the new token and sets the TTL. Returns 1 if the token was replaced.
+/// Otherwise returns the token that the key contains.
 ///
 /// Arguments: the old token, the TTL in milliseconds, and the new token.
 pub const ADOPT: Script = Script {
@@ -236,7 +248,7 @@ pub const ADOPT: Script = Script {
     cache_bit: 2,
 };
 
-/// Releases a lock: deletes the key if it has the token. Returns the number of deleted keys.
+/// Releases a lock: deletes the key if it contains the given token. Returns the number of deleted keys.
 ///
 /// Argument: the token.
 pub const CLEAR: Script = Script {
@@ -248,18 +260,19 @@ pub const CLEAR: Script = Script {
     cache_bit: 4,
 };
 
-/// Releases a lock by force. The script deletes the key even if another program wrote it. If the key belongs to a lock, the script also
-/// writes a record of the release to the helper key. The record contains the releasing client's label and the removed token. If a shared
-/// lock is released for all holders, the record contains `*` instead of a token. The record is kept for the rest of the lease, but for at
-/// least a minute and at most 30 days.
+/// Releases a lock by force. The script deletes the key even if another program wrote it.
 ///
-/// Arguments: the label, and optionally a token. With a token, the script releases the lock only for the holder with this token.
+/// If the key belongs to a lock, the script leaves a note in a helper key. The note contains the caller's label and the removed token, or
+/// `*` if all holders of a shared lock were removed. The note is kept for the rest of the lease, but for at least a minute and at most 30
+/// days.
+///
+/// Arguments: the label, and optionally a token. If a token is given, the script removes only the holder with that token.
 ///
 /// Returns the removed token if the key belonged to a lock. Otherwise returns 0 if nothing was deleted, 1 if a string was deleted, and 2 if
 /// a value of another type was deleted.
 ///
-/// The script deletes the key first and then writes the record. If the memory of the server is full, the deletion makes room for the
-/// record. If the user has no permission to write the record, the lock is still released.
+/// The script deletes the key before it writes the note. If the server is out of memory, the deletion makes room for the note. If the user
+/// has no permission to write the note, the lock is still released.
 pub const REMOVE: Script = Script {
     text: "local v=redis.pcall('GET',KEYS[1]) local other=false \
 if type(v)=='table' then if v.err and string.find(v.err,'WRONGTYPE',1,true) then other=true else return v end end \
@@ -279,20 +292,22 @@ redis.pcall('SET',KEYS[2],ARGV[1]..'.'..(note or v),'PX',string.format('%d',ttl)
     cache_bit: 8,
 };
 
-/// Acquires a lock with a [fence](crate::fence::new_fence), or replaces the token of an earlier attempt that has acquired the lock. The
-/// helper key stores the last fence, which is a Unix time in microseconds. The helper key expires one day after the time in the fence.
+/// Acquires a lock and creates a [fence](crate::fence::new_fence). If an earlier attempt has already acquired the lock, the script can
+/// take the lock over by replacing that attempt's token.
 ///
-/// Arguments: the token, the TTL in milliseconds, the number that the fence must exceed, and optionally the token of the earlier attempt.
+/// A helper key stores the last fence. A fence is a Unix timestamp in microseconds, and the helper key expires one day after that
+/// timestamp.
+///
+/// Arguments: the token, the TTL in milliseconds, the floor, and optionally the token of the earlier attempt. The new fence is always
+/// higher than the floor.
 ///
 /// Returns the fence if the lock was acquired. Otherwise the script has written nothing, and returns one of these values:
 ///
 /// - the current token of the key, or false if the token of the earlier attempt is gone
 /// - `0` if the key is not a string
-/// - `-1` if the number to exceed is too large
-/// - `-2` if the last fence is too large
+/// - `-1` if the floor is more than a day ahead of the server's clock
+/// - `-2` if the last fence is more than a day ahead of the server's clock
 /// - `-3` if the helper key does not contain a number
-///
-/// The number to exceed and the last fence are Unix times in microseconds. "Too large" means more than a day ahead of the server's clock.
 pub const ACQUIRE_FENCED: Script = Script {
     text: concat!(
         read_token!(),
@@ -305,14 +320,14 @@ local t=redis.call('TIME') local now=t[1]*1000000+t[2] ",
     cache_bit: 16,
 };
 
-/// Renews the lease of one holder of a shared lock. Without token rotation, the old and the new token are the same. Returns 1 if the lease
-/// was renewed. Otherwise returns the token of the exclusive holder, or false if no exclusive holder exists. The command can be repeated,
-/// because it also succeeds if the key already contains the new token.
+/// Renews the lease of one holder of a shared lock. Returns 1 if the lease was renewed. Otherwise returns the token of the exclusive
+/// holder, or false if there is none. The script is safe to retry: it also succeeds if the key already contains the new token.
 ///
-/// Arguments: the old token, the TTL in milliseconds, the new token, and the maximum number of holders (`*` for no limit).
+/// Arguments: the old token, the TTL in milliseconds, the new token, and the maximum number of holders (`*` for no limit). The two tokens
+/// differ only if token rotation is on.
 ///
-/// If the memory of a server is full, the server refuses a script whose first write needs memory. It does not check later writes. So this
-/// script's first write is always a `ZREM`, which needs no memory.
+/// The script works even if the server is out of memory. Such a server refuses a script only if the script's first write needs memory.
+/// Here, the first write is always a `ZREM`, which needs none.
 pub const RENEW_SHARED: Script = Script {
     text: "local v=redis.pcall('ZSCORE',KEYS[1],ARGV[1]) or redis.pcall('ZSCORE',KEYS[1],ARGV[3]) \
 if type(v)=='table' then if not (v.err and string.find(v.err,'WRONGTYPE',1,true)) then return v end \
@@ -327,20 +342,23 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
     cache_bit: 256,
 };
 
-/// Acquires a fair or a shared lock. The request gets the lock if the server has handed the lock over to it. It also gets the lock if the
-/// lock has room for another holder, and no other waiter came earlier. Otherwise the request joins the queue. If the lock is free but
-/// another waiter is first, the script hands the lock over to that waiter. For a shared lock, a successful command also succeeds when it is
-/// repeated.
+/// Acquires a fair or a shared lock. The request gets the lock in two cases:
 ///
-/// The queue consists of two sorted sets with the same entries. The score in the first set is the time at which the waiter began to wait.
-/// The score in the second set is the time at which its waiter lease ends. A waiter lease is the time for which a waiter keeps its place
-/// without a new attempt.
+/// - The lock has already been handed over to this request.
+/// - The lock has room for another holder, and no other request has waited longer.
+///
+/// Otherwise the request joins the queue. If the lock is free but another waiter is first, the script hands the lock over to that waiter.
+/// If the script has granted a shared lock, running it again with the same arguments also succeeds.
+///
+/// The queue consists of two sorted sets with the same entries. In the first set, the score is the time when the waiter began to wait. In
+/// the second set, the score is the time when the entry expires. Each attempt keeps the entry alive for a fixed duration, called the
+/// *waiter lease*.
 ///
 /// An entry has the form `lease token`, where `lease` is the waiter lease in milliseconds. The script writes `token` to the key when it
 /// hands the lock over to the waiter.
 ///
-/// The client sends how long the request has waited. So the request gets its old place back after an outage, or after the server has lost
-/// its data.
+/// Each attempt tells the server how long the request has already waited. This lets the script restore the request's place in the queue
+/// after an outage or a loss of data.
 ///
 /// Arguments:
 ///
@@ -356,9 +374,9 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// - the limit of a shared lock, or `*` for no limit
 /// - the tokens of earlier attempts for a shared lock, which the script removes
 ///
-/// Returns the fence, or 1 if none was requested. If the lock is taken, returns the holder's token and its TTL, followed by a 1 if the
-/// queue is full. For a shared lock, the script returns -1 instead of the TTL, because the TTL does not show when the next holder can join.
-/// The error codes are the same as for [`ACQUIRE_FENCED`].
+/// On success, returns the fence, or 1 if no fence was requested. If the lock is taken, returns the holder's token and the TTL, followed by
+/// a 1 if the queue is full. For a shared lock, the TTL is reported as -1, because the key's TTL does not show when another holder can
+/// join. The error codes are the same as for [`ACQUIRE_FENCED`].
 pub const ACQUIRE_FAIR: Script = Script {
     text: concat!(
         read_token_or_holders!(),
@@ -377,7 +395,7 @@ local mine=v and v==e or given \
 local first=not h[1] or h[1]==w or (w~='' and s<tonumber(h[2])) \
 local room=not v and (not set or limit and held<math.min(most,tonumber(limit) or 1/0)) \
 if mine or room and first then local n=1 if ARGV[5]~='' then ",
-        // The code is in a function, so that its local variables do not hide variables of the script.
+        // Wrap `create_fence!` in a Lua function, so that its local variables do not shadow those of the script.
         "local function fenced() ",
         create_fence!("KEYS[4]", "ARGV[5]"),
         "return n end \
@@ -405,9 +423,8 @@ return {v,redis.call('PTTL',KEYS[1])}"
     cache_bit: 32,
 };
 
-/// Releases a fair or a shared lock. If there is no other holder, the script hands the lock over to the first waiter, or deletes the key if
-/// nobody waits. If a shared lock has other holders, the script admits the next waiters that want to share the lock, up to the holder
-/// limit.
+/// Releases a fair or a shared lock. If no holder remains, the script hands the lock over to the first waiter, or deletes the key if nobody
+/// waits. If holders remain, the script admits the next waiters until the lock is full or a waiter needs exclusive access.
 ///
 /// Arguments:
 ///
@@ -417,8 +434,8 @@ return {v,redis.call('PTTL',KEYS[1])}"
 /// - a number `n`: if the request holds the lock, the key has one of the first `n` tokens that follow
 /// - all tokens of the request
 ///
-/// Returns 1 if the lock was held, otherwise 0. The server executes this script even if its memory is full, because the first write is a
-/// `ZREM` (see [`RENEW_SHARED`]).
+/// Returns 1 if the lock was held, otherwise 0. Like [`RENEW_SHARED`], this script works even if the server is out of memory, because its
+/// first write needs no memory.
 pub const HAND_OVER: Script = Script {
     text: concat!(
         "local v,set=redis.pcall('GET',KEYS[1]),false \
@@ -448,8 +465,11 @@ if found then local h=redis.call('ZRANGE',q,0,0) if h[1] then ",
     cache_bit: 64,
 };
 
-/// Releases a lock before its minimum hold time ends. A placeholder replaces the token, and keeps the lock taken until the minimum hold
-/// time ends. If the token comes from an unanswered attempt, the script deletes the key instead, because the caller never got the lock.
+/// Releases a lock before its minimum hold time ends. The script replaces the token with a placeholder, which blocks other clients for the
+/// remaining time.
+///
+/// The key may instead contain the token of an attempt whose reply was lost. In that case the caller never got the lock, so the script
+/// simply deletes the key.
 ///
 /// Arguments:
 ///
@@ -486,8 +506,8 @@ mod tests {
         matches.map(|(index, _)| index).collect()
     }
 
-    /// The server does not undo the writes of a script that fails. So an error after the first write could leave the key of the lock on the
-    /// server.
+    /// If a script fails, the server does not undo its writes. An error after the first write could therefore leave the lock taken,
+    /// although the client sees a failure.
     #[test]
     fn s14_script_does_everything_that_can_fail_before_its_first_write() {
         for (script, counter) in [(&ACQUIRE_FENCED, "KEYS[2]"), (&ACQUIRE_FAIR, "KEYS[4]")] {

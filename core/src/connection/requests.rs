@@ -9,20 +9,19 @@ use super::UnansweredRequest;
 use crate::resp::Buffer;
 use crate::time::{Deadline, DeadlineReason, Tick};
 
-/// The requests that have no complete reply yet.
+/// The requests that still wait for a reply.
 #[derive(Clone, Debug)]
 pub(super) struct Requests<T> {
     queue: VecDeque<QueuedRequest<T>>,
-    /// The number of requests in `queue` whose first byte was sent.
+    /// The number of *started* requests in `queue`. A request has started when at least one of its bytes has been sent.
     started_count: usize,
-    /// The position at which the last started request ends. A request is started once its first byte was sent. A position is a byte offset
-    /// in the connection's outgoing stream.
+    /// The end of the last started request, as a byte offset in the outgoing stream.
     started_end_position: u64,
     /// The bytes that the transport has not accepted yet.
     pub(super) unsent: Buffer,
-    /// The position of the first unsent byte.
+    /// The offset of the first unsent byte in the outgoing stream.
     unsent_position: u64,
-    /// The time at which the unsent bytes were last offered to the transport.
+    /// The time of the last call of [`transmit`](Requests::transmit).
     offered_at: Tick,
     /// The earliest time at which a reply can become overdue. `None` if no reply is expected.
     earliest_reply_deadline: Option<Tick>,
@@ -31,9 +30,9 @@ pub(super) struct Requests<T> {
 #[derive(Clone, Debug)]
 struct QueuedRequest<T> {
     tag: T,
-    /// The position at which the request ends. The request starts where the previous one ends.
+    /// The end of the request, as a byte offset in the outgoing stream. Each request starts where the previous one ends.
     end_position: u64,
-    /// The time at which the first byte was sent. Meaningless as long as no byte was sent.
+    /// The time at which the first byte was sent. Until then, the value is only a placeholder.
     sent_at: Tick,
     timeout: Duration,
     /// The number of replies that are still to come.
@@ -98,7 +97,7 @@ impl<T: Copy> Requests<T> {
         self.unsent.chunk()
     }
 
-    /// Removes the first `count` bytes, because the transport accepted them.
+    /// Removes the first `count` bytes from the send buffer. Call this when the transport has accepted them.
     pub(super) fn transmitted(&mut self, count: usize) {
         let count = count.min(self.unsent.remaining());
         self.unsent.advance(count);
@@ -151,8 +150,7 @@ impl<T: Copy> Requests<T> {
         Some(answered)
     }
 
-    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if the first byte of the request
-    /// was sent.
+    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
     pub(super) fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
         let mut start = self.started_end_position;
         for index in self.started_count..self.queue.len() {
@@ -184,7 +182,7 @@ impl<T: Copy> Requests<T> {
         if self.earliest_reply_deadline.is_none_or(|at| now < at) {
             return false;
         }
-        // `earliest_reply_deadline` can belong to a request that has received its reply in the meantime. So compute the earliest time again.
+        // Recompute the deadline, because it may belong to a request that has already been answered.
         let due_at = |entry: &QueuedRequest<T>| entry.sent_at + entry.timeout;
         self.earliest_reply_deadline = self.queue.iter().take(self.started_count).map(due_at).min();
         self.earliest_reply_deadline.is_some_and(|at| now >= at)

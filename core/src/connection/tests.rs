@@ -1,4 +1,4 @@
-//! Tests of a connection. They cover every path through the handshake, and connections that end after any number of sent bytes.
+//! Tests of `Connection`. They cover every path through the handshake, and end the connection at every byte of a request.
 
 use core::time::Duration;
 use std::format;
@@ -311,7 +311,7 @@ fn request_counts_as_maybe_executed_after_its_first_byte_was_sent() {
                 connection.transmitted(n);
                 unsent_len -= n;
             }
-            // A request can be withdrawn as long as its first byte was not sent.
+            // A request can be withdrawn until its first byte is sent.
             let started_count = sent_len.div_ceil(command_len) as u32;
             let mut unanswered = vec![];
             let was_withdrawn = connection.remove_unsent(|tag| *tag == 3);
@@ -364,8 +364,7 @@ fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
     assert_eq!(connection.deadline().at(NOW), Some(NOW + ms(100)));
     assert!(!connection.is_overdue(NOW + ms(99)));
     assert!(connection.is_overdue_checked_twice(NOW + ms(100)));
-    // These replies answer the request with the earliest deadline. So the connection has to recompute its deadline from the remaining
-    // requests.
+    // Answer requests 1 and 2. The deadline must then move from request 2 to request 3.
     feed(&mut connection, b"+1\r\n+2\r\n");
     while let Ok(Some(_)) = connection.poll() {}
     assert!(!connection.is_overdue(NOW + ms(100)));
@@ -448,7 +447,7 @@ fn bytes_that_arrive_after_the_connection_ended_are_ignored() {
     submit(&mut connection, 1, TIMEOUT);
     send_all(&mut connection);
     connection.end(|_| ());
-    // The transport had read these bytes before the connection ended.
+    // Simulate bytes that the transport read before the connection ended, but delivers only now.
     feed(&mut connection, b"+PONG\r\n");
     assert!(matches!(connection.poll(), Ok(None)));
     // The next connection must ignore these bytes too.

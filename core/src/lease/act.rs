@@ -1,5 +1,5 @@
-//! Executes the transitions of a lease. This module turns an outcome into an input, finds the rule for this input in the transition table,
-//! and does what the rule says.
+//! Runs the state machine of a lease. This module turns the outcome of an operation into an input, looks up the input in the transition
+//! table, and performs the listed actions.
 
 use core::mem::{replace, take};
 
@@ -15,7 +15,7 @@ use crate::error::{Failure, ServerError};
 use crate::time::Tick;
 
 impl Lease {
-    /// Turns an outcome into the input that selects the next state.
+    /// Converts the outcome of an operation into an input for the state machine.
     pub(super) fn outcome_to_input(&mut self, now: Tick, kind: OpKind, outcome: Outcome) -> Input {
         match outcome {
             Outcome::Granted { sent_at } => self.handle_granted(now, kind, sent_at),
@@ -23,7 +23,8 @@ impl Lease {
                 own_attempt: Some(seen_attempt),
                 ..
             } if self.is_attempt_of_held_lock(kind, seen_attempt) => {
-                // The key has the token of an operation whose reply was lost. This proves that the server has executed that operation.
+                // The reply to an earlier operation was lost, but the key contains that operation's token. So the server did execute the
+                // operation.
                 self.confirmed_attempt = seen_attempt;
                 self.attempts_on_server.remove(seen_attempt);
                 Input::FoundOwnToken
@@ -33,9 +34,11 @@ impl Lease {
                 ..
             } if matches!(self.state, State::Acquiring | State::Adopting) => {
                 self.confirmed_attempt = seen_attempt;
-                // The token of `seen_attempt` is on the server, so remember the attempt for the clean-up. The next operation replaces that
-                // token. If a proxy sends every command twice, the server refuses each second copy, and this branch runs again. The loop
-                // ends when `remember_attempt` reaches its limit.
+                // The key contains the token of `seen_attempt`, and the next operation tries to replace it. Remember the attempt, so that a
+                // clean-up can delete the token.
+                //
+                // If a proxy sends every command twice, the server refuses each duplicate, and this branch runs again and again. The limit
+                // in `remember_attempt` ends that loop.
                 match self.remember_attempt(seen_attempt) {
                     true => Input::FoundOwnToken,
                     false => Input::FinalFailure,
@@ -46,8 +49,8 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
-                // With token rotation, the token in the key may belong to a clone of this process. The clean-up must not delete the clone's
-                // token, so a holder with rotation does not add `seen_attempt` to the list.
+                // Remember the attempt, so that the clean-up deletes its token. Skip this for a holder that rotates its token: a clone of
+                // this process may have written the token, and the clone must keep its lock.
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
                 {
@@ -60,13 +63,14 @@ impl Lease {
                 let valid_until = remaining.map(|remaining| now + remaining);
                 self.handle_refused(KeyLoss::Replaced, valid_until, will_notify)
             }
-            // The lock is free now, but this request makes only one attempt.
+            // The lock is free now, but acquiring it would need a second attempt, and this request is limited to one.
             Outcome::Gone if self.state == State::Adopting && self.is_single_try() => {
                 self.last_failure = Some(Failure::NoReply);
                 Input::FinalFailure
             }
             Outcome::Gone => {
-                // The key does not exist, so no holder was seen.
+                // The key does not exist, so the reply names no holder. Set `last_failure`, because `None` would mean that the holder is
+                // known.
                 self.last_failure = Some(Failure::NoReply);
                 self.handle_refused(KeyLoss::Gone, Some(now), false)
             }
@@ -74,8 +78,8 @@ impl Lease {
                 self.attempts_on_server.remove(self.confirmed_attempt);
                 Input::FoundOwnToken
             }
-            // An earlier clean-up whose reply was lost may have removed the token. Then a missing token does not mean that the lock was
-            // lost.
+            // A missing token normally means that the lock was lost. But if an earlier clean-up got no reply, that clean-up may have
+            // removed the token.
             Outcome::Cleared { was_held } if was_held || self.attempts_on_server.may_be_cleared => {
                 Input::TokenRemoved
             }
@@ -95,8 +99,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                // The server is out of memory, so the attempt has not added the request to the queue. The request may still be there,
-                // because releasing a fair lock also queues the next waiter of the same process.
+                // This attempt could not join the queue, but the request may be in the queue anyway. When a process releases a fair lock,
+                // it also queues its next waiter, even if the server is out of memory.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
                     self.remember_queue_place();
                 }
@@ -125,8 +129,8 @@ impl Lease {
         if holder.change_detection == ChangeDetection::EarlyPoll
             && holder.valid_until.is_some_and(|end| now < end)
         {
-            // The lock became free before the holder's lease ended, so the store should have sent a notification. Once the holder's lease
-            // has ended, a missing notification is normal: a place in a shared lock can expire without changing the key.
+            // Polling found the lock free before the previous holder's lease ended, so the store failed to send a notification. After the
+            // end of that lease, no notification is expected: one holder of a shared lock can expire without any change to the key.
             self.watch.notification = Some(Notification::Missed);
         }
         self.attempts_on_server.may_be_in_queue = false;
@@ -142,7 +146,8 @@ impl Lease {
         Input::Granted
     }
 
-    /// Handles a key that does not have the expected token. `valid_until` is the end of the holder's lease, if it is known.
+    /// Handles a reply that shows that the key is missing or contains another token. `valid_until` is the end of the holder's lease, if
+    /// known.
     fn handle_refused(
         &mut self,
         key_loss: KeyLoss,
@@ -196,8 +201,7 @@ impl Lease {
         }
     }
 
-    /// Remembers an attempt whose token may be on the server. Returns `false` if there are too many such attempts. The request must then
-    /// end.
+    /// Remembers an attempt whose token may be on the server. Returns `false` if the request has too many such attempts and must fail.
     fn remember_attempt(&mut self, attempt: u32) -> bool {
         let can_continue =
             !self.attempts_on_server.is_full() || self.attempts_on_server.contains(attempt);
@@ -224,7 +228,8 @@ impl Lease {
         }
     }
 
-    /// Cancels the current operation if the transition to `next` makes it useless. A clean-up is cancelled only when the lease is done.
+    /// Cancels the current operation if the state `next` no longer needs it. A clean-up continues as long as the lease stays in
+    /// `State::Ending`.
     fn cancel_current_op(&mut self, input: Input, next: State) {
         let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Taken(kind) if kind == OpKind::Clear);
         if input == Input::OperationTaken || (is_clean_up && next == State::Ending) {
@@ -254,7 +259,7 @@ impl Lease {
     fn perform(&mut self, act: Act, (from, input): (State, Input), now: Tick) {
         let (confirmed_attempt, new_attempt) = (self.confirmed_attempt, self.attempt + 1);
         match act {
-            // `next_action_at` may still contain the time of the next attempt. The clean-up must not wait until then.
+            // Cancel the timer for the next attempt, because it would delay the clean-up.
             Act::Nothing if self.state == State::Ending => self.next_action_at = None,
             Act::Nothing => {}
             Act::MakeAttempt => self.make_attempt(now),
@@ -314,8 +319,8 @@ impl Lease {
             }
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
-                // After a permanent error, every retry of the clean-up fails too. To limit the retries, `handle_connection_down` sets their
-                // deadline, `all_tokens_expired_at`.
+                // If the error is permanent, the clean-up would be retried forever. Call `handle_connection_down` to set
+                // `all_tokens_expired_at`: the retries stop at that time.
                 self.handle_connection_down(now);
             }
             Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),
@@ -327,7 +332,7 @@ impl Lease {
                 });
             }
             Act::ReportAlreadyLost => {
-                // If the validity has already ended, report the missing key as expired, not as deleted.
+                // If the lease has already run out, report that the lock expired, not that it was deleted.
                 let valid_until = self.validity_end().unwrap_or(now);
                 let late_by = now.saturating_since(valid_until);
                 let cause = match late_by.is_zero() {

@@ -1,14 +1,16 @@
-//! The attempts of a request whose tokens may still be on the server.
+//! Tracks which attempts of a request may have left a token on the server.
 
 /// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
 const MAX_UNANSWERED: usize = 6;
 
-/// The capacity of `AttemptsOnServer`. One of the two extra entries is for the attempt that exceeds `MAX_UNANSWERED`. The other is for an
-/// attempt whose token was seen on the server.
+/// The capacity of `AttemptsOnServer`. One extra entry holds the attempt that exceeds `MAX_UNANSWERED`. The other holds an attempt whose
+/// token the client later finds in the key.
 const CAPACITY: usize = MAX_UNANSWERED + 2;
 
-/// A short list of the attempts whose tokens may be on the server. The *attempts of the held lock* come first. These are the last confirmed
-/// attempt, followed by the token rotations that got no reply.
+/// A short list of the attempts that may have left a token on the server.
+///
+/// The list starts with the attempts that belong to the held lock. The first of them is the last attempt that the server confirmed. The
+/// others are token rotations that got no reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptsOnServer {
     attempts: [u32; CAPACITY],
@@ -21,12 +23,12 @@ pub struct AttemptsOnServer {
 }
 
 impl AttemptsOnServer {
-    /// Returns all attempts, first those of the held lock.
+    /// Returns all attempts, starting with those in [`of_held_lock`](AttemptsOnServer::of_held_lock).
     pub fn as_slice(&self) -> &[u32] {
         &self.attempts[..usize::from(self.len)]
     }
 
-    /// Returns the attempts of the held lock. While the key has the token of one of them, the lock is held.
+    /// Returns the attempts that belong to the held lock. The request holds the lock as long as the key contains one of their tokens.
     pub fn of_held_lock(&self) -> &[u32] {
         &self.attempts[..usize::from(self.held_lock_attempt_count)]
     }
@@ -36,7 +38,7 @@ impl AttemptsOnServer {
         self.len == 0 && !self.may_be_in_queue
     }
 
-    /// Returns whether the limit of attempts without a reply has been reached.
+    /// Returns whether the list has reached `MAX_UNANSWERED` attempts.
     pub(super) fn is_full(&self) -> bool {
         usize::from(self.len) >= MAX_UNANSWERED
     }
@@ -54,12 +56,12 @@ impl AttemptsOnServer {
         }
     }
 
-    /// Adds the last confirmed attempt of the held lock.
+    /// Adds the last attempt that the server confirmed. It becomes the first entry of [`of_held_lock`](AttemptsOnServer::of_held_lock).
     pub(super) fn push_confirmed(&mut self, attempt: u32) {
         self.insert(0, attempt);
     }
 
-    /// Adds an unanswered renewal of the held lock.
+    /// Adds a token rotation that got no reply. It becomes the last entry of [`of_held_lock`](AttemptsOnServer::of_held_lock).
     pub(super) fn push_unanswered_renewal(&mut self, attempt: u32) {
         self.insert(usize::from(self.held_lock_attempt_count), attempt);
     }

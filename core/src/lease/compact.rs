@@ -8,7 +8,7 @@ use super::{CurrentOp, Lease, LeasePhase, LeaseSettings, State};
 use crate::config::Wait;
 use crate::time::{Tick, micros};
 
-/// A held lock without an operation under way. Its settings are stored separately, because most leases have the same settings.
+/// A held lock with no operation in progress. The settings are stored separately, so that locks with the same settings can share them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CompactHold {
     validity_start: Tick,
@@ -60,15 +60,16 @@ impl Lease {
 
     /// Restores a lease from its compact form.
     pub(crate) fn from_compact(compact: &CompactHold, settings: &LeaseSettings) -> Lease {
-        // The seed includes the time of the next renewal. So locks that were renewed at the same time get different random delays for later
-        // renewals.
+        // The compact form does not store the random generator, so seed a new one. Use the time of the next renewal, which differs from
+        // lock to lock. With equal seeds, locks that were once renewed together would always be renewed together.
         let next_action_at = compact.next_action_at.unwrap_or(Tick::MAX);
         let seed = next_action_at.as_micros() ^ u64::from(compact.seq) << 48;
         let (start, read_pause) = (
             Tick::ZERO,
             Duration::from_micros(u64::from(compact.earliest_read_offset_us)),
         );
-        // The time of the grant matters only for locks with a minimum or maximum hold time. Such locks have no compact form.
+        // The real grant time is not stored, so use `validity_start` instead. Only locks with a minimum or maximum hold time need the grant
+        // time, and they are never compacted.
         let hold = Hold::new(compact.validity_start, compact.validity_start);
         Lease {
             phase: LeasePhase::Granted(hold),
@@ -100,7 +101,7 @@ mod tests {
         Duration::from_millis(count)
     }
 
-    /// Returns a lease that was granted 3 ms after the start.
+    /// Returns a lease that was granted 3 ms after `START`.
     fn granted_lease(seed: u64) -> Lease {
         let timing = LeaseConfig::new(ms(30_000)).build().unwrap();
         let mut lease = Lease::new(START, timing, Wait::Now, ms(10_000), seed);
@@ -123,7 +124,7 @@ mod tests {
         assert_eq!(restored.valid_until(), valid_until);
     }
 
-    /// After a reconnect, all locks are renewed at the same moment. The renewals after that must come at different times.
+    /// After a reconnect, the client renews all locks at once. It must then spread out their next renewals again.
     #[test]
     fn locks_confirmed_together_are_renewed_at_different_times() {
         let renewals = (0..100).map(|seed| {
@@ -140,7 +141,6 @@ mod tests {
         assert!(times.len() > 50, "{} different times", times.len());
     }
 
-    /// The restored lock behaves exactly like the original one.
     #[test]
     fn lock_restored_from_its_compact_form_behaves_as_before() {
         let start = START;

@@ -7,18 +7,18 @@ use super::{Cause, KeyLoss, Lease, LeaseEvent, LeasePhase, Loss, State};
 use crate::error::Failure;
 use crate::time::Tick;
 
-/// A lock that was granted. This data is kept until the lock has been removed from the server.
+/// The state of a granted lock. It is kept until the lock has been removed from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hold {
-    /// The time at which the last confirmed command was sent. The validity begins at this time.
+    /// When the client sent the last command that acquired or renewed the lock. The lock's validity is counted from this time.
     pub(super) validity_start: Tick,
     /// The time at which the grant was reported. `None` if the caller never got the lock.
     pub(super) granted_at: Option<Tick>,
-    /// Whether the key was deleted or overwritten. `None` if no loss is known. The first part of a reply can set this field before the
-    /// operation has an outcome.
+    /// Whether the key was deleted or overwritten, or `None` if neither is known. [`Lease::handle_key_loss`] can set this field before the
+    /// operation is complete.
     pub(super) key_loss: Option<KeyLoss>,
-    /// The deadline for the reply that confirms a release or explains a loss. At the deadline, the lease reports the release or the loss
-    /// without waiting any longer.
+    /// When the lock is released or lost, the lease waits for a reply from the server before it reports the event. This is the deadline for
+    /// that reply. After the deadline, the lease reports the event anyway.
     pub(super) report_due_at: Option<Tick>,
 }
 
@@ -41,7 +41,7 @@ impl Lease {
         }
     }
 
-    /// Returns the end of the validity, even if the lock was lost earlier.
+    /// Returns the time at which the lock expires for the client. The result does not change if the lock is lost earlier.
     pub(super) fn validity_end(&self) -> Option<Tick> {
         let hold = self.hold()?;
         Some(hold.validity_start + self.timing().validity())
@@ -73,7 +73,7 @@ impl Lease {
             .is_some_and(|latest| now > latest)
     }
 
-    /// Extends the validity after a renewal that was sent at `sent_at`. The validity never gets shorter.
+    /// Extends the lock's validity after a renewal that was sent at `sent_at`. Never moves the expiry to an earlier time.
     pub(super) fn extend_validity(&mut self, sent_at: Tick) {
         // The validity must not exceed `max_hold`, even if the server keeps the key for longer.
         let latest = self.renewals_allowed_until().unwrap_or(Tick::MAX);
@@ -85,16 +85,17 @@ impl Lease {
     /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
     /// left, or if the lock was never granted.
     ///
-    /// If the holder releases the lock at `now`, the lock stays taken for the returned time. This applies only to the tokens of
-    /// [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock). The release deletes the request's other tokens at once.
+    /// If the holder releases the lock at `now`, other clients still have to wait this long. This applies only if the key contains a token
+    /// from [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock). If the key contains the token of another attempt of
+    /// this request, the release deletes the key at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_on_server.of_held_lock().is_empty())
             .then(|| end.saturating_since(now))
     }
 
-    /// Ends a request whose caller never got the lock. This works like [`drop_guard`](Lease::drop_guard), except that the minimum hold time
-    /// does not apply, because no work was done under the lock.
+    /// Cancels a request before the caller has received the lock. Unlike [`drop_guard`](Lease::drop_guard), this method ignores the minimum
+    /// hold time, because no work was done under the lock.
     pub fn cancel(&mut self, now: Tick) {
         self.drop_guard(now);
         if let LeasePhase::Granted(hold) = &mut self.phase {
@@ -102,11 +103,11 @@ impl Lease {
         }
     }
 
-    /// Handles the first part of a reply, which shows that the key was deleted or has another token. From now on, the lock does not count
-    /// as held.
+    /// Records that the key was deleted or overwritten. Call this as soon as a partial reply shows the loss. From now on, the lock no
+    /// longer counts as held.
     ///
-    /// The lease reports the loss when the rest of the reply arrives, or when the reply timeout for renewals ends. If the validity has
-    /// already ended, this call does nothing, because the key may simply have expired.
+    /// The lease reports the loss when the rest of the reply arrives, at the latest after the reply timeout for renewals. If the lease has
+    /// already run out, this call does nothing, because the key may simply have expired.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
@@ -132,13 +133,13 @@ impl Lease {
         self.last_failure = None;
         self.watch.handle_key_written(hold.validity_start);
         let interval = self.timing().renew_every();
-        // Shorten the interval by a random amount, so that locks that were acquired together are not always renewed together.
+        // Shorten the interval by a random amount. This spreads out the renewals of locks that were acquired at the same time.
         self.next_action_at = interval.map(|interval| {
             hold.validity_start + interval - self.rng.duration_up_to(interval / 10)
         });
     }
 
-    /// Returns a random delay before a failed renewal, read or clean-up is repeated.
+    /// Returns how long to wait before retrying a renewal, a read or a clean-up. The delay is random.
     pub(super) fn retry_delay(&mut self) -> Duration {
         let max_delay = self.timing().reply_timeout() / 2;
         max_delay / 2 + self.rng.duration_up_to(max_delay / 2) + Duration::from_micros(1)
@@ -164,10 +165,12 @@ impl Lease {
             stop_by = hold.validity_start + self.timing().validity();
             self.attempts_on_server
                 .push_confirmed(self.confirmed_attempt);
-            // Another client may hold the lock by now, but no reply has shown its token. `last_failure` marks the holder as unknown.
+            // Another client may hold the lock by now, but the server has not reported one. Set `last_failure`, because `None` would mean
+            // that the holder is known.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.is_unchecked_after_reconnect() {
-            // Forget the unanswered renewals. Each of them succeeds only if the key still has the holder's token, and that token is gone.
+            // Unanswered renewals need no clean-up. They can succeed only while the key contains this holder's token, and that token is
+            // gone.
             self.attempts_on_server.remove_attempts_of_held_lock();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));

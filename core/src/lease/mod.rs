@@ -11,8 +11,8 @@
 //! - *Outputs* say what the driver has to do: [`poll_op`](Lease::poll_op), [`poll_event`](Lease::poll_event). Call them until they return
 //!   `None`.
 //!
-//! After each input or request, take all outputs and then read the deadline. If you take an output too late, operations and events are
-//! delayed, but they are still correct. A call that makes no sense in the current state changes nothing.
+//! After each input or request, take all outputs and then read the deadline. Taking an output late is safe, and only causes a
+//! delay. A call that does not apply to the current state is ignored.
 //!
 //! ```
 //! use core::time::Duration;
@@ -109,10 +109,10 @@ pub struct Lease {
     settings: LeaseSettings,
     /// The time at which the next attempt, renewal or clean-up is due.
     next_action_at: Option<Tick>,
-    /// The time by which all tokens of this lease will have expired on the server. It is set when the connection is lost, and cleared when
-    /// the driver takes the next operation that writes a token.
+    /// The time by which all tokens of this lease will have expired on the server. A lost connection or a failed clean-up sets this field.
+    /// The next operation that writes or renews a token resets it to `None`.
     all_tokens_expired_at: Option<Tick>,
-    /// The reason why the holder of the lock is unknown. `None` if a reply has shown the holder.
+    /// The last failure. It is reset to `None` when a reply shows who holds the lock.
     last_failure: Option<Failure>,
     current_op: CurrentOp,
     cancelled_op: Option<LeaseOp>,
@@ -120,14 +120,15 @@ pub struct Lease {
     seq: Seq,
     /// The number of the newest attempt.
     attempt: u32,
-    /// The attempt whose token was in the key when the server sent its last reply.
+    /// The number of the attempt whose token was last confirmed by the server.
     confirmed_attempt: u32,
     attempts_on_server: AttemptsOnServer,
     rotation: Rotation,
     watch: Watch,
-    /// The next event for the driver. Until the driver takes it, the lease drops all further events except `end_event`.
+    /// The next event for the driver. While this field is occupied, newer events are discarded. The final event is never discarded this
+    /// way, because it is stored in `end_event`.
     next_event: Option<LeaseEvent>,
-    /// The event that reports the end of the request or of the hold. `None` after the driver has taken it.
+    /// The final event, which reports how the request or the held lock has ended. `None` after the driver has taken the event.
     end_event: Option<LeaseEvent>,
     rng: Rng,
 }
@@ -200,8 +201,8 @@ impl Lease {
         self.remember_queue_place();
     }
 
-    /// Remembers that this request may have a place in the queue of a fair lock. A request can be queued even before its first attempt:
-    /// when a process releases the lock, the release also queues the next waiter of that process.
+    /// Remembers that this request may be in the store's queue for a fair lock. This is possible even before the first attempt, because a
+    /// release command also queues the next waiter of the same process.
     fn remember_queue_place(&mut self) {
         self.attempts_on_server.may_be_in_queue |= self.is_fair() && !self.is_single_try();
     }
@@ -224,7 +225,7 @@ impl Lease {
         self.waiting().is_some_and(Waiting::is_single_try)
     }
 
-    /// Returns whether the request waits for the lock, or will wait if its attempt is refused.
+    /// Returns whether the request is still waiting for the lock. Always `false` for a request that makes only one attempt.
     pub fn is_waiting(&self) -> bool {
         let may_wait = matches!(
             self.state,
@@ -266,8 +267,7 @@ impl Lease {
         self.attempt
     }
 
-    /// Returns the reason why the holder of the lock is unknown. Returns `None` if a reply has shown the holder, or if this lease holds the
-    /// lock.
+    /// Returns the last failure, or `None` if a later reply has shown who holds the lock.
     pub fn last_failure(&self) -> Option<Failure> {
         self.last_failure
     }
@@ -293,8 +293,8 @@ impl Lease {
         }
     }
 
-    /// Returns the timeout for a connection attempt that begins at `now`. The timeout is half of the time that remains until the lock
-    /// counts as lost. It is never shorter than the reply timeout for renewals.
+    /// Returns the timeout for a connection attempt that begins at `now`. The attempt may use half of the time that is left to renew the
+    /// lease. The result is never shorter than the reply timeout for renewals.
     pub fn max_connect_time(&self, now: Tick) -> Duration {
         let half_of_time_left = self.give_up_at().unwrap_or(Tick::MAX).saturating_since(now) / 2;
         half_of_time_left.max(self.timing().reply_timeout())
@@ -332,7 +332,7 @@ impl Lease {
                 at(report_due_at, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
-            // In this state, `next_action_at` is set only if the client was closed. It is then the time at which all tokens have expired.
+            // A lost lock has a deadline only after `close`, which sets `next_action_at` to the time when the key will have expired.
             State::Lost => at(self.next_action_at, DeadlineReason::CleanUpUnneeded),
             State::Ending => clean_up_deadline(),
             State::Done => Deadline::Never,
@@ -352,8 +352,8 @@ impl Lease {
         | OpKind::Rotate { attempt, .. }
         | OpKind::Renew { attempt } = kind
         {
-            // An attempt gets its number only when the driver takes the operation. If an attempt is cancelled before that, the next attempt
-            // gets the same number.
+            // Advance the attempt counter only now, when the driver takes the operation. An attempt that is cancelled earlier does not use
+            // up a number.
             self.attempt = self.attempt.max(attempt);
             self.all_tokens_expired_at = None;
         }
@@ -409,7 +409,8 @@ impl Lease {
         }
     }
 
-    /// Renews the lease now if its next renewal is due within 1/64 of the renewal interval. Returns `true` if the lease is being renewed.
+    /// Renews the lease now if the next renewal is due soon: within 1/64 of the renewal interval. Returns whether this call has started a
+    /// renewal.
     pub fn renew_early(&mut self, now: Tick) -> bool {
         let max_time_left = self.timing().renew_every().unwrap_or_default() / 64;
         let is_due_soon = matches!(self.deadline(), Deadline::At(at, DeadlineReason::RenewDue) if at <= now + max_time_left);
@@ -432,10 +433,10 @@ impl Lease {
         self.apply(Input::Abandon, now);
     }
 
-    /// Ends the request or the hold, because the caller has dropped the future or the guard.
+    /// Ends the lease because the caller has dropped the future or the guard.
     ///
-    /// If the lock was granted, or may have been granted, it is released. The token of a lost lock is also deleted only now, because the
-    /// holder's work may continue until the guard is dropped.
+    /// If the lock was granted, or may have been granted, it is released. This call also deletes the token of a lost lock. Deleting that
+    /// token earlier would be unsafe, because the holder may keep working until it drops the guard.
     pub fn drop_guard(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
@@ -448,7 +449,8 @@ impl Lease {
         self.check_expiry(now);
         self.apply(Input::Close, now);
         if self.state == State::Lost && self.next_action_at.is_none() {
-            // The client must be able to close even if the guard is never dropped. So this lease ends when its key has expired.
+            // The client must be able to close even if the guard is never dropped. So stop waiting for the guard after one lease length,
+            // when the key has expired.
             self.all_tokens_expired_at = Some(now + self.timing().lease());
             self.next_action_at = self.all_tokens_expired_at;
         }
@@ -456,7 +458,7 @@ impl Lease {
 
     // ---- inputs ----
 
-    /// Handles the outcome of operation `seq`. Only the newest operation counts. The outcomes of older operations are ignored.
+    /// Handles the outcome of operation `seq`. The outcome is ignored unless `seq` is the newest operation.
     pub fn handle_outcome(&mut self, now: Tick, seq: Seq, outcome: Outcome) {
         // Check the expiry first. A reply that arrived while the process was paused must not revive an expired lock.
         self.check_expiry(now);
@@ -485,8 +487,8 @@ impl Lease {
     /// Handles the loss of the connection. For operations that were sent, also call [`handle_outcome`](Lease::handle_outcome).
     pub fn handle_connection_down(&mut self, now: Tick) {
         let (lease, validity) = (self.timing().lease(), self.timing().validity());
-        // The token of a fair waiter can stay on the server for twice `waiter_lease`: first in the queue, and then in the key if the lock
-        // is handed over to the waiter.
+        // The token of a fair waiter can stay in the queue for one `waiter_lease`. If the lock is then handed over to the waiter, the token
+        // stays in the key for another `waiter_lease`.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
         // The margin is added because the client's clock may run faster than the server's. The millisecond is added because the server
@@ -542,7 +544,7 @@ impl Lease {
     }
 }
 
-/// Returns the whole milliseconds of a duration, at most `u32::MAX`.
+/// Converts a duration to whole milliseconds, saturating at `u32::MAX`.
 fn millis(span: Duration) -> u32 {
     u32::try_from(span.as_millis()).unwrap_or(u32::MAX)
 }

@@ -1,5 +1,5 @@
-//! Rotation: every renewal writes a new token. If a virtual machine is cloned, both copies believe that they hold the same lock. Rotation
-//! detects this.
+//! Token rotation: every renewal writes a new token. Rotation detects a cloned virtual machine that believes it holds the same lock as the
+//! original.
 
 use super::{CurrentOp, Lease, OpKind};
 
@@ -8,7 +8,7 @@ use super::{CurrentOp, Lease, OpKind};
 pub(super) enum Rotation {
     Off,
     On,
-    /// The server has no memory for a new token, so the next renewal keeps the current token. After that renewal, rotation is on again.
+    /// The server is out of memory and cannot store a new token. The next renewal keeps the current token, and then rotation resumes.
     Paused,
 }
 
@@ -16,7 +16,7 @@ impl Lease {
     /// If `rotate` is `true`, every renewal writes a new token. If this machine is cloned, both copies believe that they hold the lock.
     /// After the first renewal by one copy, the other copy finds that it has lost the lock.
     ///
-    /// The copies must not create the same tokens. So every [rotation](OpKind::Rotate) needs new random bytes for its token.
+    /// This works only if the two copies write different tokens, so every [rotation](OpKind::Rotate) needs fresh random bytes.
     pub fn with_rotation(mut self, rotate: bool) -> Lease {
         if rotate {
             self.rotation = Rotation::On;
@@ -24,15 +24,16 @@ impl Lease {
         self
     }
 
-    /// Returns the attempts whose tokens prove that the lock is still held. The last confirmed attempt comes first. The unanswered
-    /// rotations follow, from oldest to newest.
+    /// Returns the last confirmed attempt, followed by the unanswered rotations from oldest to newest. If the key contains the token of any
+    /// of them, this lease still holds the lock.
     pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
         let unanswered_renewals = self.attempts_on_server.of_held_lock().iter().copied();
         core::iter::once(self.confirmed_attempt)
             .chain(unanswered_renewals.filter(|attempt| *attempt != self.confirmed_attempt))
     }
 
-    /// Returns the oldest rotation without a reply. The key may have the token of this rotation instead of the last confirmed token.
+    /// Returns the attempt number of the oldest rotation that got no reply. The server may have executed that rotation, so its token may be
+    /// in the key.
     pub fn oldest_unanswered_rotation(&self) -> Option<u32> {
         self.own_attempts().nth(1).filter(|_| self.state.is_held())
     }
@@ -51,14 +52,13 @@ impl Lease {
         }
     }
 
-    /// Returns whether `seen_attempt` belongs to the held lock. Call this when the server has refused an operation because the key has the
-    /// token of `seen_attempt`.
+    /// Returns whether this holder wrote the token of `seen_attempt`. Call this when the server has found that token in the key and has
+    /// refused the operation.
     ///
-    /// The attempt belongs to the held lock in two cases:
+    /// A holder can be refused because of its own token in two cases:
     ///
-    /// - It is an earlier rotation whose reply was lost.
-    /// - It is the rotation that was just refused. If a proxy sends a rotation twice, the first copy writes the token, and the server
-    ///   refuses the second copy.
+    /// - An earlier rotation wrote the token, but the reply was lost.
+    /// - A proxy sent the current rotation twice. The first copy wrote the token, so the server refused the second copy.
     pub(crate) fn is_attempt_of_held_lock(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_token_of_op =
             matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
@@ -76,8 +76,8 @@ impl Lease {
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
-        // Rotate only if `attempts_on_server` has room for the new attempt. Otherwise, the client could not delete the new token from the
-        // server if the reply is lost.
+        // Rotate only if `attempts_on_server` has room for the new attempt. If the reply is lost, the clean-up needs that entry to delete
+        // the new token.
         let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
         match self.rotation == Rotation::On && !self.attempts_on_server.is_full() {
             true => OpKind::Rotate { attempt, old },
@@ -95,8 +95,8 @@ impl Lease {
             }
             OpKind::Rotate { attempt, .. } => {
                 self.confirmed_attempt = attempt;
-                // Forget the earlier unanswered rotations. They can no longer succeed, because they expect an old token that the key will
-                // never have again.
+                // Forget the earlier unanswered rotations. Even if they still reach the server, they fail, because the token that they
+                // expect has been replaced.
                 self.attempts_on_server.remove_attempts_of_held_lock();
             }
             OpKind::Renew { .. } if self.rotation == Rotation::Paused => {

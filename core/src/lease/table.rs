@@ -1,7 +1,7 @@
 //! The transition table of a lease.
 //!
-//! [`RULES`] lists what a lease does on each input in each state. An input without a matching rule can only come from a late or repeated
-//! call, so the lease ignores it. A test uses the rules to generate the state diagram in `docs/architecture.md`.
+//! [`RULES`] lists what a lease does on each input in each state. If no rule matches, the lease ignores the input. This happens only for
+//! late or repeated calls. A test uses the rules to generate the state diagram in `docs/architecture.md`.
 
 /// The states of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -31,7 +31,7 @@ pub enum State {
     Releasing,
     /// The lock is lost, and the holder has been notified. Nothing is sent until the guard is dropped.
     Lost,
-    /// The request or the hold has ended. Its tokens are being removed from the server.
+    /// The caller no longer waits for the lock or holds it. The tokens of the lease are being removed from the server.
     Ending,
     /// The lease has ended and can be deleted.
     Done,
@@ -46,8 +46,8 @@ impl State {
 
 /// What can happen to a lease. In each state, an input leads to exactly one next state.
 ///
-/// `FinalRefusal` and `FinalFailure` end a request. They occur if the request is limited to one attempt, or if another attempt would not
-/// help.
+/// A refusal or failure is *final* if the request is limited to one attempt, or if a retry would not help. `FinalRefusal` and
+/// `FinalFailure` end the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Input {
@@ -60,13 +60,13 @@ pub enum Input {
     /// The lock was granted, or its lease was renewed.
     Granted,
     /// The lock was granted, but less than half of the validity was left when the reply arrived. The lease is then renewed once before the
-    /// caller gets the lock. That renewal also results in `GrantedLate` if less than a quarter of the validity is left.
+    /// caller gets the lock. The reply to this renewal counts as late if less than a quarter of the validity is left.
     GrantedLate,
     /// The operation was refused: the key does not exist, or has the token of another client.
     Refused,
     /// The operation was refused, and the request ends because it makes only one attempt.
     FinalRefusal,
-    /// The key has a token that this request wrote: either the last confirmed token, or the token of an operation whose reply was lost.
+    /// The key contains one of this request's own tokens. It is either the last confirmed token, or a token whose write got no reply.
     FoundOwnToken,
     /// The clean-up has removed the token of the held lock.
     TokenRemoved,
@@ -74,8 +74,8 @@ pub enum Input {
     TokenNotFound,
     /// The server returned a temporary error.
     Failed,
-    /// The operation failed, and the request ends because another attempt is not possible or would not help. This input does not end a held
-    /// lock or a clean-up.
+    /// The operation failed, and a retry is impossible or would not help. A waiting request ends, but a held lock stays held and a clean-up
+    /// continues.
     FinalFailure,
     /// No byte of the operation was sent.
     Unsent,
@@ -89,7 +89,7 @@ pub enum Input {
     RenewDue,
     /// The connection to the store is open again.
     Connected,
-    /// The wait of the request has timed out.
+    /// The request has timed out.
     WaitEnded,
     /// No renewal was confirmed in time, so the lock counts as lost.
     GiveUp,
@@ -235,7 +235,7 @@ pub const RULES: &[Rule] = rules! {
     Held Renewing Checking: Abandon => ReportAbandoned, Done;
     Held Renewing Checking: Drop => RememberToken CleanUp, Ending;
 
-    // After a request or a hold has ended.
+    // A lease that is ending.
     Releasing: TokenRemoved => ReportReleased, Done;
     Releasing: TokenNotFound => ReportAlreadyLost, Done;
     Releasing: Failed FinalFailure => CleanUpLater, Releasing;

@@ -33,7 +33,7 @@ pub enum OpKind {
         /// The earlier attempt whose token is expected in the key.
         old: u32,
     },
-    /// Renews a held lock with a new token: replaces the token of attempt `old` with the token of `attempt`, and starts a new lease. See
+    /// Renews a held lock, and replaces the token of attempt `old` with the token of `attempt`. See
     /// [`Lease::with_rotation`](super::Lease::with_rotation).
     Rotate {
         /// The attempt whose token is written.
@@ -41,7 +41,7 @@ pub enum OpKind {
         /// The attempt whose token is expected in the key.
         old: u32,
     },
-    /// Starts a new lease if the key still has the token of `attempt`.
+    /// Renews the lease if the key still contains the token of `attempt`.
     Renew {
         /// The attempt whose token is expected in the key.
         attempt: u32,
@@ -51,8 +51,8 @@ pub enum OpKind {
         /// The attempt whose token is expected in the key.
         attempt: u32,
     },
-    /// Deletes the key if it has the token of an attempt in [`attempts_on_server`](super::Lease::attempts_on_server). The store checks the
-    /// attempts in the order of that list.
+    /// Deletes the key if it contains one of this lease's tokens. The store tries the tokens in the order given by
+    /// [`attempts_on_server`](super::Lease::attempts_on_server).
     Clear,
 }
 
@@ -66,7 +66,7 @@ pub enum Outcome {
     },
     /// The key has an unexpected token.
     Refused {
-        /// The attempt that wrote the token in the key. `None` if the token belongs to another request.
+        /// If the token belongs to this request, the number of the attempt that wrote it. Otherwise, `None`.
         own_attempt: Option<u32>,
         /// The time until the lease of the holder expires, if this is known.
         remaining: Option<Duration>,
@@ -80,8 +80,8 @@ pub enum Outcome {
     Gone,
     /// The clean-up was executed.
     Cleared {
-        /// Whether the lock was held until the clean-up: the key had the token of one of the attempts in
-        /// [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock).
+        /// Whether this lease still held the lock when the clean-up ran.
+        /// [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock) lists the attempts that count as holding the lock.
         was_held: bool,
     },
     /// The store returned an error.
@@ -115,8 +115,8 @@ impl Outcome {
 
 /// What a lease reports to the caller of a request, or to the holder of a lock.
 ///
-/// A request ends with exactly one of `Acquired`, `HeldByOther`, `TimedOut` and `Failed`. `Acquired` begins a hold, which ends with exactly
-/// one of `Lost`, `Released` and `Abandoned`. After the future or the guard was dropped, nothing is reported.
+/// A request ends with exactly one of `Acquired`, `HeldByOther`, `TimedOut` and `Failed`. An acquired lock ends with exactly one of `Lost`,
+/// `Released` and `Abandoned`. Once the future or the guard has been dropped, no more events are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
     /// The lock was acquired.
@@ -138,7 +138,7 @@ pub enum LeaseEvent {
         /// The time at which the lock is lost unless its lease is renewed again.
         valid_until: Tick,
     },
-    /// A renewal failed. The lock is still held, and the renewal is repeated until the lock counts as lost.
+    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.
     RenewalFailed(Failure),
     /// The lock is no longer held, because its key was deleted or has another token. The event `Lost` follows and reports the cause.
     NoLongerHeld,
@@ -177,7 +177,7 @@ pub enum KeyLoss {
 pub enum Cause {
     /// No renewal was confirmed in time.
     Expired {
-        /// How long after the loss this process noticed it. A long delay usually means that the process was paused.
+        /// How late this process noticed the loss. A long delay usually means that the process was paused.
         late_by: Duration,
     },
     /// The lock was held for [`max_hold`](crate::config::LeaseConfig::max_hold).

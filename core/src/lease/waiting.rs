@@ -15,22 +15,22 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
 const MIN_TIME_AFTER_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// After this process releases a lock, its next waiter expects a reply from the server within this time. If the reply is overdue when the
-/// wait ends, the waiter reports an error instead of a timeout.
+/// How long a waiter assumes that the server is still reachable after this process has released the lock. If the wait ends later than this
+/// and the server has not replied, the waiter reports an error instead of a timeout.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TimeLimit {
-    /// The request ends after one attempt, or at this time if no reply arrives.
+    /// The request makes only one attempt. The value is the deadline for the reply.
     SingleTry(Tick),
-    /// The request ends at `end`. It makes its last attempt in the second half of the wait, which begins at `halfway`.
+    /// The request waits until `end`. Its last attempt is scheduled no earlier than `halfway`, the middle of the wait.
     Wait { halfway: Tick, end: Tick },
     /// The request has no time limit.
     NoLimit,
 }
 
-/// What is known about a request that has not been granted.
+/// The state of a request that has not acquired the lock yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     time_limit: TimeLimit,
@@ -39,8 +39,8 @@ pub(super) struct Waiting {
     pub(super) last_held_at: Option<Tick>,
     /// The round-trip time of the last command, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
-    /// How many attempts have failed. `None` once the request has made its last scheduled attempt. From then on, the request makes another
-    /// attempt only if the key changes.
+    /// The number of failed attempts, or `None` once the last attempt before the timeout has begun. After that attempt, the request stops
+    /// polling, but still tries again if the key changes.
     failed_attempts: Option<u8>,
 }
 
@@ -60,8 +60,8 @@ pub(super) enum ChangeDetection {
     Polling,
     /// The store sends a notification.
     Notification,
-    /// The store has promised a notification, and the next attempt is scheduled long before the holder's lease ends. If that attempt finds
-    /// the lock free, a notification was missed.
+    /// The store sends a notification, but the request also polls long before the holder's lease ends. If this poll finds the lock free,
+    /// the request knows that it has missed a notification.
     EarlyPoll,
 }
 
@@ -121,8 +121,8 @@ impl Lease {
     /// Records what another request in the same process knows about the holder. When the wait ends, the request reports a timeout if the
     /// holder is known, and an error otherwise.
     ///
-    /// `failure` is the reason why the holder is unknown, or `None` if a holder was seen. `released_at` is the time at which this process
-    /// released the lock, if it was the holder.
+    /// `failure` is the last failure of the other request, or `None` if that request knows the holder. If this process was the holder,
+    /// `released_at` is the time of the release.
     pub fn handle_known_holder(&mut self, failure: Option<Failure>, released_at: Option<Tick>) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             self.last_failure = failure;
@@ -179,7 +179,8 @@ impl Lease {
                 next_attempt_at.min(end + self.rng.duration_up_to(MIN_BACKOFF) + MIN_BACKOFF);
         }
         if let Some(lease) = waiter_lease {
-            // Every attempt also renews the place in the queue. With this interval, the waiter keeps its place even if two attempts fail.
+            // Every attempt renews the waiter's place in the queue. Make at least three attempts per waiter lease, so that the place
+            // survives two failed attempts.
             next_attempt_at =
                 next_attempt_at.min(now + lease / 3 - self.rng.duration_up_to(lease / 12));
         }
@@ -187,8 +188,8 @@ impl Lease {
             .min(wait.last_attempt_at())
             .max(now + Duration::from_micros(1));
         self.next_action_at = Some(next_attempt_at);
-        // Near the end of the holder's lease, a successful attempt does not prove that a notification was missed. The server's clock may be
-        // ahead, and the lease may end while the attempt is on its way.
+        // Only an early attempt can reveal a missed notification. A later attempt may succeed simply because the holder's lease has
+        // expired: the server's clock may be ahead, and the attempt takes time to arrive.
         let time_to_arrival = (next_attempt_at + wait.round_trip()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification
@@ -198,7 +199,7 @@ impl Lease {
         }
     }
 
-    /// Ends the wait: with a timeout if the client knows that another client holds the lock, and otherwise with the last error.
+    /// Ends the wait. Reports a timeout if the lock is known to be taken. Otherwise, reports the last error.
     pub(super) fn time_out(&mut self, now: Tick) {
         let last_held_at = self.waiting().and_then(|wait| wait.last_held_at);
         let is_reply_overdue =

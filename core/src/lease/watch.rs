@@ -10,24 +10,24 @@ use super::{Lease, State};
 use crate::error::Failure;
 use crate::time::Tick;
 
-/// The delay between a grant or renewal and the first read of the key. The store sends notifications only about keys that the client has
-/// read. Most locks are released before this delay ends, so the client never reads their keys.
+/// The delay between a grant or renewal and the first read of the key. Reading a key subscribes the client to notifications about it. The
+/// delay saves this read for most locks, because they are released sooner.
 const FIRST_READ_DELAY: Duration = Duration::from_millis(100);
 
 /// The last notification about the key, and when to read the key next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Watch {
-    /// The last notification. It is removed when the next outcome of an operation arrives.
+    /// The last notification. It is cleared when the next operation completes.
     pub(super) notification: Option<Notification>,
     pub(super) key_read: KeyRead,
-    /// The earliest time for the next read of the key. Only the first notification after a grant can cause an earlier read.
+    /// The earliest time for the next read of the key. The first notification after a grant ignores this limit and causes a read at once.
     pub(super) no_read_before: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification came before the client had read the key. The client's own write can cause such a notification: if the key has
-    /// expired, the store first deletes it and reports the deletion.
+    /// The notification came before the client had read the key. This can happen when the client writes to an expired key: the store first
+    /// deletes the old key, and reports that deletion.
     Unexpected,
     /// The notification came after the key was read.
     Expected,
@@ -35,16 +35,14 @@ pub(super) enum Notification {
     Missed,
 }
 
-/// Whether the client will read the key without waiting for a notification.
+/// Whether a read of the key is scheduled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum KeyRead {
     #[default]
     NotDue,
-    /// The client has to read the key at the time `no_read_before`. Either this is the first read after a grant, or an earlier read has
-    /// failed or was postponed.
+    /// A read is scheduled for `no_read_before`. It is the first read after a grant, a retry of a failed read, or a postponed read.
     Due,
-    /// A grant or renewal is under way. The client has to read the key afterwards, because the store sends notifications only about keys
-    /// that the client has read.
+    /// A grant or renewal is under way. Afterwards, the client has to read the key to subscribe to notifications.
     DueAfterGrant,
 }
 
@@ -71,13 +69,13 @@ impl Watch {
 }
 
 impl Lease {
-    /// Returns whether the client has to check that it still holds the lock: a notification has arrived, or the client has connected again.
+    /// Returns whether the lock may have been lost, because a notification has arrived or the client has reconnected.
     pub fn may_be_lost(&self) -> bool {
         self.is_notified() || self.is_unchecked_after_reconnect()
     }
 
-    /// Returns whether the client has connected again and has not read the key since then. After a failover, the new server may not have
-    /// the newest token.
+    /// Returns whether the client has reconnected and has not read the key since then. The read is needed because the client may now be
+    /// connected to a promoted replica, which may lack the newest token.
     pub(super) fn is_unchecked_after_reconnect(&self) -> bool {
         self.attempts_on_server.of_held_lock().first() == Some(&self.confirmed_attempt)
     }
@@ -98,17 +96,16 @@ impl Lease {
         self.watch.notification.take_if(is_missed).is_some()
     }
 
-    /// Schedules a read of the key 100 ms after the current grant or renewal. Call this before you pass in the outcome of an operation that
-    /// has not read the key. The store sends notifications only about keys that the client has read.
+    /// Schedules a read of the key 100 ms after the current grant or renewal. The read subscribes the client to notifications. If the
+    /// operation did not read the key itself, call this before [`handle_outcome`](Lease::handle_outcome).
     pub fn request_first_read(&mut self) {
         self.watch.key_read = KeyRead::DueAfterGrant;
     }
 
     /// Handles a notification that the key has probably changed. A waiter tries to acquire the lock, and a holder reads the key.
     ///
-    /// If an operation is already under way, the client sends nothing more. The store executes that operation after the change, so the
-    /// outcome shows the new state of the key. The exception is a write that waits for replicas: after such a write, the client reads the
-    /// key.
+    /// If an operation is already under way, no extra command is needed. The reply to that operation follows the notification, so it
+    /// reflects the change. The exception is a write that waits for replicas: after such a write, the client reads the key.
     pub fn handle_changed(&mut self, now: Tick) {
         self.check_expiry(now);
         self.forget_holder();
@@ -118,7 +115,7 @@ impl Lease {
             true => Notification::Unexpected,
             false => Notification::Expected,
         });
-        // If many notifications come within a short time, the client does not read the key after each of them.
+        // Limit the rate of reads, so that a burst of notifications does not cause a burst of reads.
         if watch.no_read_before.is_none_or(|end| now >= end) || is_before_first_read {
             watch.no_read_before = Some(now + MIN_BACKOFF);
             self.apply(Input::KeyChanged, now);
@@ -127,15 +124,19 @@ impl Lease {
         }
     }
 
-    /// Call this when a write by this process has perhaps freed the lock. The store does not notify a process of its own writes.
+    /// Makes a waiter try again. Call this when a write by this process may have freed the lock, because the store sends no notification to
+    /// the writer.
     pub fn handle_maybe_free(&mut self, now: Tick) {
         self.forget_holder();
         self.apply(Input::KeyChanged, now);
     }
 
-    /// Makes the waiter subscribe to the key again, with a new attempt. When a process writes a key, the store silently ends the process's
-    /// subscription to that key. Call this if the lease table will ignore the reply to such a write. An attempt that is already under way
-    /// is not enough, because the store may execute it before the write.
+    /// Schedules a new attempt, which subscribes the waiter to the key again.
+    ///
+    /// A process loses its subscription whenever it writes the key. Normally, the lease table wakes the waiter when the reply to the write
+    /// arrives. Call this method if the table will ignore that reply.
+    ///
+    /// The waiter makes a new attempt even if one is already under way, because the store may execute the older attempt before the write.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::Adopting => self.watch.schedule_read(now),
@@ -144,8 +145,8 @@ impl Lease {
         }
     }
 
-    /// Call this after a command such as `SCAN`, which can delete expired keys without reporting them. A waiter makes a new attempt, unless
-    /// it knows when the holder's lease ends.
+    /// Makes a waiter try again if it does not know when the holder's lease ends. Call this after a command such as `SCAN`, which can
+    /// delete expired keys without sending notifications.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self
             .waiting()
@@ -155,8 +156,8 @@ impl Lease {
         }
     }
 
-    /// Handles a new connection. A holder renews its lease, or reads the key if the settings allow no further renewal. A waiter tries to
-    /// acquire the lock.
+    /// Handles a new connection. A waiter tries to acquire the lock, and a holder renews its lease. If renewals are disabled or would
+    /// exceed `max_hold`, the holder only reads the key.
     pub fn handle_connection_up(&mut self, now: Tick) {
         self.check_expiry(now);
         if matches!(self.last_failure, Some(Failure::Connection(_))) {

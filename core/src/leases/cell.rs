@@ -1,5 +1,5 @@
-//! Stores a lease of the table. Most leases in a large table are held locks without an operation under way. Their compact form saves
-//! memory.
+//! Storage for one lease. To save memory, a held lock is stored in a compact form while it is idle. In a large table, this applies to most
+//! leases.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -11,9 +11,9 @@ use crate::lease::{CompactHold, Lease, LeaseSettings};
 /// A lease in its full or its compact form. When a compact lease is used, its full form is restored.
 #[derive(Clone)]
 pub(super) struct LeaseCell {
-    /// The full form. It is empty while only the compact form is needed.
+    /// The full form. It is restored from `compact` on first use.
     full: OnceCell<Box<Lease>>,
-    /// The compact form. It is `None` after the lease has changed.
+    /// The compact form. Any mutable access to the lease resets it to `None`.
     compact: Option<(CompactHold, Arc<LeaseSettings>)>,
 }
 
@@ -25,8 +25,8 @@ impl LeaseCell {
         }
     }
 
-    /// Converts the lease to its compact form if no operation is under way. `cached` contains the settings of the last lease that was made
-    /// compact. If this lease has the same settings, both leases share one copy.
+    /// Converts the lease to its compact form if no operation is under way. If the lease's settings are equal to `cached`, the lease shares
+    /// that allocation. Otherwise, its settings replace `cached`.
     pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;

@@ -10,12 +10,12 @@ use crate::time::Tick;
 const MAX_NEEDLESS_NOTIFICATIONS: u32 = 100;
 /// Two notifications count as consecutive if the time between them is shorter than this.
 const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
-/// The tolerance for comparing two expiry times of a key. Within the tolerance, the client assumes that the lease was not renewed.
+/// If the expiry time of a key has moved by less than this, the client assumes that the lease was not renewed.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
 impl LeaseTable {
-    /// Schedules a read of the key after the current grant. The store sends notifications only about keys that the client has read, and the
-    /// grant does not read the key. See [`Lease::request_first_read`].
+    /// Schedules a read of the key after the current grant. The read subscribes the client to notifications, which the grant alone does not
+    /// do. See [`Lease::request_first_read`].
     pub(crate) fn request_first_read(&mut self, id: LeaseId) {
         if let Some(slot) = self.slot_mut(id) {
             slot.lease.request_first_read();
@@ -39,9 +39,10 @@ impl LeaseTable {
         }
     }
 
-    /// Counts the notification if the key has not changed. Such notifications occur because the store can track only a limited number of
-    /// keys. At the limit, the store stops tracking one key and sends a notification about it. When the client reads that key again, the
-    /// store has to stop tracking another key, and so on.
+    /// Updates the count of needless notifications. A notification is needless if `outcome` shows that the key has not changed.
+    ///
+    /// The store can track only a limited number of keys. To make room, it stops tracking a key and sends a notification about it. The
+    /// client then reads that key again, which pushes out another key and causes the next notification.
     #[cold]
     fn count_needless_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         if self
@@ -94,7 +95,8 @@ impl LeaseTable {
         self.update_all(now, Lease::handle_changed);
     }
 
-    /// Call this after a command such as `SCAN`, which can delete expired keys without reporting them. See [`Lease::handle_maybe_expired`].
+    /// Calls [`Lease::handle_maybe_expired`] for every refused waiter. Call this after a command such as `SCAN`, which can delete expired
+    /// keys without sending notifications.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         for index in self.refused_waiters.clone() {
             self.update_lease(now, self.id(index), Lease::handle_maybe_expired);
@@ -106,12 +108,13 @@ impl LeaseTable {
         self.update_lease(now, id, Lease::handle_changed);
     }
 
-    /// Returns whether a waiter found its lock free without having received the expected notification. Each call resets the flag.
+    /// Returns whether a notification was missed since the last call: a waiter found its lock free, but had not been notified.
     pub fn take_missed_notification(&mut self) -> bool {
         core::mem::take(&mut self.missed_notification)
     }
 
-    /// Returns whether the store keeps sending notifications about unchanged keys. If so, resets the count of these notifications.
+    /// Returns `true` if the store seems to have reached its limit of tracked keys, because it keeps sending notifications about unchanged
+    /// keys. The count of these notifications then restarts at zero.
     pub fn take_needless_notifications(&mut self) -> bool {
         let are_too_many = self.needless_notifications >= MAX_NEEDLESS_NOTIFICATIONS;
         if are_too_many {

@@ -14,7 +14,7 @@ use crate::time::Tick;
 
 impl LeaseTable {
     /// Returns the command for an operation, or `None` if the lease has ended. You can call this several times for the same operation.
-    // Without inlining, the whole command is written to memory, although most callers need only a part of it.
+    // Most callers need only a part of the command. Inlining lets the compiler skip the rest.
     #[inline(always)]
     pub fn command(&self, op: &Op) -> Option<Command<'_>> {
         let slot = self.slot(op.id)?;
@@ -27,7 +27,7 @@ impl LeaseTable {
                     new_attempt: attempt,
                 }
             }
-            // For a shared lock, `Adopt` is an ordinary attempt: the store then removes the tokens of the earlier attempts itself.
+            // For a shared lock, `Adopt` is sent as a normal `Acquire`, which also removes the tokens of the request's earlier attempts.
             OpKind::Acquire { attempt } | OpKind::Adopt { attempt, .. } => {
                 fence = slot.fence_floor();
                 let queue = op.fair.then(|| QueueOptions {
@@ -97,8 +97,8 @@ impl LeaseTable {
         self.lease(op.id).is_some_and(|lease| lease.awaits(op.seq))
     }
 
-    /// Returns whether the store has to check for a forced release when the expected token is missing. After a forced release, the store
-    /// reports which client released the lock.
+    /// Returns whether the store has to look up the note of a forced release if `op` does not find its token. The note says which client
+    /// released the lock.
     pub fn wants_removal_report(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
@@ -185,13 +185,14 @@ impl LeaseTable {
         }
     }
 
-    /// Converts the key state in a refusal into an outcome. The store also replies with a refusal to every read.
+    /// Converts the `KeyState` of a refusal into an outcome. This also handles reads, because the store returns their result as
+    /// `Reply::Refused`.
     fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_removal(op.id, force_release_note);
         }
-        // The store does not report the tokens of a shared lock. If the expected token is missing, a rotation whose reply was lost may have
-        // replaced it.
+        // For a shared lock, the store reports only that the expected token is missing, not which tokens exist. An unanswered rotation may
+        // have replaced the token, so try the token of that rotation next.
         let unconfirmed_attempt = self
             .lease(op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -246,14 +247,15 @@ impl LeaseTable {
         let waiter_lease = slot.lease.waiter_lease();
         match waiter_lease {
             _ if op.keep_taken => {
-                // The minimum hold time may have ended since `poll_op`, but the store needs a TTL above zero.
+                // Use at least 1 ms, because the store needs a positive TTL. The minimum hold time may have run out since `poll_op`.
                 let min_hold_left = slot.lease.min_hold_left(self.now).unwrap_or_default();
                 AfterRelease::KeepTaken(min_hold_left.max(Duration::from_millis(1)))
             }
             Some(waiter_lease) => AfterRelease::HandOver {
                 waiter_lease,
                 next_request: self.next_waiter(slot).and_then(|next| {
-                    // Do not queue the next waiter while its attempt is under way. The store may already have granted it the lock.
+                    // If either request is for a shared lock, the store may already have granted the next waiter's pending attempt. In that
+                    // case, the waiter must not be queued again.
                     let is_under_way = matches!(
                         next.lease.state(),
                         State::Acquiring | State::Adopting | State::Confirming
@@ -299,8 +301,8 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force. `force_release_note` is the note that the forced release has left. The note is
-    /// ignored if it is about another holder.
+    /// Remembers which client released this lock by force, according to `force_release_note`. Ignores a note that refers to another
+    /// holder's token.
     fn record_removal(&mut self, id: LeaseId, force_release_note: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;
@@ -319,7 +321,7 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers the text of an error reply until the failure is reported. An empty text deletes the previous text.
+    /// Stores the text of an error reply until the failure is reported. If `text` is empty, clears the stored text.
     pub(super) fn record_error_text(&mut self, id: LeaseId, text: &[u8]) {
         if !text.is_empty() {
             let text = escape_text(text).into_boxed_str();

@@ -118,7 +118,7 @@ impl fmt::Display for Holder {
     }
 }
 
-/// Returns the duration in seconds, rounded up. So only a duration of zero is shown as zero.
+/// Returns the duration in seconds. Rounds up, so that a fraction of a second is not shown as "0 s".
 pub(crate) fn seconds(left: Duration) -> u64 {
     left.as_secs() + u64::from(left.subsec_nanos() > 0)
 }

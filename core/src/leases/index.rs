@@ -1,5 +1,5 @@
-//! Finds a lease by its key. This is a hash table that grows by one bucket at a time (linear hashing). So no request has to wait while all
-//! entries move to a larger table.
+//! A hash table that finds a lease by its key. It grows by one bucket at a time (linear hashing), so a request never has to wait for a full
+//! rehash.
 
 use alloc::vec::Vec;
 
@@ -38,7 +38,7 @@ impl KeyIndex {
         }
     }
 
-    /// Returns the lease with this key. `has_key` returns whether a lease has this key.
+    /// Returns the lease with this key. The index stores only hashes, so it calls `has_key` to compare the actual key of a candidate.
     pub(super) fn find(&self, key: &[u8], has_key: impl Fn(u32) -> bool) -> Option<u32> {
         if self.len == 0 {
             return None;
@@ -108,7 +108,7 @@ impl KeyIndex {
         &mut self.entries[previous as usize].next
     }
 
-    /// Adds a bucket. All its entries come from one existing bucket, which is split.
+    /// Adds a bucket by splitting an existing bucket in two.
     fn split(&mut self) {
         let new_bucket = self.buckets.len();
         make_room(&mut self.buckets);
@@ -127,7 +127,7 @@ impl KeyIndex {
         let bucket = hash as usize & mask;
         match bucket < self.buckets.len() {
             true => bucket,
-            // This bucket does not exist yet. Its entries are still in the bucket that will be split to create it.
+            // This bucket does not exist yet. Drop the highest bit to get the bucket that still contains its entries.
             false => bucket & mask >> 1,
         }
     }
@@ -160,7 +160,7 @@ mod tests {
     fn random_operations_match_a_sorted_map() {
         let mut random = Rng::new(7);
         let (mut index, mut model) = (KeyIndex::new(&mut random), BTreeMap::new());
-        // The key of each lease. Outside this test, the table of leases stores the keys.
+        // The key of each lease. In production, `LeaseTable` stores these keys.
         let mut keys: Vec<Vec<u8>> = std::vec![Vec::new(); 600];
         for _ in 0..60_000 {
             let lease = (random.next_u64() % 600) as u32;

@@ -1,8 +1,8 @@
 //! The table of all leases of a process. It manages their deadlines, events and commands, and a local queue for each lock.
 //!
 //! This module is independent of the protocol of the store. [`LeaseTable::command`] returns the command that a store has to execute, and
-//! [`LeaseTable::handle_reply`] receives the reply. [`store`](crate::store) describes what a store has to do. The driver uses the table
-//! like a single [`lease`](crate::lease): inputs first, then all outputs, then the deadline.
+//! [`LeaseTable::handle_reply`] receives the reply. [`store`](crate::store) describes what a store has to do. Drive the table like a single
+//! [`lease`](crate::lease): pass in the inputs, take all outputs, and then read the deadline.
 //!
 //! If several requests of a process wait for the same lock, only the first request in the queue makes attempts. A request that makes only
 //! one attempt does not join the queue. If this process already holds the lock, such a request fails at once, without a command.
@@ -69,7 +69,8 @@ use queue::QueuePlace;
 use rotation::RotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
-/// What the last refusal or error has shown about the lock. A request inherits this data when it reaches the front of the local queue.
+/// The holder and the error that a request saw last. When a request leaves the front of the local queue, the next request inherits this
+/// data.
 #[derive(Clone, Debug, Default)]
 struct LastSeen {
     holder: Holder,
@@ -80,7 +81,7 @@ struct LastSeen {
     token_suffix: [u8; 16],
     /// Whether the last two attempts saw the same token.
     is_token_unchanged: bool,
-    /// The time at which the lease of the last seen holder ends.
+    /// The time at which the holder's lease ends.
     lease_end: Option<Tick>,
 }
 
@@ -89,8 +90,8 @@ struct LastSeen {
 struct LeaseExtras {
     /// The number that the fencing token must exceed, if a fencing token was requested.
     ///
-    /// A grant does not raise this number. If a grant arrives too late, the request tries again. For a shared lock, the new attempt must be
-    /// able to get the same fencing token, because all holders share it.
+    /// This number stays the same after a grant, because the request may have to try again if the grant arrives too late. All holders of a
+    /// shared lock have the same fencing token, so the retry must still accept that token.
     fence_floor: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
@@ -120,14 +121,14 @@ impl LeaseExtras {
 #[derive(Clone)]
 struct Slot {
     lease: LeaseCell,
-    /// When the slot becomes free, this buffer stays allocated, so that the next lease in this slot can use it.
+    /// The key of the lock. The next lease in this slot reuses the buffer.
     key: Vec<u8>,
     secret: [u8; 16],
     requested_at_ms: u64,
     place: QueuePlace,
     generation: u32,
-    /// The state of the lease when the table was last updated. The counters of the table are based on this state. `Done` if the slot is
-    /// free.
+    /// The state of the lease at the last call of `update_table`, or `Done` if the slot is free. `update_table` compares it with the new
+    /// state to update counters such as `held_count`.
     state: State,
     /// Whether the lease is in `op_queue`, because it has an operation to execute.
     in_op_queue: bool,
@@ -163,7 +164,7 @@ pub struct LeaseTable {
     max_poll_interval: Duration,
     /// Whether the store has failed to send a notification.
     missed_notification: bool,
-    /// How many notifications in a row came although the key had not changed.
+    /// The number of consecutive notifications about unchanged keys.
     needless_notifications: u32,
     /// The time at which `needless_notifications` was last updated.
     needless_count_updated_at: Tick,
@@ -257,18 +258,18 @@ impl LeaseTable {
         self.closed
     }
 
-    /// Returns whether the table was closed and all leases have ended. Then there is nothing left to remove from the server.
+    /// Returns whether the table is closed and [empty](LeaseTable::is_empty).
     pub fn is_finished(&self) -> bool {
         self.closed && self.is_empty()
     }
 
-    /// Returns whether all leases have ended. Then there is nothing left to remove from the server.
+    /// Returns whether all leases have ended, so that no token is left to remove from the server.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns whether any lock is held. While this is `true`, the driver should sleep for one second at most, because timers stop while
-    /// the machine is suspended.
+    /// Returns whether any lock is held. While this is `true`, the driver should sleep for one second at most. Timers stop while the
+    /// machine is suspended, so a longer sleep could delay the report of a lost lock.
     pub fn holds_any(&self) -> bool {
         self.held_count > 0
     }
@@ -279,8 +280,8 @@ impl LeaseTable {
         !self.refused_waiters.is_empty()
     }
 
-    /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. The
-    /// timeout leaves time for a second attempt before a lock is lost.
+    /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. If
+    /// the attempt times out, there is still time to connect again before a lock is lost.
     pub fn max_connect_time(&self, now: Tick) -> Duration {
         self.shortest_among_held_locks(|lease| lease.max_connect_time(now))
     }
@@ -310,7 +311,8 @@ impl LeaseTable {
     /// Returns the time at which to call [`handle_timeout`](LeaseTable::handle_timeout). Returns `Now` while there are operations or events
     /// to take.
     ///
-    /// While the store cannot be reached, the driver cannot take operations. Use [`timer`](LeaseTable::timer) instead during this time.
+    /// While the store is unreachable, use [`timer`](LeaseTable::timer) instead. The driver cannot take operations then, so this method
+    /// would keep returning `Now`.
     pub fn deadline(&self) -> Deadline {
         if self.events.is_empty() && self.op_queue.is_empty() {
             self.timer()
@@ -319,7 +321,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the time at which to call [`handle_timeout`](LeaseTable::handle_timeout), even if there are operations or events to take.
+    /// Like [`deadline`](LeaseTable::deadline), but ignores pending operations and events.
     pub fn timer(&self) -> Deadline {
         match self.deadlines.first() {
             Some((tick, _, reason)) => Deadline::At(tick, reason),
@@ -375,13 +377,13 @@ impl LeaseTable {
     }
 
     /// Returns the local waiter that has to try again after `outcome`, for example because the lock may now be free. The table has to wake
-    /// the waiter, because the store does not notify a process of the process's own writes.
+    /// this waiter itself, because a process gets no notifications about its own writes.
     fn waiter_to_wake(&self, id: LeaseId, outcome: Outcome) -> Option<u32> {
         let slot = self.slot(id)?;
         let may_be_free = match outcome {
             Outcome::Cleared { .. } => true,
             Outcome::Refused { .. } => slot.lease.is_fair(),
-            // The grant has written the key, which ends this process's subscription. So the waiter has to subscribe again.
+            // By writing the key, this process has lost its subscription to notifications. The waiter's next attempt subscribes again.
             Outcome::Granted { .. } => slot.sharing().is_shared(),
             Outcome::Failed { maybe_executed, .. } => maybe_executed && slot.sharing().is_shared(),
             _ => false,
@@ -420,8 +422,8 @@ impl LeaseTable {
         self.update_lease(now, op.id, |lease, now| lease.handle_unsent(now, op.kind));
     }
 
-    /// Handles the first part of a reply, which shows that the key was deleted or has another token. From now on, the lock does not count
-    /// as held. Call [`handle_outcome`](LeaseTable::handle_outcome) when the whole reply has arrived.
+    /// Marks the lock as no longer held. Call this as soon as a partial reply shows that the key was deleted or overwritten. Call
+    /// [`handle_outcome`](LeaseTable::handle_outcome) when the whole reply has arrived.
     pub fn handle_key_loss(&mut self, now: Tick, id: LeaseId, key_loss: KeyLoss) {
         self.update_lease(now, id, |lease, now| lease.handle_key_loss(key_loss, now));
     }
@@ -436,8 +438,8 @@ impl LeaseTable {
         self.update_all(now, Lease::handle_connection_down);
     }
 
-    /// Handles a failed attempt to connect. If the failure is temporary, this ends only the requests that make a single attempt. Otherwise,
-    /// it ends all requests.
+    /// Handles a failed attempt to connect. A temporary failure ends only the requests that make a single attempt. A permanent failure ends
+    /// all requests.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure, text: &[u8]) {
         for index in 0..self.slots.len() as u32 {
             let slot = &self.slots[index as usize];
@@ -452,8 +454,8 @@ impl LeaseTable {
 
     /// Does everything that is due at `now`. It does no harm to call this too early or twice.
     ///
-    /// When a lease is renewed, all leases whose renewals are due [soon](Lease::renew_early) are renewed as well. So one round trip is
-    /// enough for several renewals.
+    /// Renewals are batched to save round trips: when one renewal is due, the table also starts those that are due
+    /// [soon](Lease::renew_early).
     pub fn handle_timeout(&mut self, now: Tick) {
         let now = self.advance_clock(now);
         let mut has_renewed = false;
@@ -466,8 +468,8 @@ impl LeaseTable {
                 continue;
             }
             if self.slots[index as usize].lease.state() == State::Queued {
-                // A queued request has made no attempt, so it does not know whether to report a timeout or an error. Copy what the first
-                // request in the queue has seen.
+                // This request times out while it is still queued, so it does not know whether the lock is taken or the server is
+                // failing. Copy that information from the first request in the queue.
                 let key = &self.slots[index as usize].key;
                 if let Some(front_index) = self.queues.front_index(&self.slots, key) {
                     self.copy_last_seen(now, front_index, index);
@@ -482,7 +484,7 @@ impl LeaseTable {
 
     // ---- helpers ----
 
-    /// Advances the table's clock to `now`, unless the clock is already later. Returns the resulting time.
+    /// Advances the table's clock to `now`, and returns the clock's time. The clock never moves backwards.
     fn advance_clock(&mut self, now: Tick) -> Tick {
         self.now = self.now.max(now);
         self.now

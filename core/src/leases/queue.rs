@@ -56,7 +56,7 @@ impl KeyIndex {
         };
     }
 
-    /// Moves a lease to the front of its queue, or adds it there.
+    /// Puts a lease at the front of its lock's queue, whether or not the lease was already queued.
     pub(super) fn move_to_front(&mut self, slots: &mut [Slot], index: u32) {
         if slots[index as usize].place.is_queued {
             self.remove_from_queue(slots, index);

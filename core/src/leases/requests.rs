@@ -1,4 +1,4 @@
-//! The requests of callers and holders: to acquire, renew or release a lock, and to close the table.
+//! The methods that acquire, renew and release locks, and that close the table.
 
 use alloc::vec::Vec;
 
@@ -13,7 +13,7 @@ use crate::lease::{Lease, State};
 use crate::time::Tick;
 
 impl LeaseTable {
-    /// Requests a lock. After [`close`](LeaseTable::close), the request fails at once, and an event reports this.
+    /// Requests a lock. If the table is [closed](LeaseTable::close), the request ends at once with a `Failed` event.
     ///
     /// # Errors
     /// [`ConfigError::Name`], [`ConfigError::FenceAbove`], [`ConfigError::WaiterLease`], [`ConfigError::MaxWaiters`],
@@ -111,9 +111,9 @@ impl LeaseTable {
 
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        // A renewal of the shared lock may be under way. A renewal writes the key, which ends this process's subscription, so a local
-        // waiter has to subscribe again. Normally, the renewal's outcome wakes the waiter. But the table ignores the outcomes of an
-        // abandoned lease, so wake the waiter here.
+        // Renewing a shared lock writes the key, which unsubscribes this process from notifications. Normally, the reply to the renewal
+        // wakes the local waiter, and the waiter subscribes again. But if a renewal is under way now, the table will ignore its reply. So
+        // wake the waiter here.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
         let waiter = shared_slot.and_then(|slot| self.queues.front_index(&self.slots, &slot.key));
         self.update_lease(now, id, Lease::abandon);
@@ -134,8 +134,8 @@ impl LeaseTable {
         self.events.retain(|event| event.id != id);
     }
 
-    /// Closes the table. All requests fail, and all held locks are reported as lost. After this call, the driver has to continue until
-    /// [`is_empty`](LeaseTable::is_empty) returns `true`, because tokens are still being removed from the server.
+    /// Closes the table. All requests fail, and all held locks are reported as lost. Their tokens still have to be removed from the server,
+    /// so keep the driver running until [`is_empty`](LeaseTable::is_empty) returns `true`.
     pub fn close(&mut self, now: Tick) {
         self.closed = true;
         self.update_all(now, Lease::close);

@@ -31,12 +31,13 @@ impl LeaseTable {
                 .any(|id| self.lease(*id).is_some_and(is_due))
     }
 
-    /// Provides random bytes for the new tokens of the renewals that are due. Draw them from the operating system just before this call, so
-    /// that no copy of this process has the same bytes. If the system cannot provide random bytes, pass `None`. The leases are then renewed
-    /// without new tokens.
+    /// Provides random bytes for the token rotations that are due. Get the bytes from the operating system just before this call, so that a
+    /// clone of this process gets different ones. If no random bytes are available, pass `None`. The renewals then keep their current
+    /// tokens.
     ///
-    /// If you never call this, the new tokens are made from the secret of the request. Two clones of a process then write the same tokens,
-    /// so each clone can renew or release the other's lock. After a lost reply to a renewal, rotation can even fail to detect the clone.
+    /// If you never call this, the new tokens are derived from the request's secret. Two clones of a process then write the same tokens, so
+    /// each clone can renew or release the other's lock. If the reply to a renewal is lost, a clone can even mistake the other's token for
+    /// its own and stay undetected.
     ///
     /// ```
     /// # use core::time::Duration;
@@ -72,7 +73,7 @@ impl LeaseTable {
             }
             match (random, &mut slot.extras) {
                 (Some(random), Some(extras)) => {
-                    // Each lease gets different bytes, because every request has its own secret.
+                    // All leases get the same random bytes. XOR them with each lease's own secret, so that the new secrets differ.
                     let mut secret = random;
                     secret
                         .iter_mut()
@@ -87,7 +88,7 @@ impl LeaseTable {
 }
 
 impl Slot {
-    /// Call this when the driver takes an operation. If the operation writes a new token, remembers the random bytes of this token.
+    /// If the operation is a rotation, stores the secret of its new token. Call this when the driver takes an operation.
     pub(super) fn record_rotation(&mut self, kind: OpKind) {
         if let (OpKind::Rotate { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);

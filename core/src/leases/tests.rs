@@ -112,8 +112,7 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     grant_all(&mut leases, START);
     let due_at = |id: &LeaseId| leases.lease(*id).unwrap().deadline().at(START).unwrap();
     let first = ids.iter().map(due_at).min().unwrap();
-    // The renewal interval is 200 ms. When the first renewal is due, the table also sends each renewal that is due within the next 1/64 of
-    // this interval.
+    // The first renewal also triggers all renewals that are due soon: within 1/64 of the renewal interval of 200 ms.
     let due_soon_until = first + MS * 200 / 64;
     let mut expected: Vec<LeaseId> = ids
         .iter()
@@ -149,8 +148,8 @@ fn s9_cleanup_lets_a_waiter_in_the_same_process_try_again() {
     assert_eq!(leases.poll_op(START).map(|op| op.id), Some(waiter));
 }
 
-/// The caller abandons a shared lock while a renewal is on its way. The renewal still changes the key. The table ignores the outcome of
-/// this renewal, but it must wake the waiter.
+/// The caller abandons a shared lock while a renewal is under way. The renewal writes the key, which unsubscribes the process from
+/// notifications. The table must wake the waiter, so that the waiter subscribes again.
 #[test]
 fn s9_abandoned_shared_lock_lets_a_waiter_in_the_same_process_try_again() {
     let mut leases = leases();
@@ -297,8 +296,7 @@ fn s12_clock_going_back_does_not_end_a_cleanup_early() {
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
     grant_all(&mut leases, START);
     leases.handle_timeout(START + MS * 500);
-    // This call passes an earlier time than the previous call. The table must still compute the expiry of the keys from the later of the
-    // two times.
+    // The clock jumps back from 500 ms to 100 ms. The table must still use 500 ms to compute when the key expires.
     leases.handle_connection_down(START + MS * 100);
     leases.release(START + MS * 500, id);
     leases.handle_timeout(START + MS * 1_450);
@@ -329,7 +327,7 @@ fn waiter_overtaken_by_a_local_try_acquire_stays_in_the_queue() {
         Outcome::Granted { sent_at: START },
     );
     leases.handle_outcome(START, first, ops[0].seq, refused);
-    // The request `single_try` holds the lock, so the request `first` makes no attempt.
+    // While `single_try` holds the lock, the waiter makes no attempts.
     leases.handle_timeout(START + MS * 150);
     assert_eq!(leases.poll_op(START + MS * 150), None);
     leases.release(START + MS * 150, single_try);

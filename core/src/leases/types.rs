@@ -59,8 +59,8 @@ pub struct LeaseRequest<'a> {
 pub struct Options {
     /// If set, the store returns a [fencing token](crate::fence) above this number with the grant.
     pub fence_above: Option<u64>,
-    /// If set, the lock is granted in the order of the requests. The value is how long a waiter keeps its place in the queue after each
-    /// attempt.
+    /// If set, the lock is fair: it is granted in the order of the requests. After each attempt, a waiter keeps its place in the queue for
+    /// this duration.
     pub fair_waiter_lease: Option<Duration>,
     /// The maximum number of waiters in the queue, including the new request. If the queue is full, the request fails with
     /// [`Failure::QueueFull`](crate::error::Failure::QueueFull). This option requires [`fair_waiter_lease`](Options::fair_waiter_lease).
@@ -81,7 +81,7 @@ pub struct Options {
 pub struct Op {
     /// The lease that the operation belongs to.
     pub id: LeaseId,
-    /// The number of the operation. Pass it in with the outcome.
+    /// The number of the operation. Pass it to [`handle_outcome`](super::LeaseTable::handle_outcome) together with the outcome.
     pub seq: Seq,
     /// What the store has to do.
     pub kind: OpKind,
@@ -91,13 +91,13 @@ pub struct Op {
     pub fair: bool,
     /// Whether several clients can hold the lock at the same time.
     pub shared: bool,
-    /// If this operation writes, these replicas have to confirm the write.
+    /// The replicas that have to confirm the operation if it is a write.
     pub replicas: Option<Replicas>,
     /// Whether to keep the lock taken until its minimum hold time ends: [`AfterRelease::KeepTaken`](crate::store::AfterRelease::KeepTaken).
     pub keep_taken: bool,
     /// Whether the request continues to wait if the lock is taken.
     pub waits: bool,
-    /// Whether the client has to check that it still holds the lock: a notification has arrived, or the client has connected again.
+    /// Whether the lock may have been lost, because a notification has arrived or the client has reconnected.
     pub may_be_lost: bool,
 }
 

@@ -15,7 +15,7 @@ impl LeaseTable {
         lease.holds_at(self.now)
     }
 
-    /// Refuses a request that makes only one attempt, because this process holds the lock.
+    /// Refuses a single-attempt request without asking the store. The lease at index `holder` already holds the lock.
     pub(super) fn refuse_locally(&mut self, now: Tick, id: LeaseId, holder: u32) {
         let kind = EventKind::HeldByOther(self.local_holder(now, holder));
         self.events.push_back(LockEvent { id, kind });
@@ -83,7 +83,7 @@ impl LeaseTable {
         }
     }
 
-    #[inline(never)] // If this is inlined, every event pays for the fields of all kinds.
+    #[inline(never)] // If inlined, this computes the fields of all event kinds for every event.
     fn event_kind(&mut self, now: Tick, index: u32, event: lease::LeaseEvent) -> EventKind {
         let last_seen = self.slots[index as usize].last_seen.as_deref();
         let holder = || last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone());
@@ -98,7 +98,7 @@ impl LeaseTable {
         };
         match event {
             lease::LeaseEvent::Acquired { valid_until } => {
-                // What was known about the previous holder is no longer needed.
+                // Forget the previous holder.
                 let slot = &mut self.slots[index as usize];
                 slot.last_seen = None;
                 EventKind::Acquired {
@@ -134,7 +134,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the last known holder, to report it to a request that times out.
+    /// Returns the last known holder, for the `TimedOut` event.
     fn last_known_holder(&self, now: Tick, index: u32) -> Holder {
         let key = &self.slots[index as usize].key;
         let front_index = self.queues.front_index(&self.slots, key).unwrap_or(index);
@@ -145,7 +145,7 @@ impl LeaseTable {
         last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone())
     }
 
-    /// Copies what the request `from` knows about the holder to the request `to`, which waits for the same lock.
+    /// Copies the last seen holder and error between two requests for the same lock.
     pub(super) fn copy_last_seen(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
         let is_held_here = source.state.is_held() && source.lease.state() != State::Lost;
@@ -158,7 +158,8 @@ impl LeaseTable {
             (None, last_seen)
         } else {
             let last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
-            // Copy only temporary errors of the server or the connection. Other errors may come from an option that only `from` uses.
+            // Copy only temporary errors of the server or the connection. Other errors may be caused by the options of the source request,
+            // so they may not apply to the target.
             let failure = source.lease.last_failure().map(|failure| match failure {
                 Failure::Server(_) | Failure::Connection(_) if failure.is_temporary() => failure,
                 _ => Failure::NoReply,
@@ -168,7 +169,7 @@ impl LeaseTable {
         let slot = &mut self.slots[to as usize];
         slot.lease
             .handle_known_holder(failure, is_held_here.then_some(now));
-        // If `from` has no error text, keep the text of `to`, which may belong to a reply that is still arriving.
+        // If the source has no error text, keep the target's own text. The target may have just received it as the first part of a reply.
         let own_text = slot
             .last_seen
             .take()
@@ -177,8 +178,7 @@ impl LeaseTable {
         slot.last_seen = Some(Box::new(last_seen));
     }
 
-    /// Updates the local queue after the state of a lease has changed. If the update changes a second lease, returns the index of the
-    /// second lease.
+    /// Updates the local queue after the state of a lease has changed. If this affects another lease, returns that lease's index.
     #[inline(never)] // Inlining would slow down renewals, which leave the queue unchanged.
     fn update_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
         let slot = &self.slots[index as usize];
@@ -189,16 +189,16 @@ impl LeaseTable {
                 true => self.promote_next(now, index),
                 false => None,
             },
-            // Only a newly granted lease moves to the front. A former holder that has not noticed its loss yet must stay behind the new
-            // holder.
+            // Only a newly granted lease moves to the front. `!was_held` excludes a former holder that still believes it holds the lock.
             state if state.is_held() && !place.is_front && !was_held => {
-                // The lease at `index` has overtaken the front of the queue. Move it there, because the holder always comes first.
+                // This lease got the lock although it was not first in the queue. Move it to the front, where the holder belongs.
                 self.queues.move_to_front(&mut self.slots, index);
                 let former_front = self.slots[index as usize].place.next;
                 (former_front != NO_LEASE).then(|| {
                     let lease = &mut self.slots[former_front as usize].lease;
                     lease.pause_attempts(now);
-                    // If `former_front` also believes that it holds the lock, its key must have been deleted. A renewal detects the loss.
+                    // `former_front` may still believe that it holds the lock, if its key was deleted. Renew its lease now, so that it
+                    // notices the loss.
                     lease.renew_now(now);
                     former_front
                 })
@@ -214,10 +214,10 @@ impl LeaseTable {
         }
     }
 
-    /// Removes a lease from the local queue. If the lease was at the front, starts the attempts of its successor and returns the successor.
+    /// Removes a lease from the local queue. If the lease was at the front, starts the next request and returns that request's index.
     fn promote_next(&mut self, now: Tick, index: u32) -> Option<u32> {
         let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
-        // Tell the promoted request who holds the lock, so that it can report the holder even if it times out before its first reply.
+        // The promoted request may time out before it gets a reply. Pass on the last known holder, so that the timeout can name it.
         self.copy_last_seen(now, index, promoted);
         self.slots[promoted as usize].lease.start_attempts(now);
         Some(promoted)

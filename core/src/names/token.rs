@@ -1,4 +1,4 @@
-//! The token that an attempt writes under the key of a lock.
+//! Tokens: the values that clients store in the key of a lock.
 
 use core::fmt;
 
@@ -38,8 +38,8 @@ impl TokenKind {
     }
 }
 
-/// The maximum length of a token: `tn1:`, the kind and a colon, 20 digits, a colon, the label, a dot, 32 hexadecimal digits, a dot, and 10
-/// digits.
+/// The maximum length of a token, `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. The time has up to 20 digits, the secret has 32, and the attempt
+/// has up to 10.
 const MAX_TOKEN_LEN: usize = 4 + 2 + 20 + 1 + MAX_LABEL_LENGTH + 1 + 32 + 1 + 10;
 pub(super) const TOKEN_PREFIX: &[u8] = b"tn1:";
 const SECRET_DIGITS: usize = 32;
@@ -50,11 +50,11 @@ const TIMESTAMP_OFFSET: usize = TOKEN_PREFIX.len() + 2;
 const MAX_TIME_DIGITS: usize = 20;
 /// The maximum number of bytes that are written after the label: a dot, the secret, a dot, and the attempt.
 const MAX_LEN_AFTER_LABEL: usize = 1 + SECRET_DIGITS + 1 + decimal::BUFFER_LEN;
-/// The size of the buffer of a [`Token`]. The buffer is longer than the longest token, because digits are written in groups of eight.
+/// The buffer size of a [`Token`]. The buffer has spare bytes at the end, because `decimal::write` writes eight digits at a time.
 const BUFFER_LEN: usize =
     TIMESTAMP_OFFSET + MAX_TIME_DIGITS + 1 + MAX_LABEL_LENGTH + MAX_LEN_AFTER_LABEL;
 
-/// The token that an attempt writes under the key of a lock. `Debug` shows only its label.
+/// The value that a client stores in the key of a lock to acquire the lock. The `Debug` output shows only the label.
 #[derive(Clone)]
 pub struct Token {
     bytes: [u8; BUFFER_LEN],
@@ -70,7 +70,7 @@ impl PartialEq for Token {
 impl Eq for Token {}
 
 impl Token {
-    /// Returns the token of `attempt`, for the request with this secret.
+    /// Creates the token for one attempt of a request. `secret` identifies the request.
     ///
     /// `label` comes from [`Names::label`](super::Names::label). `requested_at_ms` is the Unix time of the request. This time is for
     /// display only.
@@ -189,8 +189,8 @@ impl fmt::Debug for Token {
 pub struct ParsedToken<'a> {
     /// The kind of the token.
     pub kind: TokenKind,
-    /// The Unix time in milliseconds at which the lock was requested. This time is for display only. `None` if the token contains the time
-    /// 0, which means that the time is not known.
+    /// The Unix time in milliseconds at which the lock was requested. This time is for display only. `None` if the time is unknown (stored
+    /// as 0 in the token).
     pub requested_at_ms: Option<u64>,
     /// The label of the client that wrote the token.
     pub label: &'a str,

@@ -29,7 +29,7 @@ pub enum Answer {
 pub struct LockInfo {
     /// The label of the holder, escaped. `None` if the key belongs to another program.
     pub label: Option<Box<str>>,
-    /// The Unix time in milliseconds at which the lock was requested, by the clock of the client. This time is for display only.
+    /// When the lock was requested, as Unix time in milliseconds on the holder's clock. This time is for display only.
     pub requested_at_ms: Option<u64>,
     /// The time until the lease expires if the holder does not renew it. `None` if the key never expires, or if the time is not known.
     pub remaining: Option<Duration>,
@@ -73,7 +73,7 @@ pub struct StoreFacts {
     pub facts: Vec<(Box<str>, Box<str>)>,
     /// The clock of the store, as Unix time in microseconds.
     pub clock_us: Option<u64>,
-    /// The names of the facts that the store refused to report, each with the text of the error. Names and texts are escaped.
+    /// The facts that the store refused to report, as pairs of a name and an error message. Both are escaped.
     pub refused: Vec<(Box<str>, Box<str>)>,
 }
 
@@ -81,7 +81,7 @@ pub struct StoreFacts {
 const MAX_FACTS: usize = 1_000;
 
 impl StoreFacts {
-    /// Adds facts with their names. Names and values are escaped.
+    /// Escapes the given `(name, value)` pairs and adds them to the facts.
     pub fn add_facts<'a>(&mut self, facts: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
         let free_places = MAX_FACTS.saturating_sub(self.facts.len());
         let escaped = |text| escape_text(text).into();
@@ -106,8 +106,7 @@ impl LockInfo {
             label: parsed.map(|parsed| parsed.label.into()),
             requested_at_ms: parsed.and_then(|parsed| parsed.requested_at_ms),
             remaining: None,
-            // The token shows only that the holder has a fence. Zero is a temporary value until [`LockInfo::set_fence`] sets the real
-            // fence.
+            // A token shows whether the holder has a fence, but does not contain the number. Use 0 until `set_fence` fills it in.
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
             released_early: kind == Some(TokenKind::Placeholder),
             other_holders: Vec::new(),

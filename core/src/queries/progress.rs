@@ -8,13 +8,12 @@ use super::{LockInfo, LockList, Query, QueryStep, StoreFacts};
 use crate::error::ConfigError;
 use crate::names::{Names, glob_pattern};
 
-/// The maximum number of keys that are read in one step. A step gets up to four replies for each key, and the total number of replies must
-/// fit into 8 bits.
+/// The maximum number of keys to read in one step. Each key causes up to four replies, and the connection counts a step's replies in a
+/// `u8`.
 const MAX_BATCH_SIZE: usize = 60;
-/// The preferred number of keys in a page of a scan. A page of this size does not exceed the maximum length of a reply, even if all names
-/// have the maximum length.
+/// The preferred number of keys per page of a scan. A page of this size fits into one reply, even with the longest lock names.
 const PREFERRED_PAGE_SIZE: u64 = 64;
-/// The maximum number of keys to scan for a page. If few of the scanned keys are locks, the next page scans more keys, up to this limit.
+/// The upper limit of `scan_count`, which grows when a scan finds few locks per page.
 const MAX_SCAN_COUNT: u64 = 4096;
 
 /// The state of a query between its steps.
@@ -82,8 +81,7 @@ impl Progress {
         })
     }
 
-    /// Starts the query again, because the connection died. All earlier results are dropped, because the next connection can lead to
-    /// another server.
+    /// Restarts the query after the connection was lost. Discards partial results, because the client may reconnect to a different server.
     pub(super) fn restart(&mut self) {
         match self {
             Progress::Inspect { .. } | Progress::Remove { .. } => {}
@@ -143,7 +141,7 @@ impl ListProgress {
         let mut key_count = 0;
         for key in keys {
             key_count += 1;
-            // Skips keys that belong to no lock. Also skips names that were already found, because a scan can return a key twice.
+            // Skip keys that are not locks. Also skip duplicates, because a scan can return a key twice.
             let Some(name) = names.name_of(key) else {
                 continue;
             };
@@ -157,8 +155,8 @@ impl ListProgress {
             self.found_locks.insert(name, None);
             self.unread_keys.push_back(key.to_vec());
         }
-        // The next page will probably have about as many matches as this one. So after a page with few matches, the next step scans more
-        // keys.
+        // Aim for `PREFERRED_PAGE_SIZE` matches per page. If this page had few matches, scan more keys next time. If it had too many, scan
+        // fewer.
         if key_count <= PREFERRED_PAGE_SIZE / 4 {
             self.scan_count = (self.scan_count * 2).min(MAX_SCAN_COUNT);
         } else if key_count > PREFERRED_PAGE_SIZE {

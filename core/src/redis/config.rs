@@ -6,7 +6,7 @@ use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT};
 use crate::connection::ConnectionConfig;
 use crate::names::Names;
 
-/// The maximum length of a message from the server. One page of listed locks fits, even if all lock names have the maximum length.
+/// The maximum length of a message from the server. This is enough for one page of a key scan, even with the longest lock names.
 const MAX_MESSAGE_LEN: usize = 256 * 1024;
 /// The default of [`RedisConfig::max_reconnect_delay`].
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -20,8 +20,8 @@ pub struct RedisConfig {
     pub names: Names,
     /// The settings of the handshake.
     pub connection: ConnectionConfig,
-    /// The timeout for connecting, including the handshake. Default: 5 s. While a lock is held, the timeout can be shorter, so that the
-    /// client can try to connect twice before the lease ends.
+    /// The timeout for connecting, including the handshake. Default: 5 s. While a lock is held, the client shortens the timeout if
+    /// necessary, to leave time for a second attempt before the lock is lost.
     pub connect_timeout: Duration,
     /// The reply timeout for every operation except renewals. Default: 5 s.
     pub reply_timeout: Duration,
@@ -30,7 +30,7 @@ pub struct RedisConfig {
     /// Whether to subscribe to notifications of released and lost locks. Default: `true`. Without notifications, waiters poll, and a holder
     /// notices a loss only at its next renewal.
     pub notifications: bool,
-    /// The longest delay between a waiter's attempts. Applies while the server sends notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
+    /// The longest delay between a waiter's attempts when notifications are in use. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
     pub max_poll_interval: Duration,
     /// Whether to check the server for settings that endanger locks, and to report them as
     /// [`ConnectionEvent::Risk`](super::ConnectionEvent::Risk). Default: `false`.
@@ -38,7 +38,7 @@ pub struct RedisConfig {
     /// Whether to refuse a server that can evict locks when its memory is full. A server with an unreadable eviction policy is refused too.
     /// Requests then fail with [`ConnectionFault::UnsuitableServer`](crate::error::ConnectionFault::UnsuitableServer). Default: `false`.
     pub refuse_eviction: bool,
-    /// Whether to connect only when a lease or a query needs the connection. The client then keeps the connection open. Default: `false`.
+    /// Whether to delay connecting until a lease or a query needs the server. Once open, the connection stays open. Default: `false`.
     pub connects_on_demand: bool,
 }
 

@@ -19,10 +19,9 @@ pub enum ConnectionEvent {
     Up(ServerInfo),
     /// The connection was lost.
     Down(ConnectionFault),
-    /// The server does not notify clients when a lock is released, so waiters poll. The client reports this again only if the reason
-    /// changes.
+    /// The server does not notify clients when a lock is released, so waiters poll. This event is repeated only if the reason changes.
     NoNotifications(NoNotifications),
-    /// A setting of the server endangers locks. The client reports this again only if the setting changes.
+    /// A server setting puts locks at risk. This event is repeated only if the setting changes.
     Risk(Risk),
     /// An attempt to connect failed.
     ConnectFailed {
@@ -43,11 +42,11 @@ pub enum NoNotifications {
     Refused(Box<str>),
     /// The user has no permission for `CLIENT CACHING`, `GET` or `PTTL`.
     NoPermission,
-    /// The server accepted `CLIENT TRACKING`, but a lock was released without a notification. Probably a proxy between the server and this
-    /// client drops the notifications.
+    /// The server accepted `CLIENT TRACKING`, but a lock was released without a notification. The likely cause is a proxy that drops
+    /// notifications.
     MissedNotification,
-    /// The server keeps sending notifications for keys that have not changed. Its table of tracked keys is full, so the server drops one
-    /// tracked key for each new one. Raise `tracking-table-max-keys`.
+    /// The server keeps sending notifications for keys that have not changed. This happens when its tracking table is full: to track a new
+    /// key, the server drops another key and reports it as changed. Raise `tracking-table-max-keys`.
     TrackingTableFull,
 }
 
@@ -83,8 +82,8 @@ pub(super) fn report_no_notifications(
     }
 }
 
-/// Handles an `invalidate` push. The push contains the keys that have changed, or null if the server has deleted all keys. Returns `false`
-/// for any other push.
+/// Handles an `invalidate` push message, which contains the changed keys, or null if the server has deleted all keys. Returns `false` for
+/// any other push message.
 pub(super) fn handle_push(push: &Value<'_>, now: Tick, leases: &mut LeaseTable) -> bool {
     let mut items = push.as_items().into_iter().flat_map(|items| items.iter());
     if items.next().and_then(|kind| kind.as_bytes()) != Some(b"invalidate") {

@@ -8,7 +8,7 @@ use crate::queries::{Query, QueryId};
 use crate::resp::encode_to;
 use crate::time::Tick;
 
-/// The purpose of a request on the connection. Each reply is returned together with the tag of its request.
+/// Identifies what a request was sent for. The connection returns this tag with each reply to the request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestTag {
     Lease(Exchange),
@@ -20,10 +20,10 @@ impl RedisClient {
     /// Starts a query. The result is always reported as an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// A list query gets a new timeout for each page, but only until it first loses its connection.
+    /// A list query gets a new timeout for each page. Once it has lost a connection, its deadline is no longer extended.
     ///
-    /// If the connection ends, the client repeats queries that only read. If the server may have executed a removal, the client does not
-    /// repeat it. The removal then fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
+    /// If the connection is lost, the client retries read-only queries. A query that releases a lock is retried only if it has not been
+    /// sent yet. Otherwise it fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
     ///
     /// ```
     /// use tenure_core::queries::Query;
@@ -48,8 +48,7 @@ impl RedisClient {
         Ok(id)
     }
 
-    /// Cancels a query. The client reports no result for it. If the client has begun to send a removal, the server still executes the
-    /// removal.
+    /// Cancels a query. The client reports no result for it. A query that releases a lock still takes effect if sending has already begun.
     pub fn cancel_query(&mut self, id: QueryId) {
         let unsent = withdraw(&mut self.connection, id);
         self.queries.cancel_query(id, unsent);
@@ -73,8 +72,8 @@ impl RedisClient {
     }
 }
 
-/// Removes the current step of a query from the transmit buffer. Returns `false` if the first byte of the step was sent, or if the buffer
-/// has no step of this query.
+/// Removes the current step of a query from the transmit buffer. Returns `false` if sending has already begun, or if the step is not in the
+/// buffer.
 pub(super) fn withdraw(connection: &mut Connection<RequestTag>, id: QueryId) -> bool {
     connection.remove_unsent(
         |tag| matches!(tag, RequestTag::Query(query_exchange) if query_exchange.id == id),

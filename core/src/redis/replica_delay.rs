@@ -1,4 +1,4 @@
-//! Computes how much longer replies take because the server waits for replicas.
+//! Extends reply timeouts by the time that the server can spend waiting for replicas.
 
 use core::time::Duration;
 
@@ -6,8 +6,8 @@ use super::RedisClient;
 use crate::replicas::Replicas;
 
 impl RedisClient {
-    /// Returns the extra time to allow for the reply to the next command. The server executes the commands of a connection one after the
-    /// other. So each unanswered command can add one wait for replicas.
+    /// Returns the time to add to the reply timeout of the next command. The server executes a connection's commands in order. In the worst
+    /// case, it waits for replicas once for each unanswered command, and once more for the new command.
     pub(super) fn replica_delay(&mut self, replicas: Option<Replicas>) -> Duration {
         let unanswered_count = self.connection.unanswered_count();
         if unanswered_count == 0 {

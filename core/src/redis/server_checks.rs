@@ -1,7 +1,7 @@
 //! Checks the server for settings that endanger locks.
 //!
-//! The checks run after each handshake. With [`RedisConfig::refuse_eviction`](super::RedisConfig::refuse_eviction), the client does not use
-//! a server before it has checked the eviction policy.
+//! The checks run after each handshake. With [`RedisConfig::refuse_eviction`](super::RedisConfig::refuse_eviction), the client checks the
+//! eviction policy first, and only then uses the server.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -13,19 +13,19 @@ use crate::connection::ServerInfo;
 use crate::error::{ConnectionFault, ServerError, UnsuitableServer};
 use crate::resp::{Value, encode_to};
 
-/// The checks that the client still has to make on a connection, and the risks that it has reported.
+/// The pending checks of the current connection, and the risks that were already reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerChecks {
     /// The sections of `INFO` that were not requested yet.
     pub(super) pending_sections: Vec<InfoSection>,
-    /// The server whose eviction policy is being checked. The client does not use this server before the reply has arrived.
+    /// The server whose eviction policy is being checked. The client uses the server only after this check has passed.
     unchecked_server: Option<ServerInfo>,
     reported_eviction: Option<Risk>,
     reported_persistence: Option<Risk>,
 }
 
 impl RedisClient {
-    /// Checks the eviction policy of a server before the client uses this server.
+    /// Starts the check of the eviction policy. The client uses the server only after this check has passed.
     pub(super) fn check_eviction(&mut self, info: ServerInfo) {
         self.server_checks.unchecked_server = Some(info);
         self.submit_info_command(InfoSection::Memory);
@@ -49,7 +49,7 @@ impl RedisClient {
 }
 
 impl ServerChecks {
-    /// Schedules the checks for a server that the client already uses. The client sends the checks when it has no other commands to send.
+    /// Schedules the checks to run in the background. The client sends them when it has no other commands to send.
     pub(super) fn schedule(&mut self, is_enabled: bool) {
         if is_enabled {
             self.pending_sections = Vec::from([InfoSection::Persistence, InfoSection::Memory]);
@@ -62,7 +62,7 @@ impl ServerChecks {
         self.unchecked_server = None;
     }
 
-    /// Handles the reply to a check. If the client was waiting for this check before using the server, returns the server's [`ServerInfo`].
+    /// Handles the reply to a check. Returns the [`ServerInfo`] if the server has just passed the eviction check and is now ready for use.
     ///
     /// # Errors
     /// The reason to refuse the server, and a text for the error report.

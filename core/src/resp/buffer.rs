@@ -33,7 +33,7 @@ impl Buffer {
         Buffer::default()
     }
 
-    /// Returns the free memory after the bytes in the queue. The buffer grows if necessary, so that `least` or more bytes are free.
+    /// Returns the free memory after the bytes in the queue. If fewer than `least` bytes are free, the buffer makes room first.
     #[inline]
     pub fn reserve_space(&mut self, least: usize) -> &mut [u8] {
         if self.memory.len() - self.end < least {
@@ -42,8 +42,8 @@ impl Buffer {
         self.free_space()
     }
 
-    /// Appends `count` bytes to the queue. Before this call, write them to the start of the memory that
-    /// [`reserve_space`](Buffer::reserve_space) returns.
+    /// Adds `count` newly written bytes to the queue. The caller must have written them to the start of the slice from
+    /// [`reserve_space`](Buffer::reserve_space).
     #[inline]
     pub fn add_written(&mut self, count: usize) {
         self.end += count.min(self.memory.len() - self.end);
@@ -87,8 +87,8 @@ impl Buffer {
     #[cold]
     fn make_room(&mut self, least: usize) {
         let count = self.remaining();
-        // Move the queued bytes to the start of the memory. If this would move more bytes than it frees, first grow the memory to at least
-        // twice its size. So on average, the buffer moves each byte only a few times.
+        // Move the queued bytes to the start of the memory. If that would free too little space, first grow the memory to at least twice
+        // its size. Doubling keeps moves rare, so the amortized cost per byte is constant.
         if count > self.start || self.memory.len() - count < least {
             let needed = self.end.saturating_add(least);
             self.memory.resize(needed.max(2 * self.memory.len()), 0);

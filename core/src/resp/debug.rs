@@ -12,8 +12,8 @@ const MAX_VALUES: usize = 32;
 const MAX_BYTES: usize = 64;
 
 impl fmt::Debug for Value<'_> {
-    /// Shows statuses and numbers in full. Shows only the length of a string. Shows only the first word of an error, because the following
-    /// words can repeat arguments of the command.
+    /// Shows statuses and numbers, but only the length of a string. Errors are cut off after the first word, because the rest may quote
+    /// secret arguments of the command.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         show_value(*self, f, &Cell::new(MAX_VALUES))
     }

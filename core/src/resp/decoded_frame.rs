@@ -8,8 +8,8 @@ use redis_protocol::resp3::types::{BytesFrame as Resp3Frame, VerbatimStringForma
 
 use super::{MAX_DEPTH, Value, read};
 
-/// A frame of the crate `redis-protocol`: the `BytesFrame` of RESP2 or of RESP3. That crate's `tokio` codecs return these types. In the
-/// crate `fred`, the frame of RESP3 is called `Resp3Frame`.
+/// A frame of the crate `redis-protocol`: the `BytesFrame` of RESP2 or of RESP3. That crate's `tokio` codecs return these types. The crate
+/// `fred` calls the RESP3 type `Resp3Frame`.
 pub trait Frame: Sized {
     /// Returns the content of the frame. [`read_frame`] calls this.
     #[doc(hidden)]
@@ -39,8 +39,8 @@ pub enum FrameContent<'a, F> {
 /// assert!(items.iter().eq([Value::Int(1), Value::Null]));
 /// ```
 ///
-/// Strings are borrowed from the frame. An array, map, set or push is first encoded into `scratch`, because a [`Value`] reads its elements
-/// from bytes. Attributes are omitted. As with [`read`], elements are null if they are nested deeper than [`MAX_DEPTH`].
+/// Strings are borrowed from the frame. A [`Value`] can read elements only from encoded bytes, so arrays, maps, sets and pushes are first
+/// encoded into `scratch`. Attributes are omitted. As with [`read`], elements are null if they are nested deeper than [`MAX_DEPTH`].
 pub fn read_frame<'a, F: Frame>(frame: &'a F, scratch: &'a mut Vec<u8>) -> Value<'a> {
     match frame.content() {
         FrameContent::Value(value) => value,
@@ -79,15 +79,14 @@ fn write_value(value: Value<'_>, out: &mut Vec<u8>) {
         Value::BigNumber(digits) => write_line(b'(', digits, out),
         Value::BulkError(text) => write_payload(b'!', &[text], out),
         Value::Verbatim { format, text } => write_payload(b'=', &[&format, b":", text], out),
-        // The value must be null here, because the callers never pass aggregates.
+        // Only `Value::Null` reaches this arm, because `write_content` handles aggregates itself.
         _ => write_line(b'_', b"", out),
     }
 }
 
 fn write_line(type_byte: u8, text: &[u8], out: &mut Vec<u8>) {
     out.push(type_byte);
-    // Replace each CR or LF with a space. `redis-protocol` accepts a single CR or LF inside a line, but our reader would treat it as the
-    // end of the line.
+    // Replace each CR or LF with a space. `redis-protocol` allows these bytes inside a line, but `read` would stop at the first CR.
     let replace_line_end = |byte: &u8| match byte {
         b'\r' | b'\n' => b' ',
         other => *other,
@@ -135,8 +134,8 @@ impl Frame for Resp3Frame {
                 },
                 text: data,
             },
-            // These frames are never valid replies. They become the status `?`, which no command expects, so the client treats the outcome
-            // as unknown. Null would be dangerous here, because it can mean that a lock was granted.
+            // These frames are never valid replies. Convert them to the status `?`. No command expects this status, so the client treats
+            // the outcome as unknown. Do not convert them to null: a null reply to `SET NX GET` means that the lock was granted.
             Self::Hello { .. } | Self::ChunkedString(_) => Value::Simple(b"?"),
             Self::Array { data, .. } => {
                 return FrameContent::Aggregate(b'*', data.iter().collect());

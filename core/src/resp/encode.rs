@@ -33,19 +33,19 @@ pub enum Arg<'a> {
     Parts(&'a [&'a [u8]]),
     /// A number, which is sent in decimal.
     Int(u64),
-    /// A short text such as `SET`, in encoded form. `into()` creates it.
+    /// A short, pre-encoded string such as `SET`. Create it from a `&str` with `into()`.
     ShortText(ShortText),
 }
 
-/// A text of at most nine bytes, in encoded form. If the text is a constant, the compiler encodes it.
+/// A string of at most nine bytes that is already encoded as RESP. Constant strings can be encoded at compile time.
 #[derive(Clone, Copy)]
 pub struct ShortText {
-    /// The encoded text, such as `$3\r\nSET\r\n`, padded with zeros. The last byte contains the encoded length. The type is an array of two
-    /// integers, because the compiler can compute integers at compile time.
+    /// The encoded text, such as `$3\r\nSET\r\n`, padded with zeros. The last byte contains the encoded length. The bytes are stored as two
+    /// integers, which helps the optimizer to compute them at compile time.
     encoded: [u64; 2],
 }
 
-/// The number of bytes that are copied at once for a short argument.
+/// The size of a [`ShortText`] in bytes, including its padding. The encoder copies these bytes as one block.
 const BLOCK_LEN: usize = 16;
 
 impl ShortText {
@@ -90,7 +90,7 @@ impl<'a> From<&'a [u8]> for Arg<'a> {
 }
 
 impl<'a> From<&'a str> for Arg<'a> {
-    #[inline(always)] // Inlining lets the compiler encode a constant text.
+    #[inline(always)] // With inlining, a constant string is encoded at compile time.
     fn from(text: &'a str) -> Self {
         match ShortText::new(text.as_bytes()) {
             Some(short_text) => Self::ShortText(short_text),
@@ -148,7 +148,7 @@ impl Arg<'_> {
     fn len(&self) -> usize {
         match *self {
             Self::Bytes(bytes) => bytes.len(),
-            // Several parts can refer to the same memory, so their total length can exceed `usize::MAX`.
+            // Use a saturating sum: the parts can overlap in memory, so their total length can exceed `usize::MAX`.
             Self::Parts(parts) => parts
                 .iter()
                 .fold(0, |sum, part| sum.saturating_add(part.len())),
@@ -230,7 +230,7 @@ fn grow_and_write(args: &[Arg<'_>], out: &mut super::Buffer) {
 
 /// Writes a command to the start of `out` and returns its length, or `None` if it does not fit.
 ///
-/// This function can also overwrite bytes of `out` after the command, because short arguments are copied in blocks of a fixed size.
+/// A few bytes past the end of the command may be overwritten too, because short arguments are copied in fixed-size blocks.
 fn write_command(args: &[Arg<'_>], out: &mut [u8]) -> Option<usize> {
     let available = out.len();
     let mut out = put_header(out, b'*', args.len())?;
@@ -279,7 +279,8 @@ fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
         let out = put_bytes(out, bytes)?;
         return put_bytes(out, b"\r\n");
     }
-    // Nearly all keys and tokens have between 10 and 99 bytes. For these lengths, a single check of the available space is enough.
+    // The fast path for strings of 10 to 99 bytes, which covers nearly all keys and tokens. Their header is always five bytes long, so one
+    // bounds check is enough.
     let (target, rest) = out.split_at_mut_checked(5 + len + 2)?;
     let [tens, ones] = TWO_DIGITS[len];
     target[..5].copy_from_slice(&[b'$', tens, ones, b'\r', b'\n']);
@@ -357,7 +358,7 @@ fn digit_count(number: u64) -> usize {
 mod tests {
     use super::*;
 
-    /// The number of digits changes at each power of ten, so an error in `digit_count` would show there.
+    /// Off-by-one errors are most likely at powers of ten, where the number of digits changes.
     #[test]
     fn digits_are_counted_exactly_around_every_power_of_ten() {
         let mut power = 1_u64;

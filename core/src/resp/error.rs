@@ -59,15 +59,16 @@ pub enum ProtocolError {
         /// The maximum number of elements.
         limit: u32,
     },
-    /// A length or count is not a decimal number, or has leading zeros. `-1` is allowed only where it means null.
+    /// A length or count is not a decimal number, or has leading zeros. `-1` is allowed only in `$-1` and `*-1`, which mean null.
     BadLength,
     /// The content of a `:` line is not a decimal number, or does not fit into 64 bits.
     BadInteger,
-    /// CR LF is missing at the end of a line or payload, or a line contains a single CR or LF.
+    /// CR LF is missing at the end of a line or payload, or a line contains a lone CR or LF.
     BadTerminator,
-    /// A frame starts with a byte that is not a RESP type.
+    /// A value starts with a byte that is not a RESP type.
     UnknownType(u8),
-    /// A streamed string or aggregate of RESP3, which does not announce its length. No server sends such values.
+    /// The frame contains a streamed RESP3 value: a string or aggregate of unknown length. These are not supported, because no server sends
+    /// them.
     Streamed,
     /// The first byte looks like the start of a TLS record. The peer probably expects TLS.
     TlsPeer,
@@ -79,9 +80,9 @@ pub enum ProtocolError {
     BadDouble,
     /// The content of a `(` line is not a decimal number.
     BadBigNumber,
-    /// A `_` line, which means null, has content.
+    /// A null (`_`) has extra bytes before its CR LF.
     BadNull,
-    /// The payload of a `=` value does not start with a format, which consists of three bytes and a colon.
+    /// A verbatim string (`=`) does not start with a three-byte format and a colon, such as `txt:`.
     BadVerbatim,
 }
 

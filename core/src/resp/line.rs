@@ -41,7 +41,7 @@ pub(super) fn is_big_number(line: &[u8]) -> bool {
 /// Older servers can send `-nan`, depending on their C library.
 pub(super) fn double(line: &[u8]) -> Option<f64> {
     let is_inf_or_nan = matches!(line, b"inf" | b"-inf" | b"nan" | b"-nan");
-    // Check the spelling first, because the standard library also accepts `5.`, `.5` and `infinity`.
+    // Check the syntax here, because Rust's parser also accepts forms that RESP forbids, such as `5.`, `.5` and `infinity`.
     let is_digit = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_digit);
     let has_point_before_exponent = line.windows(2).any(|pair| matches!(pair, b".e" | b".E"));
     let is_number =

@@ -4,7 +4,7 @@ use super::{MAX_DEPTH, line};
 
 /// A value of a reply. It borrows from the received bytes.
 ///
-/// This type represents both RESP2 and RESP3 replies. For example, each of the three kinds of null is [`Value::Null`].
+/// This type represents both RESP2 and RESP3 replies. For example, `$-1`, `*-1` and `_` all become [`Value::Null`].
 ///
 /// ```
 /// use tenure_core::resp::{read, Value};
@@ -20,13 +20,13 @@ use super::{MAX_DEPTH, line};
 pub enum Value<'a> {
     /// `+`: a status such as `OK`.
     Simple(&'a [u8]),
-    /// `-`: an error. The text is not always UTF-8, and can repeat arguments of the command.
+    /// `-`: an error. The text is not always UTF-8, and may quote arguments of the command.
     Error(&'a [u8]),
     /// `:`: an integer.
     Int(i64),
     /// `$`: a string of any bytes.
     Bulk(&'a [u8]),
-    /// `_`, or `$-1` and `*-1` in RESP2: null.
+    /// `_`: null. RESP2 uses `$-1` or `*-1` instead.
     Null,
     /// `#`: a boolean.
     Bool(bool),
@@ -47,7 +47,7 @@ pub enum Value<'a> {
     Array(Items<'a>),
     /// `~`: a set.
     Set(Items<'a>),
-    /// `>`: a push. At the top level of a frame, it is a notification and not a reply.
+    /// `>`: a push message. Unless it is nested in another value, it is a notification from the server, not a reply to a command.
     Push(Items<'a>),
     /// `%`: a map, in which keys and values alternate. [`Items::pairs`] returns the pairs.
     Map(Items<'a>),
@@ -103,8 +103,7 @@ impl<'a> Value<'a> {
 /// ```
 ///
 /// This function never panics, even for bytes that no scanner has checked. A value becomes [`Value::Null`] if it is invalid, incomplete, or
-/// nested deeper than [`MAX_DEPTH`]. The length of the frame limits the number of elements in an aggregate, even if the frame announces
-/// more.
+/// nested deeper than [`MAX_DEPTH`]. If an aggregate announces more elements than could fit in the frame, its length is reduced to fit.
 pub fn read(frame: &[u8]) -> Value<'_> {
     let mut values = ValueIter {
         rest: frame,
@@ -135,8 +134,8 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Limits `count` to `bytes.len() / 3`, because each element has at least three bytes. The limit matters only for bytes that no scanner
-    /// has checked.
+    /// Limits `count` to `bytes.len() / 3`, because each element has at least three bytes. This guards against a false count in a frame
+    /// that the scanner has not validated.
     fn new(bytes: &'a [u8], count: u64, depth: u8) -> Self {
         let max_count = bytes.len() / 3;
         let count = usize::try_from(count).map_or(max_count, |count| count.min(max_count));
@@ -157,7 +156,7 @@ impl<'a> Items<'a> {
         self.count == 0
     }
 
-    /// Returns the element at `index`. This reads all elements before it.
+    /// Returns the element at `index`. This takes linear time, because all earlier elements have to be parsed.
     pub fn get(&self, index: usize) -> Option<Value<'a>> {
         self.iter().nth(index)
     }
@@ -197,8 +196,8 @@ impl PartialEq for Items<'_> {
 struct ValueIter<'a> {
     rest: &'a [u8],
     remaining_values: usize,
-    /// The number of values to skip before the next element. After the iterator returns a nested aggregate, it has to skip the contents of
-    /// that aggregate.
+    /// The number of values to skip before the next element. If the previous element was an aggregate, `rest` still starts with the values
+    /// nested in it.
     to_skip: u64,
     depth: u8,
 }

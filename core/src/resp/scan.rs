@@ -52,9 +52,9 @@ impl Default for Limits {
 
 /// Finds the end of each frame in a stream of bytes.
 ///
-/// Pass the bytes from the start of a frame. When more bytes have arrived, pass the old and the new bytes together. The scanner continues
-/// where it stopped, so bytes that arrive one by one cause no additional work. The result `Some(len)` means that the next frame starts at
-/// `len`, so pass `bytes[len..]` in the next call.
+/// The input must begin at the start of a frame. When more bytes have arrived, pass the old and the new bytes together. The scanner
+/// continues where it stopped, so bytes that arrive one by one cause no additional work. The result `Some(len)` means that the next frame
+/// starts at `len`, so pass `bytes[len..]` in the next call.
 ///
 /// ```
 /// use tenure_core::resp::{Limits, Scanner};
@@ -83,7 +83,7 @@ impl Default for Limits {
 pub struct Scanner {
     limits: Limits,
     error: Option<ProtocolError>,
-    /// Whether the scanner is still in the first frame. Only the start of the first frame can show that the peer uses another protocol.
+    /// Whether this is the first frame of the connection. Used to detect a peer that speaks TLS or HTTP instead of RESP.
     is_first_frame: bool,
     expected: Expected,
     /// The type byte of the current item.
@@ -176,11 +176,11 @@ impl Scanner {
         result
     }
 
-    /// Returns the value and the length of the next frame, if it is one of the most common replies. Servers send these replies when a lock
-    /// is granted, renewed or released.
+    /// The fast path for the most common replies: null, `OK` and one-digit integers. Servers send these when a lock is granted, renewed or
+    /// released. Returns the value and the length of the frame.
     ///
-    /// This method and [`scan_short_string`](Self::scan_short_string) are faster than [`scan`](Self::scan), but find only a few kinds of frames. For
-    /// all other frames, and for invalid bytes, they return `None`.
+    /// This method and [`scan_short_string`](Self::scan_short_string) are faster than [`scan`](Self::scan), but recognize only a few kinds
+    /// of frames. For all other frames, and for invalid bytes, they return `None`.
     #[inline]
     pub(crate) fn scan_common_reply(&mut self, bytes: &[u8]) -> Option<(Value<'static>, usize)> {
         let (value, len) = match *bytes {
@@ -218,8 +218,10 @@ impl Scanner {
         (is_complete && self.accept_frame(end + 2)).then_some(start..end)
     }
 
-    /// Accepts a frame of this length if the limits allow it and the scanner is at the start of a frame. Returns whether the frame was
-    /// accepted. Call this only for frames whose first line has at most three bytes.
+    /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may exceed a limit. Also returns `false`
+    /// after an error, or in the middle of a frame.
+    ///
+    /// The check of `Limits::line` assumes that the frame's first line has at most three bytes of content.
     fn accept_frame(&mut self, len: usize) -> bool {
         let is_frame_start = self.position == 0 && self.error.is_none();
         if !is_frame_start || len > self.limits.frame || self.limits.line < 3 {
@@ -261,7 +263,7 @@ impl Scanner {
                         return Ok(None);
                     };
                     self.check_type(type_byte)?;
-                    // At least CR LF must follow the type byte. If the limit leaves no room for these two bytes, the frame is too long.
+                    // Every line ends with CR LF. Fail now if these two bytes would already exceed the frame limit.
                     if self.limits.frame.saturating_sub(self.position) < 2 {
                         return Err(self.frame_too_long());
                     }
@@ -346,8 +348,7 @@ impl Scanner {
                 return Ok(());
             }
             b';' | b'.' => ProtocolError::Streamed,
-            // Only the first byte of a connection can show that the peer uses another protocol. A later invalid byte means that the stream
-            // is corrupt.
+            // Look for TLS and HTTP only in the first byte of a connection. Anywhere else, these bytes mean that the stream is corrupt.
             0x15 | 0x16 if self.is_first_frame && self.position == 1 => ProtocolError::TlsPeer,
             b'H' if self.is_first_frame && self.position == 1 => ProtocolError::HttpPeer,
             other => ProtocolError::UnknownType(other),
@@ -355,8 +356,10 @@ impl Scanner {
         Err(error)
     }
 
-    /// Searches for the CR of the line and moves past it. Returns `false` if the CR has not arrived yet. The search stops at the length
-    /// limit. So the error for an invalid line does not depend on how the input was split into reads.
+    /// Searches for the CR of the line and moves past it. Returns `false` if the CR has not arrived yet.
+    ///
+    /// The search never looks beyond the length limit, even if more bytes have arrived. Otherwise, the same invalid line could cause
+    /// different errors, depending on how many bytes arrive at once.
     fn find_line_end(&mut self, bytes: &[u8]) -> Result<bool, ProtocolError> {
         let last_position = self
             .content_start
@@ -459,7 +462,7 @@ impl Scanner {
         Ok(())
     }
 
-    /// Counts a complete value. Returns `true` if it was the last value of the frame.
+    /// Marks the current value as complete. Returns `true` if it was the last value of the frame.
     fn finish_value(&mut self) -> bool {
         self.remaining_values[usize::from(self.depth)] -= 1;
         self.close_aggregates()

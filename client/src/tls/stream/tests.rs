@@ -11,7 +11,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, ServerConnection};
 
 use super::*;
 
-/// Both directions of a simulated connection. A test controls how much data the connection transports.
+/// A simulated two-way connection. Each test controls how many bytes can pass through it.
 #[derive(Default)]
 struct Wire {
     to_server: VecDeque<u8>,

@@ -1,4 +1,4 @@
-//! Tests of a lease with random calls. After each call, they check the safety rules of a lease. They also check that every transition of
+//! Tests that call the methods of a lease at random and check the safety rules after each call. They also check that every transition of
 //! the state table occurs.
 
 use core::time::Duration;
@@ -33,7 +33,8 @@ struct TestedLease {
     is_lost: bool,
     /// Whether the caller has dropped the guard or the future.
     guard_dropped: bool,
-    /// Whether the lease may send only clean-ups. Set when the caller releases the lock, or learns that the request or the hold has ended.
+    /// Whether clean-ups are the only operations that the lease is still allowed to send. Set when the caller releases the lock or receives
+    /// the final event.
     only_clean_up_allowed: bool,
     cleared_attempts: Vec<u32>,
     newest_attempt: u32,

@@ -227,7 +227,7 @@ fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled(), Some(first_op));
-    // The driver takes the clean-up for the attempt. Then it reports that the attempt was never sent, so the lease cancels the clean-up.
+    // The drop has started a clean-up. When the driver reports that the attempt was never sent, the lease cancels this clean-up.
     let clear_op = next_op(&mut lease);
     lease.handle_unsent(START, first_op.kind);
     assert_eq!(lease.state(), State::Done);
@@ -341,8 +341,8 @@ fn s8_unconfirmed_release_is_reported_once_and_continues() {
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
 }
 
-/// After a loss, the client sends a command to find the cause. If that command is stuck in the transmit buffer, its reply timeout never
-/// starts.
+/// After a loss, the client sends a command to find the cause. This command can get stuck in the transmit buffer, where it never times out.
+/// The lease therefore needs its own deadline for reporting the loss.
 #[test]
 fn s8_known_loss_is_reported_even_if_its_details_do_not_arrive() {
     let mut lease = held_lease();
@@ -480,8 +480,8 @@ fn s9_no_attempt_follows_the_last_one_before_the_timeout() {
             break;
         }
     }
-    // The last attempt is due four round trips (8 ms) before the timeout. If the previous attempt is still waiting for its reply, the last
-    // attempt comes up to 2 ms later.
+    // The last attempt is due four round trips (8 ms) before the timeout. It can be up to 2 ms late, because it has to wait for the reply
+    // to the previous attempt.
     assert!(
         last_attempt_at >= START + MS * 92 && last_attempt_at <= START + MS * 94,
         "{last_attempt_at:?}"
@@ -493,7 +493,7 @@ fn s9_no_attempt_follows_the_last_one_before_the_timeout() {
 fn s9_late_refusal_is_followed_by_one_last_attempt() {
     let mut lease = ready_lease(Wait::For(MS * 100));
     let first_op = next_op(&mut lease);
-    // The refusal arrives at 96 ms, but the last attempt was already due at 95 ms.
+    // The last attempt is due at 95 ms, but the reply to the first attempt does not arrive until 96 ms.
     let refused_at = START + MS * 96;
     let refused = Outcome::Refused {
         own_attempt: None,
@@ -501,7 +501,7 @@ fn s9_late_refusal_is_followed_by_one_last_attempt() {
         will_notify: false,
     };
     lease.handle_outcome(refused_at, first_op.seq, refused);
-    // The last attempt is overdue. The lease schedules it just after `refused_at`, because a new deadline must be in the future.
+    // The last attempt is overdue. A lease sets only future deadlines, so it schedules the attempt for just after `refused_at`.
     let last_attempt_at = lease.deadline().at(refused_at).unwrap();
     assert!(last_attempt_at > refused_at && last_attempt_at < START + MS * 97);
     lease.handle_timeout(last_attempt_at);

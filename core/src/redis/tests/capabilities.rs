@@ -196,7 +196,7 @@ fn user_without_read_permission_gets_commands_without_get() {
         world.events_of(id),
         [&EventKind::HeldByOther(Holder::UNKNOWN)]
     );
-    // The client does not send a command that would read the holder.
+    // The client does not even try to read the holder's token.
     assert_eq!(command_names(&world, log_len), ["SET NX"]);
     let id = world.acquire_and_wait("c", timing(ms(3_000)));
     world.server.put("lock:c", b"other", None);
@@ -380,8 +380,8 @@ fn operation_resent_in_another_form_survives_a_connection_failure() {
 
 #[test]
 fn first_release_by_script_sends_the_full_script() {
-    // The client sends the full script at once. A SHA could fail with `NOSCRIPT`, and the process could exit before the retry. The lock
-    // would then stay taken.
+    // The first release sends the full script, not its SHA. Sending the SHA could fail with `NOSCRIPT` and require a retry. If the process
+    // exited before that retry, the lock would not be released.
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
     let id = world.acquire_and_wait("a", timing(ms(30_000)));
@@ -408,7 +408,7 @@ fn first_release_by_script_sends_the_full_script() {
     assert_eq!(command_names(&world, log_len), ["EVALSHA clear"]);
 }
 
-/// Takes a real operation from a lease table, and returns it with its kind set to `kind`.
+/// Returns an operation of the given kind. Its other fields come from a real lease table.
 fn op(kind: OpKind) -> Op {
     let mut leases = LeaseTable::new(Names::new("lock:", "me").unwrap(), 1);
     let request = LeaseRequest {
@@ -463,7 +463,7 @@ fn full_server_renews_by_script_and_refuses_adoptions() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ReplyMeaning::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // A server without free memory refuses to store a new token, even from a script. So there is nothing to clean up.
+    // A server that is out of memory rejects a new token, even from a script. The adoption fails without a write and needs no cleanup.
     assert_eq!(
         meaning_of_error(OpKind::Adopt { attempt: 2, old: 1 }),
         ReplyMeaning::Reply(Reply::Failed {

@@ -103,7 +103,7 @@ fn s14_fenced_and_unfenced_holders_exclude_each_other() {
         for second in [None, Some(0)] {
             let held_lock = world.acquire_with_fence(first, "a", timing(ms(3_000)), Wait::Forever);
             world.run(ms(50));
-            // The test copies the token of the lock "a" to the key of the lock "b". So the client believes that another process holds "b".
+            // Copy the token of lock "a" to the key of lock "b", so that "b" appears to be held by another process.
             let token = world.stored_token("a").unwrap();
             world.server.put("lock:b", token.as_bytes(), Some(1 << 40));
             let single_try = world.acquire_with_fence(second, "b", timing(ms(3_000)), Wait::Now);
@@ -240,7 +240,7 @@ fn s14_late_grant_keeps_its_fence_after_confirmation() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(1_000)), Wait::Forever);
-    // When the client reads the reply, only 300 ms of the 900 ms validity are left.
+    // The lock is valid for 900 ms. After the pause, the client reads the reply with only 300 ms left.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty());
@@ -262,8 +262,8 @@ fn s14_failed_script_is_cleaned_up_and_its_fence_is_never_used() {
     let now = world.now.as_micros();
     let unused_fence = String::from_utf8(world.server.get(now, COUNTER).unwrap()).unwrap();
     assert!(acquire_and_release(&mut world, 0) > unused_fence.parse().unwrap());
-    // Now the server refuses the script without executing it. The client cannot know that nothing was written, so it still tries to delete
-    // its token.
+    // Now the server refuses the script without executing it. The client cannot tell whether the script wrote its token, so it still tries
+    // to delete the token.
     let mut world = World::new(Server::redis());
     world.server.user_may_read = false;
     let id = acquire(&mut world, 0);

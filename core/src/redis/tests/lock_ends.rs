@@ -124,8 +124,8 @@ fn s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
     world.client.release(world.now, id);
     world.run(ms(50));
     assert!(matches!(world.last_event(id).1, EventKind::Lost { .. }));
-    // Although the lock is lost, the release still removes the token from the server. No clean-up remains, so the lease table removes the
-    // lease at once.
+    // Although the lock is lost, the release still removes the token from the server. This completes the cleanup, so the lease table is
+    // empty.
     assert!(world.client.leases().is_empty());
 }
 
@@ -175,7 +175,7 @@ fn s15_lock_held_by_the_same_process_is_refused_without_a_command() {
         .valid_until()
         .unwrap()
         .saturating_since(world.now);
-    // The key on the server outlives the lock's validity by the safety margin.
+    // Add the safety margin (3 s): the key expires at `valid_until` plus this margin.
     let remaining = remaining + ms(3_000);
     assert_eq!(
         world.events_of(second_request),

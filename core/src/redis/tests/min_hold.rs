@@ -55,8 +55,7 @@ fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
             EventKind::Released { confirmed: true }
         );
         assert!(has_placeholder(&mut world) && world.client.leases().is_empty());
-        // The minimum hold time of 60 s began when the server granted the lock. The test released the lock almost 10 s later, and then
-        // waited for 50 ms. So a little less than 50 s remain.
+        // The minimum hold time is 60 s, counted from the grant. Just over 10 s have passed, so just under 50 s remain.
         let remaining_ttl = remaining_ttl(&world);
         assert!(
             remaining_ttl > ms(49_900) && remaining_ttl < ms(50_000),

@@ -407,12 +407,12 @@ fn holder_subscribes_again_shortly_after_its_last_renewal() {
         world.client.renew_now(world.now, id);
         world.run(ms(10));
     }
-    // The client has not read the key yet. It reads the key only once, shortly after the last of several quick renewals.
+    // During a quick series of renewals, the client does not subscribe to the key. It subscribes once, shortly after the last renewal.
     assert_eq!(world.server.count_commands("CACHING"), 0);
     world.run(ms(100));
     assert_eq!(world.server.count_commands("CACHING"), 1);
     assert!(world.server.subscribed_keys.contains(KEY.as_bytes()));
-    // The client itself made all changes to the key, so it does not check for a force release.
+    // Only the client's own renewals changed the key, so the client has no reason to check for a force release.
     assert_eq!(world.server.count_commands("forced"), 0);
     world.server.remove(KEY);
     world.run(ms(10));
@@ -556,7 +556,7 @@ fn loss_is_reported_even_if_its_cause_cannot_be_read() {
     let id = world.acquire_and_wait("a", timing(LEASE));
     world.server.remove(KEY);
     world.client.renew_now(world.now, id);
-    // The client knows that the key is gone. The connection closes before the client has read the cause.
+    // Close the connection when the client knows that the key is gone, but has not yet found out why.
     world.run(world.latency * 5 / 2);
     assert!(!world.is_held(id) && world.events_of(id).len() == 1);
     world.disconnect();
@@ -595,10 +595,10 @@ fn reply_to_an_unsent_command_does_not_extend_the_lease() {
     let mut world = World::with_notifications(Server::valkey(), 1);
     let id = world.acquire_and_wait("a", timing(LEASE));
     let valid_until = world.client.leases().lease(id).unwrap().valid_until();
-    // The client creates two commands to read the key, but the transport accepts no bytes. So the server receives neither of them.
+    // Block the transport. The client queues two commands to read the key, but cannot send them.
     world.write_limit = 0;
     world.run(ms(200));
-    // A reply arrives although no command was sent. The client must not assign the reply to an unsent command.
+    // A reply arrives although no command was sent. The client must not mistake it for the reply to a queued command.
     let reply = b"+OK\r\n";
     world.client.recv_space()[..reply.len()].copy_from_slice(reply);
     world.client.received(world.now, reply.len());
@@ -638,7 +638,7 @@ fn s7_reconnects_slow_down_even_if_the_replica_answers_reads() {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         (config.notifications, config.check_server_settings) = (notifications, check);
         let mut world = World::with_config(config, Server::valkey(), 1);
-        // The lock "c" is fair. An attempt for a fair lock also reads the key. A replica refuses the write but answers the read.
+        // The request for "c" is fair, so each attempt sends both a write and a read. A replica refuses the write but answers the read.
         world.acquire_and_wait("a", timing(LEASE));
         world.acquire("b", timing(LEASE), Wait::Forever);
         let fair_options = Options {
@@ -711,7 +711,7 @@ fn lock_missing_on_a_replica_is_still_deleted_on_the_primary() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = world.acquire_and_wait("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
     world.disconnect();
-    // The next connection leads to a replica that does not have the key yet.
+    // The client reconnects to a replica that does not have the key yet.
     let keys = core::mem::take(&mut world.server.keys);
     world.server.is_read_only = true;
     world.run(ms(500));
@@ -749,8 +749,8 @@ fn s9_zero_max_poll_interval_does_not_cause_a_busy_loop() {
 
 #[test]
 fn s9_client_polls_if_the_tracking_table_of_the_server_is_full() {
-    // The server has memory for only one subscription. If the client reads another key, the server ends the first subscription, and sends a
-    // notification as if the first key had changed.
+    // The server can track only one key. When the client subscribes to a second key, the server drops the first subscription and reports
+    // the first key as changed.
     for is_holder in [false, true] {
         let mut world = World::with_notifications(Server::redis(), 1);
         world.latency = Duration::from_micros(50);
@@ -823,8 +823,8 @@ fn s9_notifications_with_a_known_reason_do_not_cause_polling() {
         .map(|name| world.acquire(name, timing(LEASE), Wait::Forever))
         .collect();
     world.run(ms(5));
-    // The keys of the previous holders have expired, but the server deletes them only when the client acquires the locks. Each deletion
-    // causes a notification.
+    // Simulate lazy expiry: the server deletes a previous holder's expired key only when the client acquires the lock. Each deletion causes
+    // a notification.
     for name in &names {
         let notification = format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n+lock:{name}\r\n");
         world
@@ -843,8 +843,8 @@ fn s9_notifications_with_a_known_reason_do_not_cause_polling() {
     world.run(ms(2_000));
     assert!(ids[2..].iter().all(|id| world.is_held(*id)));
     assert!(reasons_for_polling(&world).is_empty());
-    // No new lock or flushed database explains the following notifications. So the client assumes that the tracking table is full, and
-    // starts to poll.
+    // Now the client gets notifications that it cannot explain: the locks are no longer new, and no database was flushed. It
+    // concludes that the server's tracking table is full, and starts to poll.
     world.server.change_keys(|server| {
         for (_, expires_at) in server.keys.values_mut() {
             *expires_at = expires_at.map(|expires_at| expires_at + 1);

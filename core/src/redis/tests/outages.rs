@@ -7,8 +7,8 @@ use super::server::Server;
 use super::world::{ConnectResult, World, ms, timing};
 use crate::leases::EventKind;
 
-/// Acquires a lock and simulates an outage. `renewal_phase` sets when the outage starts within a renewal interval, in sixteenths of the
-/// interval. Returns whether the lock was lost.
+/// Acquires a lock, simulates an outage, and returns whether the lock was lost. `renewal_phase` sets when the outage starts: from 0 (the
+/// start of a renewal interval) to 16 (its end).
 fn loses_lock(
     lease: Duration,
     renewal_phase: u32,
@@ -59,8 +59,9 @@ fn s7_outage_of_a_third_of_the_lease_loses_no_lock() {
 fn s7_connecting_for_a_fifth_of_the_lease_loses_no_lock() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
-            // Connecting takes longer than the reply timeout, but less than the connect timeout. The client gives up a lock after 2/3 of
-            // the lease without a renewal. The last renewal is at most 1/5 of the lease old, so the client reconnects in time.
+            // Connecting takes longer than the reply timeout, but less than the connect timeout. The connection closes at most 1/5 of a
+            // lease after a renewal, and reconnecting takes at most another 1/5. That is soon enough, because the client gives up the lock
+            // only after 2/3 of a lease.
             let slow_connect = ConnectResult::SucceedsAfter((lease / 5).min(ms(4_000)));
             let is_lost = loses_lock(
                 lease,

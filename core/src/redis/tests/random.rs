@@ -183,7 +183,7 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
             _ => {}
         }
         world.run(ms(10 + step_rng.next_u64() % 250));
-        // A lock can have two holders only if the server has lost its data. The test deletes this data only in the mode `DelaysOutput`.
+        // A lock can have two holders only if the server has lost its data. The test simulates data loss only in `DelaysOutput` mode.
         for name in ["lock:a", "lock:b", "lock:c"] {
             let holders = ids.iter().filter(|id| {
                 world.is_held(**id) && world.client.leases().key(**id) == name.as_bytes()

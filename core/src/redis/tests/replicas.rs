@@ -143,7 +143,7 @@ fn s16_unconfirmed_try_acquire_fails_and_is_cleaned_up() {
 fn s16_waiter_gets_the_lock_by_a_new_write_once_replicas_are_back() {
     let mut world = World::new(server_with_replicas(0));
     let id = acquire(&mut world, Wait::Forever);
-    // The client makes many attempts. Each attempt replaces the token of the previous one, so only the last token needs a clean-up.
+    // The client makes many attempts. Each attempt overwrites the previous token, so only the last token has to be deleted at the end.
     world.run(ms(60_000));
     assert!(world.events_of(id).is_empty(), "{:?}", world.events_of(id));
     let unconfirmed_token = world.stored_token("a").expect("an attempt");
@@ -184,7 +184,7 @@ fn s16_renewals_unconfirmed_by_replicas_do_not_keep_the_lock() {
         .iter()
         .filter(|(_, _, kind)| matches!(kind, EventKind::RenewalFailed(fault) if fault.failure == UNCONFIRMED));
     assert!(failed.count() >= 3);
-    // The server executes the renewals, but no replica confirms them. So they do not extend the validity of the lock.
+    // The server executes the renewals, but no replica confirms them. Unconfirmed renewals do not extend `valid_until`.
     assert!(world.is_held(id) && valid_until_now(&world) == valid_until);
     world.run_until(requested_at + ms(20_001));
     let (lost_at, EventKind::Lost { lost, .. }) = world.last_event(id) else {
@@ -220,8 +220,8 @@ fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
     let log_len = world.server.log.len();
     world.disconnect();
     world.run(ms(700));
-    // On the next connection, the client finds its own token in the key. The client must write again before `WAIT`, because `WAIT` covers
-    // only writes of the same connection.
+    // On the next connection, the client finds its own token in the key. `WAIT` confirms only writes made on the same connection, so the
+    // client has to write the key again first.
     assert!(world.events_of(id).is_empty());
     let commands = sent_commands(&world, log_len);
     let count_waits =
@@ -272,7 +272,7 @@ fn s16_after_a_refused_write_the_reply_about_replicas_is_ignored() {
 
 #[test]
 fn s16_connection_stays_open_while_the_server_waits_for_replicas() {
-    // The server waits for its replicas longer than the usual reply timeout. The client must still keep the connection open.
+    // The client must keep the connection open, even though `WAIT` takes longer than the usual reply timeout.
     let mut world = World::new(server_with_replicas(0));
     let replicas = Replicas {
         within_ms: 2_000,
@@ -322,7 +322,7 @@ fn s16_temporary_replica_error_is_retried_and_a_permanent_one_fails_at_once() {
             panic!()
         };
         assert_eq!(fault.text.as_deref(), Some(text));
-        // `WAIT` failed, but the server had already executed the write. So the client had to delete the key.
+        // The server wrote the key before `WAIT` failed. Check that the client has deleted the key again.
         assert_eq!(world.stored_token("a"), None);
     }
     let mut world = World::new(Server {

@@ -34,7 +34,7 @@ fn stored_token(world: &mut World) -> String {
     world.stored_token("a").expect("a value")
 }
 
-/// Runs the simulation for the time `span`, while all replies of the server are lost. Then closes the connection.
+/// Runs the simulation for `span` and drops all replies during that time. Then closes the connection.
 fn lose_replies(world: &mut World, span: Duration) {
     world.loses_replies = true;
     world.run(span);
@@ -47,7 +47,7 @@ fn renew(world: &mut World, id: LeaseId) {
     world.run(ms(5));
 }
 
-/// Runs two clients with the same server for the time `span`.
+/// Runs two clients against the same server until `span` has passed.
 fn run_both(first: &mut World, second: &mut World, span: Duration) {
     let end = first.now.max(second.now) + span;
     while first.now < end {
@@ -142,8 +142,8 @@ fn a5_copies_made_during_a_renewal_do_not_accept_each_others_tokens() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
-        // The server executes a rotation, but the reply is lost. Then the process is copied. The original and the copy then use the same
-        // number for their next attempt, so only the random part of their tokens differs.
+        // The server executes a rotation, but the reply is lost. Then the process is copied. The next tokens of the two processes have the
+        // same attempt number, and differ only in their random secrets.
         original.loses_replies = true;
         original.client.renew_now(original.now, id);
         original.run(ms(5));
@@ -206,7 +206,7 @@ fn s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     renew(&mut world, id);
-    // After a renewal, the test writes the earlier token again. Outside of tests, only a copy of the process would do this.
+    // After a renewal, put the previous token back into the key. In production, only a copy of the process could write this token.
     let old_token = stored_token(&mut world);
     renew(&mut world, id);
     world
@@ -272,8 +272,8 @@ fn s7_lock_with_token_rotation_survives_a_full_server() {
         let token_before = stored_token(&mut world);
         world.run(ms(8_000));
         assert!(world.is_held(id));
-        // A server with full memory refuses `SET` with a new token, so the client keeps the old token. With an older server, the client
-        // uses a script instead of `SET`. The simulated server executes this script even with full memory.
+        // A server that is out of memory refuses `SET`, so the client keeps the old token. Skip this check for the older server. There the
+        // client rotates tokens with a script, which the simulated server runs even when it is out of memory.
         if world.server.supports_ifeq {
             assert_eq!(stored_token(&mut world), token_before);
         }

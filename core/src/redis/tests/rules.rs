@@ -26,7 +26,7 @@ fn s1_validity_starts_when_the_command_is_sent() {
             fence: None,
         }]
     );
-    // The key expires 1.05 s after the validity has ended: the safety margin is 1 s, and the command needed 50 ms to arrive.
+    // The key expires 1.05 s after `valid_until`: 1 s of safety margin, plus 50 ms for the command to reach the server.
     assert_eq!(
         world.server.keys.values().next().unwrap().1,
         Some((requested_at + ms(10_050)).as_micros())
@@ -70,7 +70,7 @@ fn s1_loss_is_reported_before_the_key_expires() {
     world.loses_all_bytes = true;
     world.run(ms(5_000));
     let (lost_at, kind) = world.last_event(id);
-    // The client reports the loss after two thirds of the lease. The stop window lasts from this report until the validity ends.
+    // The client reports the loss after two thirds of the lease. The holder then has until `stop_by` to stop its work.
     assert_eq!(lost_at, sent_at + ms(2_000));
     let EventKind::Lost { lost, by: None } = kind else {
         panic!("{kind:?}")
@@ -131,8 +131,8 @@ fn s2_buffered_replies_are_read_before_a_valid_lock_is_given_up() {
     while world.server.count_commands("IFEQ") == renewal_count {
         world.run(Duration::from_micros(100));
     }
-    // After 2.0 s without a confirmed renewal, the client would report a loss. After 2.7 s, the validity ends. The process resumes between
-    // 2.0 s and 2.7 s. The reply to a renewal has arrived during the pause.
+    // The reply to a renewal arrives during the pause. The process resumes after the renewal deadline (2.0 s), but before `valid_until`
+    // (2.7 s). The client must read the reply first, and keep the lock.
     world.pause(ms(1_700));
     world.drive();
     assert!(world.is_held(id), "{:?}", world.events_of(id));
@@ -228,7 +228,7 @@ fn s4_renewal_requested_after_expiry_cancels_the_unsent_one() {
     world.write_limit = 0;
     world.client.renew_now(world.now, id);
     world.drive();
-    // The process was paused until the validity had ended. Then the caller requests a renewal before the driver handles the timeout.
+    // Simulate a pause that lasts beyond `valid_until`. Then request a renewal before the driver handles the timeout.
     world.now = world.now + ms(2_800);
     world.client.renew_now(world.now, id);
     let mut is_lost = false;
@@ -256,8 +256,8 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
     let _ = world.client.poll_output(world.now);
     world.client.transmitted(world.now, 1);
     world.write_limit = usize::MAX;
-    // The simulated server never got the first byte of the renewal, so it cannot parse the rest. The test therefore checks the remaining
-    // output directly.
+    // The first byte of the renewal bypassed the simulated server, so the server could not parse the rest. Check the client's output
+    // directly instead.
     world.client.release(world.now, id);
     let crate::redis::Output::Transmit(bytes) = world.client.poll_output(world.now) else {
         panic!()
@@ -342,7 +342,7 @@ fn s5_validity_of_an_adopted_attempt_starts_at_its_adoption() {
 fn s5_key_with_the_token_of_another_request_counts_as_held() {
     let mut world = World::new(Server::redis());
     world.acquire_and_wait("a", timing(ms(30_000)));
-    // The test copies the token of the lock "a" to the key of the lock "b". A request for "b" must treat this token as another client's.
+    // Copy the token of lock "a" to the key of lock "b". A request for "b" must not mistake this token for its own.
     let token = world.stored_token("a").unwrap();
     world.server.put("lock:b", token.as_bytes(), None);
     let id = world.acquire("b", timing(ms(30_000)), Wait::Now);
@@ -473,7 +473,7 @@ fn s5_connection_with_an_overdue_reply_is_closed() {
 
 #[test]
 fn s6_request_cancelled_at_any_moment_leaves_no_lock_behind() {
-    // The caller drops the future after 0, 0.1, 0.2, ... round trips.
+    // Each iteration drops the request a tenth of a round trip later than the previous one.
     for tenths in 0..40 {
         let mut world = World::new(Server::redis());
         let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
@@ -539,8 +539,8 @@ fn s6_cleanup_without_a_connection_ends_once_the_key_must_have_expired() {
     world.run(ms(200));
     world.release(id);
     assert!(!world.is_held(id));
-    // The clock of the server can be slower than the local clock. So after the connection has failed, the client waits for the duration of
-    // the lease plus the safety margin. Then it assumes that the key has expired.
+    // After the connection fails, the client waits for one lease plus the safety margin, and then assumes that the key has expired. The
+    // margin is needed because the server's clock can run slower than the local clock.
     world.run_until(disconnected_at + ms(3_300));
     assert!(!world.client.leases().is_empty());
     world.run(ms(2));

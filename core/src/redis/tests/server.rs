@@ -17,7 +17,7 @@ pub(super) enum StoredValue {
     SortedSet,
 }
 
-/// A server with its data, the commands that it supports, and the faults that a test sets.
+/// A simulated server: its data, its supported commands, and the faults that a test has injected.
 #[derive(Clone, Debug)]
 pub(super) struct Server {
     /// The keys, each with its value and its expiry time. Times are in microseconds of simulated time.
@@ -37,9 +37,9 @@ pub(super) struct Server {
     pub(super) denies_pttl: bool,
     pub(super) denies_get: bool,
     pub(super) max_subscriptions: usize,
-    /// If set, the error reply to every command except `HELLO`.
+    /// If set, every command except `HELLO` fails with this error.
     pub(super) command_error: Option<&'static str>,
-    /// If set, the error reply to the next script. The server executes the script before it sends the error.
+    /// If set, the server executes the next script, but then replies with this error.
     pub(super) next_script_error: Option<&'static str>,
     pub(super) cached_scripts: BTreeSet<String>,
     /// The Unix time on the server at the start of the simulation, in microseconds.
@@ -48,9 +48,9 @@ pub(super) struct Server {
     pub(super) tracking_error: Option<&'static str>,
     /// Whether the client has turned on tracking.
     pub(super) is_tracking: bool,
-    /// Whether the next command subscribes the client to the key that the command reads.
+    /// Set by `CLIENT CACHING`. If the next command reads a key, the client is subscribed to that key.
     pub(super) next_read_subscribes: bool,
-    /// The keys that the client has subscribed to. The next change of such a key causes a notification and ends the subscription.
+    /// The keys that the client has subscribed to. When one of them changes, the server sends a notification and ends that subscription.
     pub(super) subscribed_keys: BTreeSet<Vec<u8>>,
     /// Encoded notifications that the server has not sent yet.
     pub(super) unsent_notifications: Vec<u8>,
@@ -63,8 +63,8 @@ pub(super) struct Server {
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
     pub(super) wait_error: Option<&'static str>,
-    /// Whether this connection has written anything. Before the first write, there is nothing to confirm, so `WAIT` immediately reports an
-    /// arbitrary high number of replicas (nine).
+    /// Whether this connection has written anything. If not, `WAIT` has nothing to wait for and succeeds at once. It then reports nine
+    /// replicas, an arbitrary high number.
     pub(super) connection_has_written: bool,
     /// How long the last command blocks this connection, in microseconds. The server sends the reply after this time.
     pub(super) blocked_us: u64,
@@ -149,7 +149,7 @@ impl Server {
             .count()
     }
 
-    /// Sets the clock of the server back. Every key then expires later, because its expiry time on that clock stays the same.
+    /// Sets the server's clock back. Expiry times are absolute, so every key lives `duration_us` longer.
     pub(super) fn set_clock_back(&mut self, duration_us: u64) {
         self.start_time_us -= duration_us;
         for (_, expires_at) in self.keys.values_mut() {
@@ -157,7 +157,7 @@ impl Server {
         }
     }
 
-    /// Changes keys, as another client would do. If the tested client has subscribed to a key that changes, the server notifies it.
+    /// Changes keys, as another client would. The client under test is notified of changes to its subscribed keys.
     pub(super) fn change_keys(&mut self, change: impl FnOnce(&mut Server)) {
         let keys_before = self.keys.clone();
         change(self);
@@ -257,7 +257,7 @@ impl Server {
             }
         }
         if words[0] == "HELLO" {
-            // `HELLO` is the first command on a new connection, so the state of the previous connection ends here.
+            // `HELLO` starts a new connection, so reset the state of the previous one.
             self.is_tracking = false;
             self.connection_has_written = false;
             self.subscribed_keys.clear();

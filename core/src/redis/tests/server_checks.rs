@@ -48,7 +48,7 @@ fn server_risk_is_reported_once_per_change() {
         world.disconnect();
     }
     assert_eq!(risks(&world), [&eviction_risk(), &Risk::NotPersistent]);
-    // The client reports a risk again if the policy has changed, or if the previous check found no risk.
+    // The client reports a risk again when the policy changes, or when the risk disappears and comes back.
     for memory in [
         "maxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n",
         "maxmemory:0\r\nmaxmemory_policy:volatile-ttl\r\n",

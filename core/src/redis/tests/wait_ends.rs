@@ -1,5 +1,5 @@
 //! Tests for the end of a wait. If the lock is still held when the wait ends, the result is `TimedOut`. If the server has a problem, the
-//! result is `Failed`. If several requests of a process wait for the same lock during such a problem, they all report the same failure.
+//! result is `Failed`, and all local waiters for the lock report the same failure.
 
 use core::time::Duration;
 

@@ -171,7 +171,7 @@ fn s9_waiter_behind_a_local_holder_times_out_without_sending_a_command() {
         .unwrap()
         .valid_until()
         .unwrap();
-    // The key on the server outlives the lock's validity by the safety margin.
+    // Add the safety margin (3 s): the key expires at `valid_until` plus this margin.
     let remaining = valid_until.saturating_since(requested_at + ms(250)) + ms(3_000);
     let timed_out = EventKind::TimedOut(Holder::labelled("me", Some(remaining)));
     assert_eq!(
@@ -192,7 +192,7 @@ fn s9_lock_granted_after_the_timeout_is_released() {
     world.run(ms(21));
     assert!(world.stored_token("a").is_some());
     world.run(ms(50));
-    // No reply has arrived before the timeout. So the client reports a failure, and not that another client holds the lock.
+    // No reply arrived before the timeout, so the client does not know whether the lock was taken. It reports `Failed`, not `TimedOut`.
     let fault = ErrorReport {
         failure: Failure::NoReply,
         text: None,
@@ -210,7 +210,7 @@ fn s9_late_grant_is_renewed_before_the_caller_gets_it() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);
-    // When the client reads the reply, only 300 ms of the 900 ms validity are left.
+    // The lock is valid for 900 ms. After the pause, the client reads the reply with only 300 ms left.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty() && !world.is_held(id));
@@ -232,7 +232,8 @@ fn s9_confirming_a_late_grant_may_take_longer_than_a_renewal() {
     let timing = timing(ms(3_000));
     let id = world.acquire("a", timing, Wait::Forever);
     world.pause(ms(1_600));
-    // The reply takes longer than the reply timeout of a renewal. The delay does no harm, because the caller does not have the lock yet.
+    // The confirmation is so slow that a normal renewal would time out. The client can safely wait longer here, because the caller is not
+    // using the lock yet.
     world.latency = ms(200);
     assert!(world.latency * 2 > timing.reply_timeout());
     let resumed_at = world.now;
@@ -635,7 +636,7 @@ fn close_ends_all_requests_and_locks_within_one_lease() {
         &EventKind::Released { confirmed: true }
     );
     assert!(!world.client.is_finished());
-    // The caller never drops the guard of the lost lock. Nevertheless, the client finishes when the lease has expired.
+    // The client finishes when the lease expires, even though the caller never drops the guard of the lost lock.
     world.run(ms(3_000));
     assert!(world.client.is_finished());
     world.disconnect();

@@ -35,7 +35,7 @@ pub(super) enum ConnectResult {
     SucceedsAfter(Duration),
 }
 
-/// Whether the driver makes only the necessary calls, makes additional calls, or processes output late.
+/// How the simulated driver calls the client.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum DriverMode {
     /// The driver makes exactly the calls that are necessary.
@@ -55,7 +55,7 @@ struct Connection {
     unexecuted_bytes: Vec<u8>,
     /// The time until which a command blocks this connection. `None` if the connection is not blocked.
     blocked_until: Option<Tick>,
-    /// Whether bytes were lost in an outage. If so, no later bytes arrive either.
+    /// Whether the connection has lost bytes in an outage. A broken connection never delivers bytes again.
     is_broken: bool,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct World {
     pub(super) now: Tick,
     pub(super) client: RedisClient,
     pub(super) server: Server,
-    /// The time that bytes need to arrive, in each direction.
+    /// The one-way delay of the network.
     pub(super) latency: Duration,
     pub(super) connect_result: ConnectResult,
     /// Whether all bytes are lost in both directions. A connection that has lost bytes stays broken.
@@ -114,7 +114,7 @@ pub(super) struct World {
     pub(super) sends_replies_separately: bool,
     /// The maximum number of bytes that the transport accepts in one write.
     pub(super) write_limit: usize,
-    /// The delay after which commands in transit still reach the server when the connection closes. If `None`, these commands are lost.
+    /// If set, commands in transit survive a disconnect and reach the server after this delay. If `None`, they are lost.
     pub(super) late_delivery_delay: Option<Duration>,
     pub(super) events: Vec<(Tick, LeaseId, EventKind)>,
     pub(super) query_results: Vec<(Tick, QueryResult)>,
@@ -222,7 +222,7 @@ impl World {
         id
     }
 
-    /// Returns a copy of the process. The copy has no connection, and generates different random numbers from the original.
+    /// Returns a copy of the process. The copy has no connection, and uses a different random seed.
     pub(super) fn clone_process(&self) -> World {
         let config = RedisConfig::new(Names::new("lock:", "me").expect("names"));
         let mut clone = World::with_config(config, self.server.clone(), 2);
@@ -536,7 +536,7 @@ impl World {
                 }
                 Output::Idle => {
                     let deadline = self.client.deadline();
-                    // The driver has processed all output, so no deadline may be due now.
+                    // The driver has handled all timers and output, so the next deadline must be in the future.
                     assert!(!deadline.is_due(self.now), "{deadline:?} at {:?}", self.now);
                     assert_eq!(deadline, self.client.deadline());
                     assert_ne!(deadline, Deadline::Now);

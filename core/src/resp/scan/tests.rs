@@ -13,7 +13,7 @@ const HIGH_LIMITS: Limits = Limits {
     line: 1 << 30,
 };
 
-/// Scans `bytes` as if they arrived in pieces of this length. Returns the result, and how many bytes the scanner has read.
+/// Scans `bytes` as if they arrived in pieces of `piece_len` bytes. Returns the result, and how many bytes the scanner has read.
 fn scan_in_pieces(
     bytes: &[u8],
     piece_len: usize,
@@ -80,7 +80,7 @@ const FRAGMENTS: &[&str] = &[
 const EARLIER_BYTES: &[&[u8]] = &[b"", b"+A\r\n", b"+A", b"?"];
 
 proptest! {
-    /// The scanner has fast paths for common replies. They must have the same result as the slow path.
+    /// The fast paths are `scan_common_reply` and `scan_short_string`. The slow path is `scan_parts`.
     #[test]
     fn fast_paths_find_the_same_frames_as_the_slow_path(
         fragments in prop::collection::vec(prop::sample::select(FRAGMENTS), 0..16),
