@@ -81,7 +81,7 @@ impl Ending {
             let _ = kill_current_process_group(signal);
         }
         if let Some(signal) = self.signal() {
-            die_of_signal(signal);
+            terminate_with_signal(signal);
         }
         std::process::exit(self.status().into())
     }
@@ -92,7 +92,7 @@ impl Ending {
 ///
 /// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with a signal. Also does nothing if `signal`
 /// is KILL, because the parent would think that another process had killed `tenure`.
-fn die_of_signal(signal: i32) {
+fn terminate_with_signal(signal: i32) {
     if getpid().is_init() || signal == SIGKILL {
         return;
     }

@@ -11,7 +11,7 @@ use tenure::blocking::Lock;
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
-pub(crate) fn runs_under_any_lock() -> bool {
+pub(crate) fn has_inherited_locks() -> bool {
     !inherited_list().is_empty()
 }
 

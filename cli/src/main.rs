@@ -36,7 +36,7 @@ use exit::{Ending, ExitError};
 use store::SelectedStore;
 
 fn main() {
-    run::guard_process::run_if_requested();
+    run::guard_process::run_if_guard_process();
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("tenure: internal error: {panic}");
     }));
@@ -66,7 +66,7 @@ fn run_subcommand() -> Ending {
             if error.kind() == ErrorKind::DisplayHelp && StoreArgs::has_store_option(&arguments) {
                 let _ = print::print(&format!(
                     "Store in use: {}\n",
-                    SelectedStore::describe_without_store_option()
+                    SelectedStore::describe_for_help_text()
                 ));
             }
             match error.use_stderr() {

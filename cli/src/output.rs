@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_reader_does_not_block_output_and_write_errors_are_returned() {
+    fn line_writer_tolerates_a_slow_reader_and_reports_write_errors() {
         let (reader, writer) = std::io::pipe().unwrap();
         let lines = LineWriter::start(writer).unwrap();
         let long_line = "x".repeat(1 << 20);

@@ -51,13 +51,13 @@ enum RunEvent {
     Lost(OsString, Lost),
     /// The result of the release.
     Released(Result<Released, Error>),
-    /// The thread of [`do_final_work`] has finished.
-    FinalWorkDone,
+    /// The thread of [`run_cleanup`] has finished.
+    CleanupDone,
 }
 
-/// The result of [`do_final_work`].
+/// The result of [`run_cleanup`].
 #[derive(Default)]
-struct FinalWorkResult {
+struct CleanupResult {
     /// The result of the release. `None` if there was no release, or if the release did not finish in time.
     released: Option<Result<Released, Error>>,
     /// The signal that made `tenure` stop waiting for the cleanup, if any.
@@ -80,7 +80,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for closing a client that has no locks and no pending requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout of [`do_final_work`] after a signal. `tenure` does not exit at once, because the signal may be the same one that ended the
+/// The timeout of [`run_cleanup`] after a signal. `tenure` does not exit at once, because the signal may be the same one that ended the
 /// command. In that case, the lock should still be released.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
@@ -112,7 +112,7 @@ fn run_with_lock(
     event_log: &EventLog,
 ) -> Result<RunResult, ExitError> {
     let (sender, inbox) = channel();
-    signals::start_receiving(sender.clone()).map_err(|error| start_failure(&error))?;
+    signals::start_receiving(sender.clone()).map_err(|error| process_start_error(&error))?;
     let store = SelectedStore::find(&args.store)?;
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
@@ -166,14 +166,14 @@ fn run_once(
             (result, CLOSE_TIMEOUT)
         }
         WaitResult::Nested(name) => {
-            let result = refusal::report_nested(args, &name, messages, event_log);
+            let result = refusal::report_nested_run(args, &name, messages, event_log);
             (Ok(result), CLOSE_TIMEOUT)
         }
         WaitResult::Failed(error) => (Err(error.into()), CLOSE_TIMEOUT),
         WaitResult::Interrupted(signal) => (Ok(RunResult::from_signal(signal)), RELEASE_TIMEOUT),
     };
-    let final_work = do_final_work(sender, inbox, timeout, move || locks.close());
-    match final_work.interrupted_by {
+    let cleanup = run_cleanup(sender, inbox, timeout, move || locks.close());
+    match cleanup.interrupted_by {
         Some(signal) => Ok(RunResult::from_signal(signal)),
         None => result,
     }
@@ -181,20 +181,20 @@ fn run_once(
 
 /// Runs the cleanup, such as closing the client, on a separate thread, and waits up to `timeout` for it. A signal shortens the timeout to
 /// [`RELEASE_TIMEOUT_AFTER_SIGNAL`].
-fn do_final_work(
+fn run_cleanup(
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
     timeout: Duration,
     work: impl FnOnce() + Send + 'static,
-) -> FinalWorkResult {
+) -> CleanupResult {
     let started_at = Instant::now();
     let sender = sender.clone();
     let thread = thread::Builder::new().name("tenure-end".to_owned());
     let spawned = thread.spawn(move || {
         work();
-        let _ = sender.send(RunEvent::FinalWorkDone);
+        let _ = sender.send(RunEvent::CleanupDone);
     });
-    let mut result = FinalWorkResult::default();
+    let mut result = CleanupResult::default();
     let mut deadline = started_at + timeout;
     while spawned.is_ok() {
         match inbox.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
@@ -204,7 +204,7 @@ fn do_final_work(
                 result.interrupted_by = result.interrupted_by.or(Some(signal));
                 deadline = deadline.min(started_at + RELEASE_TIMEOUT_AFTER_SIGNAL);
             }
-            Ok(RunEvent::FinalWorkDone) => {
+            Ok(RunEvent::CleanupDone) => {
                 result.interrupted_by = None;
                 break;
             }
@@ -245,7 +245,7 @@ fn lock_options(args: &RunArgs) -> LockOptions {
     options
 }
 
-fn start_failure(error: &std::io::Error) -> ExitError {
+fn process_start_error(error: &std::io::Error) -> ExitError {
     let text = format!("cannot start a process or thread: {error}");
     ExitError::new(exit::OS_ERROR, "no-process", text)
 }

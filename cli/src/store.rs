@@ -52,7 +52,7 @@ impl SelectedStore {
     }
 
     /// Describes the store that `tenure` uses without `--store`. Help texts show this description. Does not open the store.
-    pub(crate) fn describe_without_store_option() -> String {
+    pub(crate) fn describe_for_help_text() -> String {
         let description =
             SelectedStore::find_configured(&StoreArgs { store: None }).map(|store| match store {
                 Some(store) => store.description(),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn store_errors_show_no_secret_from_the_url() {
+    fn store_errors_do_not_leak_secrets_from_the_url() {
         for url in [
             "s3cret",
             "redis://:s3cret@",

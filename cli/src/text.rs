@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_shown_unchanged_except_for_escaped_control_characters() {
+    fn only_unprintable_characters_are_escaped() {
         for text in ["größe 42", "it's \"a\\b\"", "注文:1", "e\u{301}"] {
             assert_eq!(readable(text.as_bytes()), text);
         }

@@ -204,7 +204,7 @@ impl ChangeTracker {
     fn update(&mut self, listed: Listed) -> Vec<Change> {
         let mut changes = Vec::new();
         if std::mem::take(&mut self.is_unreachable) {
-            changes.push(Change::of_store("reachable", None));
+            changes.push(Change::for_store("reachable", None));
         }
         let is_first_list = self.previous.is_none();
         let mut previous = self.previous.take().unwrap_or_default();
@@ -217,13 +217,13 @@ impl ChangeTracker {
                 None if is_first_list => "held",
                 _ => "taken",
             };
-            changes.push(Change::of_lock(event, name, inspection));
+            changes.push(Change::for_lock(event, name, inspection));
         }
         // The locks that remain in `previous` are no longer held.
         changes.extend(
             previous
                 .iter()
-                .map(|(name, old)| Change::of_lock("freed", name, old)),
+                .map(|(name, old)| Change::for_lock("freed", name, old)),
         );
         self.previous = Some(current);
         changes
@@ -232,7 +232,7 @@ impl ChangeTracker {
     fn set_unreachable(&mut self, error: Error) -> Vec<Change> {
         match std::mem::replace(&mut self.is_unreachable, true) {
             true => Vec::new(),
-            false => vec![Change::of_store("unreachable", Some(error.to_string()))],
+            false => vec![Change::for_store("unreachable", Some(error.to_string()))],
         }
     }
 }
@@ -269,15 +269,15 @@ fn holders(inspection: &Inspection) -> Vec<String> {
 }
 
 impl Change {
-    fn of_lock(event: &'static str, name: &[u8], inspection: &Inspection) -> Change {
+    fn for_lock(event: &'static str, name: &[u8], inspection: &Inspection) -> Change {
         let lock = Some((name.into(), inspection.clone()));
         Change {
             lock,
-            ..Change::of_store(event, None)
+            ..Change::for_store(event, None)
         }
     }
 
-    fn of_store(event: &'static str, why: Option<String>) -> Change {
+    fn for_store(event: &'static str, why: Option<String>) -> Change {
         Change {
             event,
             at: SystemTime::now(),

@@ -139,16 +139,20 @@ impl ReaderSelector {
 
     /// Revokes the permit after the driver has read from the socket. Otherwise the permit's owner could wait for a reply that was already
     /// read.
-    pub(crate) fn end_permit(&mut self) {
+    pub(crate) fn revoke_permit(&mut self) {
         self.permit = None;
     }
 
     /// Tries to pause the driver's reading, and returns `true` on success. The driver can pause while a caller has a permit, and briefly
-    /// afterwards. It skips that brief pause if a waiter needs notifications from the server (`awaits_change`).
-    pub(crate) fn pause_reading(&mut self, in_flight: Option<usize>, awaits_change: bool) -> bool {
+    /// afterwards. It skips that brief pause if a waiter needs notifications from the server (`has_refused_waiters`).
+    pub(crate) fn pause_reading(
+        &mut self,
+        in_flight: Option<usize>,
+        has_refused_waiters: bool,
+    ) -> bool {
         let was_permit_issued = std::mem::take(&mut self.was_permit_issued);
         self.is_paused = match in_flight {
-            Some(0) => self.permit.is_some() || (was_permit_issued && !awaits_change),
+            Some(0) => self.permit.is_some() || (was_permit_issued && !has_refused_waiters),
             Some(1) => self.permit.is_some(),
             _ => false,
         };
@@ -167,11 +171,11 @@ impl ReaderSelector {
     pub(crate) fn needs_driver(
         &self,
         in_flight: impl FnOnce() -> Option<usize>,
-        awaits_change: bool,
+        has_refused_waiters: bool,
     ) -> bool {
         let commands_of_caller = usize::from(self.permit.is_some());
         let needs_driver =
-            |count| count > commands_of_caller || (awaits_change && commands_of_caller == 0);
+            |count| count > commands_of_caller || (has_refused_waiters && commands_of_caller == 0);
         self.is_paused && in_flight().is_none_or(needs_driver)
     }
 }
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn s17_caller_stops_reading_unless_one_request_is_in_flight() {
+    fn s17_caller_reads_only_while_exactly_one_request_is_in_flight() {
         for in_flight in [Some(2), Some(0), None] {
             let mut reader_selector = ReaderSelector::default();
             let permit = acquire_permit(&mut reader_selector);
@@ -254,7 +258,7 @@ mod tests {
         let slow_permit = acquire_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         // The driver reads the slow caller's reply and immediately sends the next command, possibly for another caller.
-        reader_selector.end_permit();
+        reader_selector.revoke_permit();
         reader_selector.handle_sent(|| Some(1));
         assert!(!reader_selector.pause_reading(Some(1), false));
         assert!(!reader_selector.may_continue(slow_permit, Some(1)));

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_slewed_or_slowly_read_clock_is_not_reported_as_a_step() {
+    fn s12_drift_and_slow_readings_are_not_reported_as_clock_steps() {
         let mut clock_comparison = ClockComparison::default();
         for second in 0..10_000 {
             // The store's clock gains half a millisecond per second, so it gains five seconds during this loop.

@@ -107,7 +107,9 @@ impl Error {
 
         // A permanent TLS error usually means a wrong certificate, so report it as `Error::Misconfigured`. The client still keeps trying to
         // connect, in case somebody replaces the certificate.
-        let is_tls_refused = text.as_ref().is_some_and(|text| text.contains(TLS_REFUSED));
+        let is_tls_refused = text
+            .as_ref()
+            .is_some_and(|text| text.contains(PERMANENT_TLS_ERROR_PREFIX));
         let reason = Reason::Failure { failure, text };
         match failure {
             Failure::Closed => Error::Closed,
@@ -133,12 +135,12 @@ impl Error {
 }
 
 /// The prefix for the message of a permanent TLS error. This module receives TLS errors only as text, and recognizes them by their prefix.
-pub(crate) const TLS_REFUSED: &str = "TLS refused: ";
+pub(crate) const PERMANENT_TLS_ERROR_PREFIX: &str = "TLS refused: ";
 /// The prefix for the message of a temporary TLS error.
-pub(crate) const TLS_FAILED: &str = "TLS failed: ";
+pub(crate) const TEMPORARY_TLS_ERROR_PREFIX: &str = "TLS failed: ";
 
 pub(crate) fn is_tls_error(text: &str) -> bool {
-    text.contains(TLS_REFUSED) || text.contains(TLS_FAILED)
+    text.contains(PERMANENT_TLS_ERROR_PREFIX) || text.contains(TEMPORARY_TLS_ERROR_PREFIX)
 }
 
 impl From<ConfigError> for Error {

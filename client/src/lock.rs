@@ -253,7 +253,7 @@ impl Held {
     pub async fn renew_now(&self) -> Result<(), Error> {
         let renewals_before = self.lock_state.finished_renewals();
         self.store.renew(&self.lock_state);
-        let mut watch = RenewalWatch {
+        let mut watch = RenewalWakerGuard {
             held: self,
             watcher_id: None,
         };
@@ -269,12 +269,12 @@ impl Held {
 }
 
 /// Unregisters the waker when the future returned by [`Held::renew_now`] is dropped.
-struct RenewalWatch<'a> {
+struct RenewalWakerGuard<'a> {
     held: &'a Held,
     watcher_id: Option<u32>,
 }
 
-impl Drop for RenewalWatch<'_> {
+impl Drop for RenewalWakerGuard<'_> {
     fn drop(&mut self) {
         // Skip this in a forked process: if the mutex of `lock_state` was locked during the fork, it stays locked forever.
         if self.watcher_id.is_some() && self.held.store.forked_error().is_none() {
@@ -296,7 +296,7 @@ impl Future for Release {
         if !std::mem::replace(has_ended, true) {
             store.end(lock_state, EndAction::Release)?;
         }
-        if store.reads_own_reply(&|| lock_state.is_ending(), cx)? {
+        if store.reads_own_reply(&|| lock_state.is_releasing(), cx)? {
             return Poll::Pending;
         }
         let result = lock_state.poll_released(cx).map_err(Error::Lost);
@@ -308,7 +308,7 @@ impl Drop for Release {
     fn drop(&mut self) {
         let Held { lock_state, store } = &self.0.held;
         // Skip this in a forked process: if the mutex of `lock_state` was locked during the fork, it stays locked forever.
-        if self.0.has_ended && store.forked_error().is_none() && lock_state.is_ending() {
+        if self.0.has_ended && store.forked_error().is_none() && lock_state.is_releasing() {
             store.flush();
         }
     }

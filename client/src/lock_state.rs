@@ -73,7 +73,7 @@ enum LockPhase {
     Failed(Box<Error>),
     Held,
     /// The release has been sent, but not confirmed.
-    Ending,
+    Releasing,
     Released {
         confirmed: bool,
     },
@@ -251,7 +251,7 @@ impl LockState {
         match inner.phase {
             LockPhase::Pending => Ended::Request(inner.began_at),
             LockPhase::Held => {
-                inner.phase = LockPhase::Ending;
+                inner.phase = LockPhase::Releasing;
                 // No more renewals will be reported. Wake the futures that wait for one, or they would wait forever.
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 Ended::Lock(inner.began_at)
@@ -267,8 +267,8 @@ impl LockState {
     }
 
     /// Returns whether a release has been sent but not confirmed.
-    pub(crate) fn is_ending(&self) -> bool {
-        matches!(self.inner().phase, LockPhase::Ending)
+    pub(crate) fn is_releasing(&self) -> bool {
+        matches!(self.inner().phase, LockPhase::Releasing)
     }
 
     /// Returns the time until which the lock is valid, or `None` if the lock is not held.
@@ -310,7 +310,7 @@ impl LockState {
         Poll::Ready(match &inner.phase {
             LockPhase::Released { confirmed } => Ok(*confirmed),
             LockPhase::Lost(lost) => Err(Lost::clone(lost)),
-            LockPhase::Ending | LockPhase::Held | LockPhase::Pending => {
+            LockPhase::Releasing | LockPhase::Held | LockPhase::Pending => {
                 _dropped_after_unlock = watchers::replace_waker(&mut inner.caller_waker, cx);
                 return Poll::Pending;
             }

@@ -17,7 +17,7 @@ use crate::locks::Locks;
 use crate::machine::{Machine, MachineEvent, end_lease};
 use crate::open::open;
 use crate::runtime::Runtime;
-use crate::shared_state::create_shared;
+use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
@@ -30,7 +30,7 @@ use crate::store::EndAction;
 /// Returns [`Error::Misconfigured`] if the prefix, the label or a default option is invalid.
 pub fn memory_with<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let names = config.names()?;
-    let shared = create_shared(Arc::new(runtime), config, |seed| Memory::new(names, seed))?;
+    let shared = create_shared_state(Arc::new(runtime), config, |seed| Memory::new(names, seed))?;
     open(config, shared, None)
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Memory {
     queries: Queries,
     store: MemoryStore,
     /// Whether the client has already reported that it is connected.
-    is_connect_reported: bool,
+    has_reported_connection: bool,
 }
 
 impl Memory {
@@ -51,7 +51,7 @@ impl Memory {
             queries: Queries::new(names.clone(), Duration::MAX),
             leases: LeaseTable::new(names, seed),
             store: MemoryStore::default(),
-            is_connect_reported: false,
+            has_reported_connection: false,
         }
     }
 }
@@ -107,7 +107,7 @@ impl Machine for Memory {
     }
 
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
-        if !std::mem::replace(&mut self.is_connect_reported, true) {
+        if !std::mem::replace(&mut self.has_reported_connection, true) {
             return Some(MachineEvent::Connection(ConnectionEvent::Up(
                 Default::default(),
             )));

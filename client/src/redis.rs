@@ -20,7 +20,7 @@ use crate::machine::{Machine, MachineEvent, Received};
 use crate::memory::memory_with;
 use crate::open::open;
 use crate::runtime::{Endpoint, Runtime, Stream};
-use crate::shared_state::create_shared;
+use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
@@ -79,13 +79,13 @@ fn open_redis<B: Runtime, S: Stream>(
     let runtime = Arc::new(runtime);
     let second_runtime = second_runtime.unwrap_or_else(|| Arc::clone(&runtime));
     let create_client = |runtime: Arc<B>, redis| {
-        create_shared(Arc::clone(&runtime), config, |seed| Redis {
+        create_shared_state(Arc::clone(&runtime), config, |seed| Redis {
             redis: RedisClient::new(redis, seed),
             endpoint: endpoint.clone(),
             runtime,
             dial: Arc::clone(&dial),
             transport: Transport::Closed,
-            is_blocked: false,
+            has_unsent_data: false,
         })
     };
     open(
@@ -103,7 +103,7 @@ pub(crate) struct Redis<B, S> {
     dial: Arc<DialFn<B, S>>,
     transport: Transport<S>,
     /// Whether some data is still unsent, because the connection did not accept it or keeps it in a buffer.
-    is_blocked: bool,
+    has_unsent_data: bool,
 }
 
 /// An attempt to connect.
@@ -131,7 +131,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
             let recv_space = self.redis.recv_space();
             let read = match &mut cx {
                 Some(cx) => stream.poll_read(cx, recv_space),
-                None => pending_if_blocked(stream.try_read(recv_space)),
+                None => would_block_to_pending(stream.try_read(recv_space)),
             };
             let Poll::Ready(read) = read else {
                 return received;
@@ -184,7 +184,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
 
     /// Executes the instructions of the protocol state machine: sends data, connects and disconnects. Returns the next event or result.
     fn process_output(&mut self, now: Tick) -> Option<MachineEvent> {
-        self.is_blocked = false;
+        self.has_unsent_data = false;
         loop {
             match self.redis.poll_output(now) {
                 Output::Lease(event) => return Some(MachineEvent::Lease(event)),
@@ -209,7 +209,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
                         Ok(0) => self.redis.handle_disconnected(now),
                         Ok(n) => self.redis.transmitted(now, n),
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                            self.is_blocked = true;
+                            self.has_unsent_data = true;
                             return None;
                         }
                         Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -218,7 +218,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
                 }
                 Output::Idle => {
                     // The stream may still have unsent data in its own buffer, which only the driver can flush.
-                    self.is_blocked =
+                    self.has_unsent_data =
                         matches!(&self.transport, Transport::Open(stream) if !stream.is_flushed());
                     return None;
                 }
@@ -227,7 +227,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
     }
 }
 
-fn pending_if_blocked(read: io::Result<usize>) -> Poll<io::Result<usize>> {
+fn would_block_to_pending(read: io::Result<usize>) -> Poll<io::Result<usize>> {
     match read.as_ref().map_err(io::Error::kind) {
         Err(io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Poll::Pending,
         _ => Poll::Ready(read),
@@ -321,7 +321,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
         let Transport::Open(stream) = &mut self.transport else {
             return None;
         };
-        if !is_only_request || self.is_blocked || !stream.wakes_last_reader() {
+        if !is_only_request || self.has_unsent_data || !stream.wakes_last_reader() {
             return None;
         }
         let Poll::Ready(read) = stream.poll_read(cx, self.redis.recv_space()) else {
@@ -345,7 +345,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
         match &mut self.transport {
             // Return `Ready`, so that the driver runs another round and opens the connection.
             Transport::MustDial => Poll::Ready(()),
-            Transport::Open(stream) if self.is_blocked => {
+            Transport::Open(stream) if self.has_unsent_data => {
                 // Ignore an error here, because the next write reports it.
                 stream.poll_write_ready(cx).map(|_| ())
             }
@@ -354,7 +354,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
     }
 
     fn needs_driver(&self) -> bool {
-        self.is_blocked || matches!(self.transport, Transport::MustDial)
+        self.has_unsent_data || matches!(self.transport, Transport::MustDial)
     }
 
     fn replies_needed_before_close(&self) -> Option<usize> {
@@ -363,7 +363,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
         };
         let unanswered = self.redis.unanswered_count();
         // There is no need to wait for a single unanswered command: the server executes it even after the socket is closed.
-        let must_wait = self.is_blocked || unanswered > 1;
+        let must_wait = self.has_unsent_data || unanswered > 1;
         (must_wait && stream.reads_without_runtime()).then_some(unanswered)
     }
 

@@ -33,7 +33,7 @@ use crate::store::PendingQuery;
 use crate::watchers::{WaitReason, Watchers};
 
 /// Creates the shared state of a client. `create_machine` receives a seed for random delays and returns the state machine.
-pub(crate) fn create_shared<M: Machine, B: Runtime>(
+pub(crate) fn create_shared_state<M: Machine, B: Runtime>(
     runtime: Arc<B>,
     config: &Config,
     create_machine: impl FnOnce(u64) -> M,
@@ -52,13 +52,13 @@ pub(crate) fn create_shared<M: Machine, B: Runtime>(
             queries: BTreeMap::new(),
             ended_locks: Vec::new(),
             driver_waker: None,
-            requests_left_to_driver: 0,
+            batched_request_count: 0,
             spare_secrets: Vec::new(),
-            driver_reads: true,
-            reading_caller_waker: None,
+            is_driver_reading: true,
+            reader_task_waker: None,
             last_request_at: None,
             reader_selector: ReaderSelector::default(),
-            timer_due: Tick::MAX,
+            timer_deadline: Tick::MAX,
             requested_wake_time: Tick::MAX,
             connect_result: None,
             watchers: Watchers::default(),
@@ -82,7 +82,7 @@ fn fill_random<B: Runtime>(runtime: &B, bytes: &mut [u8]) -> Result<(), Error> {
 /// busy with the jobs of other callers.
 const CALLER_MAX_JOBS: u32 = 8;
 /// The time limit for executing jobs on a caller's thread. It is checked before each job.
-const CALLER_MAX_TIME: Duration = Duration::from_millis(100);
+const CALLER_MAX_JOB_TIME: Duration = Duration::from_millis(100);
 
 /// How long a task can read from the connection before the driver takes over. This must be less than 100 ms, because the driver has to read
 /// a lock's key 100 ms after the grant.
@@ -116,19 +116,19 @@ struct ClientState<M> {
     /// The waker of the driver's task.
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
-    requests_left_to_driver: usize,
+    batched_request_count: usize,
     /// Random secrets for the next requests of the current batch. Unused secrets are discarded before the batch is sent. If they were kept
     /// and the virtual machine were cloned, both clones would use the same secrets.
     spare_secrets: Vec<[u8; 16]>,
     /// Whether new data from the server wakes the driver. `false` after a task has read a reply itself.
-    driver_reads: bool,
+    is_driver_reading: bool,
     /// The waker of the task that is reading its own reply from the connection, if there is one.
-    reading_caller_waker: Option<Waker>,
+    reader_task_waker: Option<Waker>,
     /// When the last request was sent. Reset to `None` when the driver runs.
     last_request_at: Option<Tick>,
     reader_selector: ReaderSelector,
     /// The time to which the driver's timer is set.
-    timer_due: Tick,
+    timer_deadline: Tick,
     /// The earliest wake-up time that a caller has requested. The driver sets its timer to this time even if the caller has already
     /// released its lock. Later callers then find the timer set, and do not have to wake the driver for every short-lived lock.
     requested_wake_time: Tick,
@@ -191,16 +191,16 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         // If the request has already failed, report the failure now instead of leaving that to the driver. By the time the driver runs, a
         // new lease could have taken the request's slot in the lease table.
         let is_left_to_driver = driver_may_send
-            && state.requests_left_to_driver + 1 < MAX_REQUESTS_PER_WRITE
+            && state.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && state.has_commands_in_flight()
             && !state.machine.leases().has_events();
         if is_left_to_driver {
-            state.requests_left_to_driver += 1;
-            if state.requests_left_to_driver == 1 {
+            state.batched_request_count += 1;
+            if state.batched_request_count == 1 {
                 wakers.extend(state.driver_waker.clone());
             }
         } else {
-            state.requests_left_to_driver = 0;
+            state.batched_request_count = 0;
             self.flush(&mut state, now, &mut wakers);
             state.last_request_at = driver_may_send.then_some(now);
             if state.needs_driver(now) {
@@ -235,10 +235,10 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         }
     }
 
-    /// Executes jobs on this thread. Unless `all` is set, stops after [`CALLER_MAX_JOBS`] jobs or [`CALLER_MAX_TIME`]. If `wait` is set,
+    /// Executes jobs on this thread. Unless `all` is set, stops after [`CALLER_MAX_JOBS`] jobs or [`CALLER_MAX_JOB_TIME`]. If `wait` is set,
     /// also waits for a job that another thread is executing.
     fn run_jobs_on_this_thread(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
-        let until = self.runtime.now() + CALLER_MAX_TIME;
+        let until = self.runtime.now() + CALLER_MAX_JOB_TIME;
         let mut executed = 0;
         while (all || executed < CALLER_MAX_JOBS && self.runtime.now() < until)
             && job_runner.run_one_job(wait)
@@ -257,10 +257,7 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         let mut state = self.lock();
         let is_other_task = |waker: &Waker| !waker.will_wake(cx.waker());
         // This task must not read while other tasks or queries expect replies, because a slow reader would delay them.
-        let would_delay_others = state
-            .reading_caller_waker
-            .as_ref()
-            .is_some_and(is_other_task)
+        let would_delay_others = state.reader_task_waker.as_ref().is_some_and(is_other_task)
             || !state.queries.is_empty();
         let last_request_at = state
             .last_request_at
@@ -269,28 +266,28 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         let (Some(last_request_at), Some(Received { received_at, .. })) =
             (last_request_at, received)
         else {
-            if !state.driver_reads {
+            if !state.is_driver_reading {
                 wakers.extend(state.driver_waker.clone());
             }
             drop(state);
             self.notify(&mut wakers);
             return false;
         };
-        state.driver_reads = false;
+        state.is_driver_reading = false;
         // The driver takes over reading at this time, even if the task still has no reply.
         let driver_reads_at = last_request_at + CALLER_MAX_READ_TIME;
-        if driver_reads_at < state.timer_due {
+        if driver_reads_at < state.timer_deadline {
             state.requested_wake_time = state.requested_wake_time.min(driver_reads_at);
             wakers.extend(state.driver_waker.clone());
         }
         if let Some(now) = received_at {
-            (state.last_request_at, state.reading_caller_waker) = (None, None);
+            (state.last_request_at, state.reader_task_waker) = (None, None);
             self.flush(&mut state, now, &mut wakers);
             if state.machine.in_flight() != Some(0) || state.needs_driver(now) {
                 wakers.extend(state.driver_waker.clone());
             }
         } else {
-            state.reading_caller_waker = Some(cx.waker().clone());
+            state.reader_task_waker = Some(cx.waker().clone());
         }
         self.unlock(state, &mut wakers);
         received_at.is_none()
@@ -435,12 +432,12 @@ impl<M: Machine> ClientState<M> {
     /// Returns whether the driver has to run because of a change that a caller made.
     fn needs_driver(&mut self, now: Tick) -> bool {
         let deadline = self.machine.deadline(now).unwrap_or(Tick::MAX);
-        if deadline < self.timer_due {
+        if deadline < self.timer_deadline {
             self.requested_wake_time = self.requested_wake_time.min(deadline);
             return true;
         }
-        self.reading_caller_waker.is_some()
-            || !(self.driver_reads || self.queries.is_empty())
+        self.reader_task_waker.is_some()
+            || !(self.is_driver_reading || self.queries.is_empty())
             || self.machine.needs_driver()
             || self.has_ended()
             || self.driver_must_read()
@@ -448,9 +445,10 @@ impl<M: Machine> ClientState<M> {
 
     /// Returns whether the driver must resume reading, because no caller is reading from the connection.
     fn driver_must_read(&self) -> bool {
-        let awaits_change = self.machine.leases().awaits_change();
+        let has_refused_waiters = self.machine.leases().has_refused_waiters();
         let in_flight = || self.machine.in_flight();
-        self.reader_selector.needs_driver(in_flight, awaits_change)
+        self.reader_selector
+            .needs_driver(in_flight, has_refused_waiters)
     }
 
     fn flush(&mut self, now: Tick, is_observed: bool, wakers: &mut Vec<Waker>) {
@@ -581,7 +579,7 @@ impl<M: Machine> ClientState<M> {
     }
 
     /// Reports all pending releases as unconfirmed. The driver has ended, so no thread will read their replies.
-    fn report_releases_unconfirmed(
+    fn report_unconfirmed_releases(
         &mut self,
         now: Tick,
         is_observed: bool,
@@ -589,7 +587,7 @@ impl<M: Machine> ClientState<M> {
     ) {
         self.driver_ended = true;
         for slot in &mut self.locks {
-            if let Some(lock_state) = slot.take_if(|lock_state| lock_state.is_ending()) {
+            if let Some(lock_state) = slot.take_if(|lock_state| lock_state.is_releasing()) {
                 let kind = EventKind::Released { confirmed: false };
                 let Transition { began_at, .. } = lock_state.handle_event(&kind, now, wakers);
                 if is_observed {
@@ -664,10 +662,10 @@ impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
             true => None,
             false => state.machine.in_flight(),
         };
-        let awaits_change = state.machine.leases().awaits_change();
+        let has_refused_waiters = state.machine.leases().has_refused_waiters();
         state
             .reader_selector
-            .pause_reading(in_flight, awaits_change)
+            .pause_reading(in_flight, has_refused_waiters)
     }
 }
 

@@ -192,7 +192,7 @@ fn micros(span: Duration) -> u64 {
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     let start = read_clocks();
-    move || suspended_between(start, read_clocks())
+    move || time_suspended_between(start, read_clocks())
 }
 
 /// Returns a function that always returns zero, because this system has no second clock to compare with. On Windows, the monotonic clock of
@@ -206,10 +206,10 @@ pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
 /// The readings of three clocks, in nanoseconds. `Boottime` continues during a suspension. `MonotonicRaw` stops during a suspension, and
 /// its rate is never corrected. `Monotonic` also stops during a suspension, but the system can correct its rate.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
-type Clocks = [u64; 3];
+type ClockReadings = [u64; 3];
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
-fn read_clocks() -> Clocks {
+fn read_clocks() -> ClockReadings {
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
     // Read the monotonic clock last, so that a pause of this thread between the readings does not count as a suspension. If the machine is
@@ -225,7 +225,7 @@ fn read_clocks() -> Clocks {
 /// Returns how far the monotonic clock has fallen behind since `start`. The reference is `Boottime` or `MonotonicRaw`, whichever has
 /// advanced more. Only elapsed times are compared, because the clocks can already be far apart at `start`.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
-fn suspended_between(start: Clocks, now: Clocks) -> Duration {
+fn time_suspended_between(start: ClockReadings, now: ClockReadings) -> Duration {
     let [boot, raw, counted] = std::array::from_fn(|i| now[i].saturating_sub(start[i]));
     Duration::from_nanos(boot.max(raw).saturating_sub(counted))
 }
@@ -234,7 +234,7 @@ fn suspended_between(start: Clocks, now: Clocks) -> Duration {
 mod tests {
     use super::*;
 
-    fn clocks(monotonic: u64, boot: u64, raw: u64) -> Clocks {
+    fn clocks(monotonic: u64, boot: u64, raw: u64) -> ClockReadings {
         [boot, raw, monotonic].map(|seconds| seconds * 1_000_000_000)
     }
 
@@ -244,18 +244,18 @@ mod tests {
         // the 10 s.
         let start = clocks(1_000, 1_000, 1_050);
         assert_eq!(
-            suspended_between(start, clocks(1_010, 1_050, 1_060)),
+            time_suspended_between(start, clocks(1_010, 1_050, 1_060)),
             Duration::from_secs(40)
         );
         // The machine was suspended for hours before `start`. After `start`, the monotonic clock is slowed down, and falls 10 s behind the
         // raw clock.
         let start = clocks(1_000, 9_000, 1_000);
         assert_eq!(
-            suspended_between(start, clocks(1_090, 9_090, 1_100)),
+            time_suspended_between(start, clocks(1_090, 9_090, 1_100)),
             Duration::from_secs(10)
         );
         assert_eq!(
-            suspended_between(start, clocks(1_000, 9_000, 1_000)),
+            time_suspended_between(start, clocks(1_000, 9_000, 1_000)),
             Duration::ZERO
         );
     }

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::runtime::Endpoint;
 use query::{
     DATABASE_PARAMETERS, FILE_PARAMETERS, SERVER_PARAMETERS, TLS_PARAMETERS, UrlQuery, decode,
-    is_word, parse_database, parse_number,
+    is_word, parse_database_number, parse_number,
 };
 
 const SQLITE_SCHEME: &str = "sqlite:";
@@ -119,7 +119,7 @@ impl<'a> Url<'a> {
 
     fn parse_server(url: &'a str) -> Result<Url<'a>, Error> {
         let Some((scheme, rest)) = url.split_once("://") else {
-            return Err(missing_scheme(url));
+            return Err(missing_scheme_error(url));
         };
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if rest.contains('#') || query.contains('#') {
@@ -131,7 +131,7 @@ impl<'a> Url<'a> {
             "redis" | "valkey" => (false, false),
             "rediss" | "valkeys" => (true, false),
             "redis+unix" | "valkey+unix" => (false, true),
-            _ => return Err(unknown_scheme(scheme)),
+            _ => return Err(unknown_scheme_error(scheme)),
         };
         if tls && !cfg!(feature = "tls") {
             return Err(Error::invalid_input(format!(
@@ -156,7 +156,7 @@ impl<'a> Url<'a> {
             false => (parse_tcp_endpoint(address)?, path.get(1..)),
         };
         let database_in_path = database_in_path.filter(|path| !path.is_empty());
-        let database_in_path = database_in_path.map(parse_database).transpose()?;
+        let database_in_path = database_in_path.map(parse_database_number).transpose()?;
         // Check the host before parsing the query. If the host is missing, the `?` could be part of a password, and an error about the
         // query could reveal the rest of that password.
         let query = UrlQuery::parse(query, &[SERVER_PARAMETERS, TLS_PARAMETERS])?;
@@ -169,7 +169,7 @@ impl<'a> Url<'a> {
                 "ca, cert, key and server_name need TLS; write rediss:// or valkeys://",
             ));
         }
-        let database_in_query = query.get("db").map(parse_database).transpose()?;
+        let database_in_query = query.get("db").map(parse_database_number).transpose()?;
         if database_in_path.is_some()
             && database_in_query.is_some()
             && database_in_path != database_in_query
@@ -260,7 +260,7 @@ fn parse_database_url(url: &str) -> Result<(DatabaseUrl, UrlQuery<'_>), Error> {
     Ok((url, query))
 }
 
-fn unknown_scheme(scheme: &str) -> Error {
+fn unknown_scheme_error(scheme: &str) -> Error {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"+-.".contains(&b);
     Error::invalid_input(match scheme.len() <= 32 && scheme.bytes().all(is_plain) {
         true => format!("the scheme `{scheme}` is not known; {ALLOWED_URLS}"),
@@ -271,10 +271,10 @@ fn unknown_scheme(scheme: &str) -> Error {
 
 /// Returns the error for a URL that has no `://` and does not start with `sqlite:`. The message quotes as little of the URL as possible,
 /// because text that looks like `scheme:path` could be `user:password`.
-fn missing_scheme(url: &str) -> Error {
+fn missing_scheme_error(url: &str) -> Error {
     match url.split_once(':') {
         Some((scheme, _)) if scheme.to_ascii_lowercase().starts_with("sql") && is_word(scheme) => {
-            unknown_scheme(scheme)
+            unknown_scheme_error(scheme)
         }
         None if looks_like_a_path(url) => Error::invalid_input(format!(
             "the URL has no scheme; did you mean sqlite:{url}? {ALLOWED_URLS}"

@@ -47,7 +47,7 @@ pub use scripts::{
     ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, CLEAR, HAND_OVER, MINIMUM_HOLD, REMOVE, RENEW,
     RENEW_SHARED, Script, ScriptForm,
 };
-use scripts::{KnownScripts, may_have_written};
+use scripts::{CachedScripts, may_have_written};
 
 /// The server commands that the client uses for an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,15 +83,15 @@ pub enum CommandForm {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capabilities {
     /// Whether the user has permission to read tokens.
-    may_read: bool,
+    has_read_permission: bool,
     /// Whether the server supports `SET .. NX GET`.
     supports_set_nx_get: bool,
     /// Whether the server supports `SET .. IFEQ`.
     supports_set_ifeq: bool,
     /// The native command that releases a lock. `None` if the client uses a script instead.
-    delete_form: Option<CommandForm>,
+    native_release_command: Option<CommandForm>,
     tracking: Tracking,
-    scripts: KnownScripts,
+    scripts: CachedScripts,
 }
 
 /// Whether the server notifies the client of changes to the keys that the client has read.
@@ -119,7 +119,7 @@ impl Capabilities {
     pub fn of(info: &ServerInfo) -> Capabilities {
         let is_at_least =
             |major, minor| info.version.is_none_or(|version| version >= (major, minor));
-        let (supports_set_ifeq, delete_form) = match info.server_kind {
+        let (supports_set_ifeq, native_release_command) = match info.server_kind {
             // The client avoids `SET .. IFEQ` on Redis, although versions 8.4 and later support it. Redis 8.6 can lose the key or crash if
             // it resizes its hash table during this command.
             ServerKind::Redis => (false, is_at_least(8, 4).then_some(CommandForm::Delex)),
@@ -132,12 +132,12 @@ impl Capabilities {
             ServerKind::Unknown => (false, None),
         };
         Capabilities {
-            may_read: true,
+            has_read_permission: true,
             supports_set_nx_get: true,
             supports_set_ifeq,
-            delete_form,
+            native_release_command,
             tracking: Tracking::Off,
-            scripts: KnownScripts::default(),
+            scripts: CachedScripts::default(),
         }
     }
 
@@ -175,13 +175,13 @@ impl Capabilities {
             OpKind::Acquire { .. } if !self.supports_set_nx_get => Some(CommandForm::Set),
             OpKind::Adopt { .. } if op.fenced => None,
             OpKind::Clear if op.fair || op.keep_taken => None,
-            OpKind::Clear => self.delete_form,
+            OpKind::Clear => self.native_release_command,
             OpKind::Adopt { .. } | OpKind::Rotate { .. } | OpKind::Renew { .. }
                 if !self.supports_set_ifeq =>
             {
                 None
             }
-            _ if self.may_read => Some(CommandForm::SetGet),
+            _ if self.has_read_permission => Some(CommandForm::SetGet),
             _ => Some(CommandForm::Set),
         };
         native_form.unwrap_or_else(|| self.script(op))
@@ -210,11 +210,11 @@ impl Capabilities {
             (CommandForm::Script(_), _) => {
                 return server_failure(maybe_executed || may_have_written(error));
             }
-            (CommandForm::SetGet, ServerError::NoPerm) => self.may_read = false,
+            (CommandForm::SetGet, ServerError::NoPerm) => self.has_read_permission = false,
             (CommandForm::Set, ServerError::NoPerm) => {
                 // A plain `SET` is denied, so the user has no write permission for this key. That also explains why `SET .. GET` was denied
                 // earlier, so assume again that the user has read permission.
-                self.may_read = true;
+                self.has_read_permission = true;
                 return server_failure(false);
             }
             (CommandForm::SetGet, ServerError::Other) if is_acquire => {
@@ -235,7 +235,7 @@ impl Capabilities {
                 CommandForm::Delex | CommandForm::Delifeq,
                 ServerError::Other | ServerError::NoPerm,
             ) => {
-                self.delete_form = None;
+                self.native_release_command = None;
             }
             (CommandForm::SetGet | CommandForm::Set, ServerError::WrongType) if is_acquire => {
                 return ReplyMeaning::Resend(CommandForm::ReadType);
@@ -262,7 +262,7 @@ impl Capabilities {
                 return refused_reply(KeyHolder::Unknown);
             }
             (CommandForm::ReadToken, ServerError::NoPerm) => {
-                self.may_read = false;
+                self.has_read_permission = false;
                 return refused_reply(KeyHolder::Unknown);
             }
             (

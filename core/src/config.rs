@@ -260,7 +260,7 @@ impl Timing {
 
     /// Returns the time between two renewals, or `None` if the lease is not renewed.
     pub const fn renew_every(&self) -> Option<Duration> {
-        none_if_never(self.renew_every)
+        to_optional_duration(self.renew_every)
     }
 
     /// Returns the time between sending the last confirmed renewal and reporting the lock as lost.
@@ -280,11 +280,11 @@ impl Timing {
 
     /// Returns the [maximum hold time](LeaseConfig::max_hold), or `None` if there is no limit.
     pub const fn max_hold(&self) -> Option<Duration> {
-        none_if_never(self.max_hold)
+        to_optional_duration(self.max_hold)
     }
 }
 
-const fn none_if_never(time: u64) -> Option<Duration> {
+const fn to_optional_duration(time: u64) -> Option<Duration> {
     match time {
         u64::MAX => None,
         micros => Some(Duration::from_micros(micros)),

@@ -238,7 +238,7 @@ impl<T: Copy> Connection<T> {
     /// again later.
     pub fn start_tracking(&mut self) {
         let words = ["CLIENT", "TRACKING", "ON", "OPTIN", "NOLOOP"];
-        self.send_own_request(&words.map(Arg::from));
+        self.send_internal_request(&words.map(Arg::from));
     }
 
     /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
@@ -273,7 +273,7 @@ impl<T: Copy> Connection<T> {
 
     /// Reports that the transport has filled the first `n` bytes of [`recv_space`](Connection::recv_space).
     pub fn received(&mut self, n: usize) {
-        self.received.add_written(n);
+        self.received.commit_written(n);
     }
 
     /// Reports that the transport has accepted the first `n` bytes from the last call of [`transmit`](Connection::transmit).
@@ -311,7 +311,7 @@ impl<T: Copy> Connection<T> {
     fn poll_frame(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         let bytes = self.received.chunk();
         let value = if self.phase != ConnectionPhase::Ready {
-            return self.poll_any_frame();
+            return self.poll_frame_slow_path();
         } else if let Some((value, len)) = self.scanner.scan_common_reply(bytes) {
             self.received.advance(len);
             value
@@ -319,13 +319,13 @@ impl<T: Copy> Connection<T> {
             let frame = self.received.split_to(string.end + 2);
             Value::Bulk(&frame[string])
         } else {
-            return self.poll_any_frame();
+            return self.poll_frame_slow_path();
         };
         incoming_reply(self.requests.handle_reply(), value)
     }
 
     #[inline(never)] // Inlining would slow down the handling of common replies.
-    fn poll_any_frame(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
+    fn poll_frame_slow_path(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         let len = loop {
             let Some(len) = self.next_frame()? else {
                 return Ok(None);
@@ -359,7 +359,7 @@ impl<T: Copy> Connection<T> {
     fn next_frame(&mut self) -> Result<Option<usize>, ConnectionFault> {
         loop {
             if self.phase == ConnectionPhase::Closed
-                || (self.bytes_to_skip > 0 && !self.skip_long_string())
+                || (self.bytes_to_skip > 0 && !self.skip_oversized_string())
             {
                 return Ok(None);
             }
@@ -377,7 +377,7 @@ impl<T: Copy> Connection<T> {
 
     /// Discards the bytes of an oversized string as they arrive. Once the whole string has arrived, replaces it with an empty string and
     /// returns `true`. The client does not need the content: the string is too long to be a token, so another program wrote it.
-    fn skip_long_string(&mut self) -> bool {
+    fn skip_oversized_string(&mut self) -> bool {
         let skip_len = self
             .received
             .remaining()
@@ -457,21 +457,21 @@ impl<T: Copy> Connection<T> {
                     args.extend(["AUTH".into(), user.unwrap_or("default".into()), password]);
                 }
                 args.extend(name.into_iter().flat_map(|name| ["SETNAME".into(), name]));
-                self.send_own_request(&args);
+                self.send_internal_request(&args);
             }
             (ConnectionPhase::Auth, Some(password), _) => match user {
-                Some(user) => self.send_own_request(&["AUTH".into(), user, password]),
-                None => self.send_own_request(&["AUTH".into(), password]),
+                Some(user) => self.send_internal_request(&["AUTH".into(), user, password]),
+                None => self.send_internal_request(&["AUTH".into(), password]),
             },
             (ConnectionPhase::Auth, None, _) => return self.start_phase(ConnectionPhase::SetName),
             (ConnectionPhase::SetName, _, Some(name)) => {
-                self.send_own_request(&["CLIENT".into(), "SETNAME".into(), name]);
+                self.send_internal_request(&["CLIENT".into(), "SETNAME".into(), name]);
             }
             (ConnectionPhase::SetName, _, None) => {
                 return self.start_phase(ConnectionPhase::Select);
             }
             (ConnectionPhase::Select, ..) if config.database > 0 => {
-                self.send_own_request(&["SELECT".into(), u64::from(config.database).into()]);
+                self.send_internal_request(&["SELECT".into(), u64::from(config.database).into()]);
             }
             (ConnectionPhase::Select, ..) => return self.start_phase(ConnectionPhase::Ready),
             (ConnectionPhase::Closed | ConnectionPhase::Ready, ..) => return true,
@@ -480,7 +480,7 @@ impl<T: Copy> Connection<T> {
     }
 
     /// Queues an internal request, such as a command of the handshake.
-    fn send_own_request(&mut self, args: &[Arg<'_>]) {
+    fn send_internal_request(&mut self, args: &[Arg<'_>]) {
         self.requests.push(None, DEFAULT_REPLY_TIMEOUT, |out| {
             encode_to(args, out);
             1

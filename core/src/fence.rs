@@ -11,7 +11,7 @@
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! The store can delete the counter at the time that [`kept_until_ms`] returns. Fences keep growing even without the counter, because a new
+//! The store can delete the counter at the time that [`counter_expiry_ms`] returns. Fences keep growing even without the counter, because a new
 //! fence is at least the current time in microseconds. By the time the counter is deleted, the clock has passed the last fence.
 //!
 //! ```
@@ -73,7 +73,7 @@ pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, F
 ///
 /// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. So even if the clock is set back, the
 /// counter is kept until the clock has passed the fence.
-pub const fn kept_until_ms(fence: u64) -> u64 {
+pub const fn counter_expiry_ms(fence: u64) -> u64 {
     fence.div_ceil(1_000) + DAY / 1_000
 }
 
@@ -114,11 +114,12 @@ mod tests {
     fn s14_fence_counter_is_kept_as_long_as_it_is_needed() {
         let now = 1_796_000_000_000_123;
         let fence = new_fence(now, None, 0).unwrap();
-        let deleted_at = kept_until_ms(fence) * 1_000;
+        let deleted_at = counter_expiry_ms(fence) * 1_000;
         assert!(new_fence(deleted_at, None, 0).unwrap() > fence);
         // If the clock is set back by an hour, the counter is still kept long enough.
         assert!(
-            kept_until_ms(new_fence(now - 3_600_000_000, Some(fence), 0).unwrap()) > now / 1_000
+            counter_expiry_ms(new_fence(now - 3_600_000_000, Some(fence), 0).unwrap())
+                > now / 1_000
         );
     }
 

@@ -20,7 +20,7 @@ pub struct MemoryStore {
     records: BTreeMap<Bytes, Record>,
     /// The Unix time of [`Tick::ZERO`], in microseconds.
     epoch_us: Option<u64>,
-    next_sweep_len: usize,
+    next_sweep_threshold: usize,
 }
 
 impl MemoryStore {
@@ -114,9 +114,9 @@ impl MemoryStore {
     }
 
     fn remove_unneeded_records(&mut self, now: u64) {
-        if self.records.len() >= self.next_sweep_len.max(MIN_RECORDS_FOR_SWEEP) {
+        if self.records.len() >= self.next_sweep_threshold.max(MIN_RECORDS_FOR_SWEEP) {
             self.records.retain(|_, record| !record.can_be_deleted(now));
-            self.next_sweep_len = self.records.len() * 2;
+            self.next_sweep_threshold = self.records.len() * 2;
         }
     }
 }
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn s20_request_that_is_being_granted_is_not_queued_again() {
+    fn s20_request_is_not_queued_again_while_its_grant_is_in_flight() {
         let (mut process, now) = (Process::new(), Tick::ZERO);
         let lease = Duration::from_secs(10);
         let limited = Options {

@@ -163,11 +163,11 @@ impl Names {
     /// Returns a helper key of `key`. The helper key has the same prefix and the same hash slot as `key`. If names are escaped, a helper
     /// key never collides with the key of a lock.
     pub fn helper_key(&self, key: &[u8], suffix: &str) -> Vec<u8> {
-        self.helper_parts(key, suffix).concat()
+        self.helper_key_parts(key, suffix).concat()
     }
 
     /// Returns the parts of a [helper key](Names::helper_key).
-    pub(crate) fn helper_parts<'a>(&'a self, key: &'a [u8], suffix: &'a str) -> [&'a [u8]; 5] {
+    pub(crate) fn helper_key_parts<'a>(&'a self, key: &'a [u8], suffix: &'a str) -> [&'a [u8]; 5] {
         [self.prefix.as_bytes(), b"{", key, b"}:", suffix.as_bytes()]
     }
 }
@@ -212,7 +212,7 @@ pub const ALL_HOLDERS: &[u8] = b"*";
 pub fn label_of_forced_release<'a>(note: &'a [u8], token: &[u8]) -> Option<&'a str> {
     let label = note.strip_suffix(token)?.strip_suffix(b".")?;
     let label = core::str::from_utf8(label).ok()?;
-    is_label(label).then_some(label)
+    is_valid_label(label).then_some(label)
 }
 
 /// Returns the first `max_len` bytes as printable ASCII. Spaces, `%` and all bytes that are not printable ASCII are percent-escaped.
@@ -290,7 +290,7 @@ pub fn shorten_label(label: &str) -> String {
     label
 }
 
-fn is_label(label: &str) -> bool {
+fn is_valid_label(label: &str) -> bool {
     label.len() <= MAX_LABEL_LENGTH && label.bytes().all(|b| b == b'%' || is_printable(b))
 }
 
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn only_keys_of_locks_are_decoded_to_lock_names() {
+    fn name_of_decodes_only_lock_keys() {
         let names = Names::new("lock:", "me").unwrap();
         let mut key = Vec::new();
         for name in ["a", "{a}", "%7Ba%7D", "a*?[x]\\", "\0\u{ff}"] {

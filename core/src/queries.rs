@@ -313,7 +313,7 @@ impl Queries {
             Progress::Inspect { .. } => self.finish(id, Ok(Answer::Inspected(key_info))),
             Progress::List(list) => {
                 if list.handle_key_info(&self.names, key_info) {
-                    self.continue_list(now, id);
+                    self.continue_list_query(now, id);
                 }
             }
             Progress::Remove { .. } | Progress::StoreInfo(_) => {}
@@ -334,7 +334,7 @@ impl Queries {
             .map(|pending| &mut pending.progress);
         if let Some(Progress::List(list)) = progress {
             list.handle_page(&self.names, cursor, keys);
-            self.continue_list(now, id);
+            self.continue_list_query(now, id);
         }
     }
 
@@ -438,7 +438,7 @@ impl Queries {
     }
 
     /// Schedules the next step of a list, or reports the result if the list is complete.
-    fn continue_list(&mut self, now: Tick, id: QueryId) {
+    fn continue_list_query(&mut self, now: Tick, id: QueryId) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
         };

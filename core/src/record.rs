@@ -106,9 +106,14 @@ impl Record {
             }
             Action::Release {
                 attempts,
-                holding_count,
+                held_lock_attempt_count,
                 after_release,
-            } => self.release(now, command, (attempts, holding_count), after_release),
+            } => self.release(
+                now,
+                command,
+                (attempts, held_lock_attempt_count),
+                after_release,
+            ),
         }
     }
 
@@ -211,7 +216,7 @@ impl Record {
         });
         if reserved_index.is_some() || (comes_first && self.has_room(command.sharing)) {
             let reply = match command.sharing.is_shared() {
-                true => self.join_holders(now, command, attempt, reserved_index),
+                true => self.grant_shared(now, command, attempt, reserved_index),
                 false => self.grant(now, command, attempt),
             };
             if let Reply::Granted { .. } = reply {
@@ -247,7 +252,7 @@ impl Record {
 
     /// Adds a holder to a shared lock. If a place was reserved for this holder, `reserved_index` is the index of the reservation in
     /// `holders`.
-    fn join_holders(
+    fn grant_shared(
         &mut self,
         now: u64,
         command: &Command<'_>,
@@ -276,7 +281,7 @@ impl Record {
         &mut self,
         now: u64,
         command: &Command<'_>,
-        (attempts, holding_count): (&[u32], usize),
+        (attempts, held_lock_attempt_count): (&[u32], usize),
         after_release: AfterRelease<'_>,
     ) -> Reply<'static> {
         let tokens = &command.tokens;
@@ -286,7 +291,7 @@ impl Record {
             let wrote_token = |attempt: &u32| *holder.token == *tokens.token(*attempt).as_bytes();
             let index = attempts.iter().position(wrote_token);
             had_own_token |= index.is_some();
-            was_held |= index.is_some_and(|index| index < holding_count);
+            was_held |= index.is_some_and(|index| index < held_lock_attempt_count);
             index.is_some()
         };
         match after_release {

@@ -469,7 +469,7 @@ impl RedisClient {
                             }
                             let reason = if self.leases.take_missed_notification() {
                                 Some(NoNotifications::MissedNotification)
-                            } else if self.leases.take_needless_notifications() {
+                            } else if self.leases.take_tracking_overflow() {
                                 Some(NoNotifications::TrackingTableFull)
                             } else {
                                 let lost_permission =
@@ -513,7 +513,7 @@ impl RedisClient {
     }
 
     fn wants_to_send(&self) -> bool {
-        self.leases.wants_operations()
+        self.leases.may_have_ops()
             || self.queries.has_ready_queries()
             || !self.server_checks.pending_sections.is_empty()
     }

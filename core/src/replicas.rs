@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn s16_only_permanent_replica_errors_have_their_own_kind() {
+    fn s16_only_permanent_errors_are_parsed_as_replica_faults() {
         for (text, fault) in [
             (
                 &b"NOPERM User default has no permissions to run the 'wait' command"[..],

@@ -94,7 +94,7 @@ pub enum Action<'a> {
         attempts: &'a [u32],
         /// How many entries at the start of `attempts` belong to the held lock. If the key contains the token of such an entry, the store
         /// sets `was_held` in [`Reply::Released`].
-        holding_count: usize,
+        held_lock_attempt_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
     },
@@ -167,7 +167,7 @@ pub enum Reply<'a> {
     QueueFull(KeyState<'a>),
     /// The release is complete: the key now contains none of the tokens listed in the command.
     Released {
-        /// Whether the lock was still held when the store executed the release. See `holding_count` in [`Action::Release`].
+        /// Whether the lock was still held when the store executed the release. See `held_lock_attempt_count` in [`Action::Release`].
         was_held: bool,
         /// Identifies the client that released the lock by force: see [`KeyState::force_release_note`].
         force_release_note: Option<Cow<'a, [u8]>>,
@@ -359,7 +359,7 @@ impl Command<'_> {
             Action::Read { attempt } => Action::Read { attempt },
             Action::Release {
                 attempts,
-                holding_count,
+                held_lock_attempt_count,
                 after_release,
             } => {
                 owned_attempts = attempts.into();
@@ -380,7 +380,7 @@ impl Command<'_> {
                 };
                 Action::Release {
                     attempts: &[],
-                    holding_count,
+                    held_lock_attempt_count,
                     after_release,
                 }
             }

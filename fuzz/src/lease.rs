@@ -114,7 +114,7 @@ pub fn lease_ops(data: &[u8]) {
                         end_hold(&mut models, *id);
                     }
                 }
-                _ if arg > 240 => leases.handle_all_changed(now),
+                _ if arg > 240 => leases.handle_flush(now),
                 _ => leases.handle_changed(
                     now,
                     [b"lock:a", b"lock:b", b"lock:c"][usize::from(arg >> 5) % 3],

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn histogram_bucket_covers_values_up_to_the_next_lower_bound() {
+    fn histogram_bucket_ends_where_the_next_bucket_begins() {
         for index in 0..BUCKET_COUNT {
             assert_eq!(bucket_index(lower_bound(index)), index);
             assert_eq!(bucket_index(lower_bound(index + 1) - 1), index);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn percentile_is_never_too_low_and_at_most_one_eighth_too_high() {
+    fn percentile_is_rounded_up_by_at_most_one_eighth() {
         let mut durations = Histogram::default();
         for us in 1..=1_000 {
             durations.record(Duration::from_micros(us));

@@ -112,7 +112,7 @@ impl<'a> Probe<'a> {
             Ok(true) => Check::ok("release", "allowed"),
             Ok(false) => {
                 let text = "not confirmed: locks stay taken until their lease expires";
-                Check::fail("release", text, advice_to_allow(permissions))
+                Check::fail("release", text, permission_advice(permissions))
             }
             Err(error) => Check::fail("release", message(&error), advice_for(&error, permissions)),
         };
@@ -230,7 +230,7 @@ fn check_optional_feature(
 ) -> Check {
     match operation() {
         Ok(true) => Check::ok(name, "allowed"),
-        Ok(false) => Check::warn(name, "not confirmed", advice_to_allow(permissions)),
+        Ok(false) => Check::warn(name, "not confirmed", permission_advice(permissions)),
         Err(error) if is_unsupported(&error) => Check::ok(name, "not supported by session locks"),
         Err(error) => Check::warn(name, message(&error), advice_for(&error, permissions)),
     }
@@ -294,10 +294,10 @@ fn advice_for(error: &Error, permissions: &str) -> String {
                 "allow the keys, such as ~lock:* for the prefix `lock:`, and the commands {permissions}"
             )
         }
-        None => advice_to_allow(permissions),
+        None => permission_advice(permissions),
     }
 }
 
-fn advice_to_allow(permissions: &str) -> String {
+fn permission_advice(permissions: &str) -> String {
     format!("allow {permissions} for this user: see docs/operations.md")
 }

@@ -23,12 +23,12 @@ pub(super) struct CheckedStore {
 /// Collects the client's connection events. They are delivered asynchronously, so an event can arrive shortly after `connect` has returned.
 #[derive(Default)]
 pub(super) struct ConnectionReports {
-    reported: Mutex<Reported>,
+    reported: Mutex<ConnectionDetails>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Reported {
+struct ConnectionDetails {
     server: Option<ServerInfo>,
     notification_problem: Option<String>,
 }
@@ -145,7 +145,7 @@ impl ConnectionReports {
     }
 
     /// Waits up to [`REPORT_TIMEOUT`] until `select` returns `Some`.
-    fn wait<T>(&self, select: impl Fn(&Reported) -> Option<T>) -> Option<T> {
+    fn wait<T>(&self, select: impl Fn(&ConnectionDetails) -> Option<T>) -> Option<T> {
         let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         let result = self
             .changed

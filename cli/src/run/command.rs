@@ -66,7 +66,7 @@ pub(super) fn spawn(
     }
     let child = command.spawn().map_err(|error| {
         let program = readable(program.as_bytes());
-        spawn_failure(&error, &program, args)
+        spawn_error(&error, &program, args)
     })?;
     Ok(Pid::from_child(&child))
 }
@@ -108,7 +108,7 @@ impl ProcessChange {
 }
 
 /// Returns the error for a command that did not start. The exit status is the one that a shell would use.
-fn spawn_failure(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
+fn spawn_error(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
     let errno = Errno::from_io_error(error);
     match errno {
         Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE) => ExitError::new(

@@ -40,7 +40,7 @@ impl EventLog {
             lock_name: String::from_utf8_lossy(args.name.as_bytes()).into_owned(),
             writer: writer
                 .transpose()
-                .map_err(|error| write_failure(&destination, &error))?,
+                .map_err(|error| event_write_error(&destination, &error))?,
             destination,
         })
     }
@@ -60,7 +60,7 @@ impl EventLog {
     pub(super) fn check_writable(&self) -> Result<(), ExitError> {
         match self.flush() {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {
-                Err(write_failure(&self.destination, &error))
+                Err(event_write_error(&self.destination, &error))
             }
             _ => Ok(()),
         }
@@ -116,7 +116,7 @@ fn copy_descriptor(_: i32) -> Result<File, Errno> {
     Err(Errno::NOSYS)
 }
 
-fn write_failure(destination: &str, error: &io::Error) -> ExitError {
+fn event_write_error(destination: &str, error: &io::Error) -> ExitError {
     ExitError::new(
         CANNOT_WRITE,
         "no-events",

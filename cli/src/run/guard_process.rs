@@ -101,7 +101,7 @@ fn executable_path() -> io::Result<PathBuf> {
 }
 
 /// If this process was started as the guard process, calls [`run_guard`] and exits. Otherwise returns at once.
-pub(crate) fn run_if_requested() {
+pub(crate) fn run_if_guard_process() {
     let mut arguments = env::args_os();
     if arguments
         .next()

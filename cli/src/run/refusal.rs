@@ -61,7 +61,7 @@ impl Refusal {
         if let Some(Some(inspection)) = &reply
             && inherited_locks::is_inherited(name.as_bytes(), inspection)
         {
-            return Ok(report_nested(args, name, messages, event_log));
+            return Ok(report_nested_run(args, name, messages, event_log));
         }
         if let (Refusal::TimedOut(Holder::UNKNOWN), None) = (self, &reply) {
             // The store did not reply, so the lock may even be free. Report this as an error. If it were reported as a conflict,
@@ -130,7 +130,7 @@ impl Refusal {
 }
 
 /// Reports a nested run: this process was started by another `tenure run` that already holds the same lock.
-pub(super) fn report_nested(
+pub(super) fn report_nested_run(
     args: &RunArgs,
     name: &OsStr,
     messages: &Messages,

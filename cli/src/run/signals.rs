@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signal_is_shown_by_its_short_name_or_else_by_its_number() {
+    fn short_name_falls_back_to_the_signal_number() {
         assert_eq!(short_name(SIGTERM), "TERM");
         assert_eq!(short_name(40), "40");
     }

@@ -20,7 +20,7 @@ use super::guard_process::GuardProcess;
 use super::messages::Messages;
 use super::terminal::{Terminal, can_be_resumed};
 use super::{
-    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, do_final_work, signals, start_failure,
+    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_start_error, run_cleanup, signals,
 };
 use crate::args::{OnLost, RunArgs};
 use crate::exit::{Ending, ExitError};
@@ -46,7 +46,7 @@ struct FinishedCommand {
     ending: Ending,
     lock_was_lost: bool,
     /// Whether `tenure` received TERM or INT.
-    was_asked_to_end: bool,
+    shutdown_requested: bool,
 }
 
 /// The state of a command that was started.
@@ -62,7 +62,7 @@ struct RunningCommand<'a> {
     command_ending: Option<Ending>,
     lock_was_lost: bool,
     /// Whether `tenure` received TERM or INT.
-    was_asked_to_end: bool,
+    shutdown_requested: bool,
     /// Why the store cannot be reached, or why a renewal failed. `None` while the store works.
     store_problem: Option<String>,
     /// Whether `tenure` has suspended the command with STOP and has not resumed it yet.
@@ -103,7 +103,8 @@ impl Supervisor<'_> {
             let name = readable(self.args.name.as_bytes());
             self.messages.print_verbose(&format!("acquired `{name}`"));
         }
-        let mut guard_process = GuardProcess::start().map_err(|error| start_failure(&error))?;
+        let mut guard_process =
+            GuardProcess::start().map_err(|error| process_start_error(&error))?;
         // Dropping `terminal` takes the terminal back from the command, even after an early return.
         let mut terminal = Terminal::open();
         let finished = self.run_command(store, &mut guard_process, &mut terminal);
@@ -137,7 +138,7 @@ impl Supervisor<'_> {
                     return Ok(FinishedCommand {
                         ending: Ending::Signal(signal),
                         lock_was_lost: false,
-                        was_asked_to_end: true,
+                        shutdown_requested: true,
                     });
                 }
                 RunEvent::Lost(name, lost) => {
@@ -145,7 +146,7 @@ impl Supervisor<'_> {
                     return Ok(FinishedCommand {
                         ending: Ending::Status(self.args.lost_exit_code),
                         lock_was_lost: true,
-                        was_asked_to_end: false,
+                        shutdown_requested: false,
                     });
                 }
                 _ => {}
@@ -167,7 +168,7 @@ impl Supervisor<'_> {
             sent_signals: Vec::new(),
             command_ending: None,
             lock_was_lost: false,
-            was_asked_to_end: false,
+            shutdown_requested: false,
             store_problem: None,
             is_suspended: false,
             kill_at: None,
@@ -176,7 +177,7 @@ impl Supervisor<'_> {
         Ok(FinishedCommand {
             ending: running.supervise(),
             lock_was_lost: running.lock_was_lost,
-            was_asked_to_end: running.was_asked_to_end,
+            shutdown_requested: running.shutdown_requested,
         })
     }
 
@@ -185,7 +186,7 @@ impl Supervisor<'_> {
         let FinishedCommand {
             ending,
             lock_was_lost,
-            was_asked_to_end,
+            shutdown_requested,
         } = finished;
         let Supervisor {
             args,
@@ -201,7 +202,7 @@ impl Supervisor<'_> {
         } else {
             RELEASE_TIMEOUT
         };
-        let final_work = do_final_work(self.sender, self.inbox, timeout, move || {
+        let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
             match lock_was_lost {
                 true => drop((lock, extra_locks)),
                 false => {
@@ -218,7 +219,7 @@ impl Supervisor<'_> {
         });
         let name = readable(args.name.as_bytes());
         let mut late_loss = None;
-        match final_work.released {
+        match cleanup.released {
             _ if lock_was_lost => {}
             Some(Err(Error::Lost(lost))) => late_loss = Some(lost),
             Some(Ok(released)) => event_log.report("released", |object| {
@@ -246,7 +247,7 @@ impl Supervisor<'_> {
             ));
             event_log.report("lost", |object| object.text("cause", &describe_loss(lost)));
         }
-        if let Some(signal) = final_work.interrupted_by {
+        if let Some(signal) = cleanup.interrupted_by {
             return RunResult::from_signal(signal);
         }
         if lock_was_lost || late_loss.is_some() {
@@ -254,7 +255,7 @@ impl Supervisor<'_> {
                 ending: Ending::Status(args.lost_exit_code),
                 reason: "lost",
                 // A `late_loss` does not restart the command, because the command had already finished when `tenure` noticed the loss.
-                should_lead_again: lock_was_lost && !was_asked_to_end,
+                should_lead_again: lock_was_lost && !shutdown_requested,
             };
         }
         RunResult {
@@ -355,7 +356,7 @@ impl RunningCommand<'_> {
         while let Some(change) = command::next_change(self.command) {
             match change {
                 ProcessChange::Ended(process, ending) if process == self.command => {
-                    let ending = self.choose_own_ending(ending);
+                    let ending = self.choose_how_to_exit(ending);
                     self.command_ending = Some(ending);
                     // If the command was ended by `tenure` or from the keyboard (Ctrl-C), end the rest of its process group too. The other
                     // processes received the same signal, but may have ignored it.
@@ -390,7 +391,7 @@ impl RunningCommand<'_> {
     ///
     /// - If the command was ended from the keyboard (Ctrl-C), `tenure` also sends the signal to its own process group.
     /// - If the command ignored INT and was then killed, `tenure` terminates itself with INT instead of KILL.
-    fn choose_own_ending(&self, ending: Ending) -> Ending {
+    fn choose_how_to_exit(&self, ending: Ending) -> Ending {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
         let command_has_terminal = terminal.is_some_and(Terminal::is_handed_over);
@@ -464,7 +465,7 @@ impl RunningCommand<'_> {
         self.supervisor
             .event_log
             .report("signal", |object| object.text("signal", &name));
-        self.was_asked_to_end |= asks_to_end;
+        self.shutdown_requested |= asks_to_end;
         if asks_to_end && !already_received {
             let grace = self.supervisor.args.grace;
             self.kill_at = Some(Instant::now() + grace);

@@ -14,7 +14,7 @@ use tenure::blocking::{Attempt, Lock, Locks, Request};
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
 use super::terminal::can_be_resumed;
-use super::{RunEvent, lock_options, start_failure};
+use super::{RunEvent, lock_options, process_start_error};
 use crate::args::{RunArgs, WaitLimit};
 use crate::exit::ExitError;
 use crate::inherited_locks;
@@ -93,14 +93,14 @@ fn acquire_one(
     messages: &Messages,
 ) -> Result<Result<Lock, WaitResult>, ExitError> {
     send_request(args.wait_limit(), request, sender.clone())
-        .map_err(|error| start_failure(&error))?;
+        .map_err(|error| process_start_error(&error))?;
     // Dropping `holder_queries` stops the thread that asks the store who holds the lock.
     let mut holder_queries = None;
     // `tenure` looks up the holder only to show it in messages, or to detect a deadlock. Waiting would deadlock if this process was started
     // by the `tenure run` that holds the lock.
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
     let could_wait_for_itself =
-        inherited_locks::runs_under_any_lock() && args.wait_limit() != WaitLimit::NoWait;
+        inherited_locks::has_inherited_locks() && args.wait_limit() != WaitLimit::NoWait;
     let mut first_query_at =
         (shows_messages || could_wait_for_itself).then(|| Instant::now() + MESSAGE_DELAY);
     let mut last_holder = None;
@@ -119,7 +119,7 @@ fn acquire_one(
                 if store_problem.is_none() {
                     messages.print_verbose(&format!("waiting for `{readable_name}`"));
                 }
-                holder_queries = start_holder_queries(name, locks, sender.clone());
+                holder_queries = start_polling_holder(name, locks, sender.clone());
             }
             Err(RecvTimeoutError::Disconnected) => {
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
@@ -170,7 +170,7 @@ fn acquire_one(
                 (reason_not_granted, last_holder) = (Some(why), None);
             }
             Ok(RunEvent::StoreProblem(_) | RunEvent::NotGranted(_)) => {}
-            Ok(RunEvent::Lost(..) | RunEvent::Released(_) | RunEvent::FinalWorkDone) => {}
+            Ok(RunEvent::Lost(..) | RunEvent::Released(_) | RunEvent::CleanupDone) => {}
         }
     }
 }
@@ -194,7 +194,7 @@ fn send_request(
 }
 
 /// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the returned sender is dropped.
-fn start_holder_queries(
+fn start_polling_holder(
     name: &OsStr,
     locks: &Locks,
     sender: Sender<RunEvent>,

@@ -47,8 +47,8 @@ pub(super) fn path() -> Option<PathBuf> {
     ];
     let mut folders = folders.into_iter().flatten();
     // The XDG Base Directory Specification requires that relative paths are ignored.
-    let folder =
-        folders.find(|folder| folder.is_absolute() && !is_root_in_other_users_folder(folder))?;
+    let folder = folders
+        .find(|folder| folder.is_absolute() && !runs_as_root_in_folder_of_another_user(folder))?;
     Some(folder.join("tenure/locks.db"))
 }
 
@@ -56,7 +56,7 @@ pub(super) fn path() -> Option<PathBuf> {
 ///
 /// Under `sudo`, `HOME` can still point to the original user's home directory. If root created the store there, that user could no longer
 /// open it.
-fn is_root_in_other_users_folder(folder: &Path) -> bool {
+fn runs_as_root_in_folder_of_another_user(folder: &Path) -> bool {
     let mut existing_folders = folder
         .ancestors()
         .filter_map(|path| fs::metadata(path).ok());

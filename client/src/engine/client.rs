@@ -23,7 +23,7 @@ use crate::locks::Locks;
 use crate::machine::{JobRunner, Machine, MachineEvent, Received, end_lease};
 use crate::open::open;
 use crate::runtime::Runtime;
-use crate::shared_state::create_shared;
+use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
@@ -48,7 +48,11 @@ pub fn open_with<B: Runtime, E: Engine>(
     let has_session_locks = engine.has_session_locks();
     let jobs = JobQueue::new(engine, settings.names.clone(), now);
     let create_client = |seed| EngineClient::new(settings, seed, jobs, has_session_locks);
-    open(config, create_shared(runtime, config, create_client)?, None)
+    open(
+        config,
+        create_shared_state(runtime, config, create_client)?,
+        None,
+    )
 }
 
 /// The leases of a client, and the job queue of its engine.
@@ -183,7 +187,7 @@ impl<E: Engine> EngineClient<E> {
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
         let checks_without_waiters =
             self.leases.holds_any() || self.polling_settings.checks_while_idle;
-        let interval = match (self.leases.awaits_change(), checks_without_waiters) {
+        let interval = match (self.leases.has_refused_waiters(), checks_without_waiters) {
             (true, _) => self.polling_settings.interval_while_waiting,
             (false, true) => self
                 .polling_settings
@@ -383,7 +387,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 };
                 Ok(Box::new(move |now, queries, _| {
                     for info in &key_infos {
-                        report_key_to_queries(now, queries, id, info, fallback_ttl);
+                        report_key_info(now, queries, id, info, fallback_ttl);
                     }
                 }))
             })
@@ -433,7 +437,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
 }
 
 /// Passes the state of a key to the query `id`. Uses `fallback_ttl` if the store reports no remaining time.
-fn report_key_to_queries(
+fn report_key_info(
     now: Tick,
     queries: &mut Queries,
     id: QueryId,

@@ -41,15 +41,15 @@ pub(super) type QueryJob<E> =
 pub(super) type QueryResultHandler = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
 
 /// A lease operation, and the command that performs it.
-type OpCommand = (Op, Box<OwnedCommand>);
+type OpWithCommand = (Op, Box<OwnedCommand>);
 /// A lease operation, and the engine's reply to it.
-type OpReply = (Op, Result<Reply<'static>, StoreError>);
+type OpWithReply = (Op, Result<Reply<'static>, StoreError>);
 
 /// The result of a job.
 pub(super) enum JobResult {
     Opened(Result<(), StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
-    Executed(Vec<OpReply>),
+    Executed(Vec<OpWithReply>),
     Queried(QueryId, Result<QueryResultHandler, StoreError>),
 }
 
@@ -201,7 +201,7 @@ impl<E: Engine> JobQueue<E> {
             Job::Execute(op, command) => {
                 let mut commands = vec![(op, command)];
                 if engine.max_batch() > 1 {
-                    self.add_following_commands(&mut commands, engine.max_batch(), limit);
+                    self.fill_batch(&mut commands, engine.max_batch(), limit);
                 }
                 JobResult::Executed(self.execute(engine, &commands, limit))
             }
@@ -219,12 +219,7 @@ impl<E: Engine> JobQueue<E> {
 
     /// Moves commands from the front of the queue into the batch `commands`, until the batch has `max_commands` entries. Stops early if the
     /// next job is not a command, or if its time limit is shorter than `limit`.
-    fn add_following_commands(
-        &self,
-        commands: &mut Vec<OpCommand>,
-        max_commands: usize,
-        limit: Duration,
-    ) {
+    fn fill_batch(&self, commands: &mut Vec<OpWithCommand>, max_commands: usize, limit: Duration) {
         let jobs = &mut lock(&self.state).jobs;
         while commands.len() < max_commands {
             match jobs.pop_front() {
@@ -237,7 +232,12 @@ impl<E: Engine> JobQueue<E> {
         }
     }
 
-    fn execute(&self, engine: &mut E, commands: &[OpCommand], limit: Duration) -> Vec<OpReply> {
+    fn execute(
+        &self,
+        engine: &mut E,
+        commands: &[OpWithCommand],
+        limit: Duration,
+    ) -> Vec<OpWithReply> {
         let ops = commands.iter().map(|(op, _)| *op);
         let commands = commands
             .iter()
@@ -246,7 +246,7 @@ impl<E: Engine> JobQueue<E> {
         let replies = catch_panic(|| Ok(engine.execute(&commands, limit)));
         let replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
         let missing_replies =
-            std::iter::repeat_with(|| Err(unanswered_error("it has not answered")));
+            std::iter::repeat_with(|| Err(engine_bug_error("it has not answered")));
         ops.zip(replies.into_iter().chain(missing_replies))
             .collect()
     }
@@ -310,11 +310,11 @@ fn create_change_notifier<E: Engine>(
 /// Calls the engine, and converts a panic to an error. The error does not contain the panic message, because Rust has already printed it.
 fn catch_panic<T>(call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
     catch_unwind(AssertUnwindSafe(call))
-        .unwrap_or_else(|_| Err(unanswered_error("it has panicked")))
+        .unwrap_or_else(|_| Err(engine_bug_error("it has panicked")))
 }
 
 /// Creates the error for an engine that panicked or returned too few replies. It is unknown whether the job was executed.
-fn unanswered_error(what: &str) -> StoreError {
+fn engine_bug_error(what: &str) -> StoreError {
     let text = format!("{what}, which is a bug of the store");
     StoreError {
         maybe_executed: true,
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn s1_lease_is_counted_from_before_a_slow_store_operation() {
+    fn s1_lease_starts_when_a_slow_store_operation_begins() {
         let clock = Arc::new(AtomicU64::new(7));
         let clock_of_client = Arc::clone(&clock);
         let now = move || Tick::from_micros(clock_of_client.load(Ordering::Relaxed));

@@ -136,7 +136,11 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Returns whether the name is recorded in `locked` with the token of this attempt. The server may not have confirmed the lock.
-    fn possibly_holds(&self, (name, command): &NamedCommand<'_, S::Name>, attempt: u32) -> bool {
+    fn has_token_of_attempt(
+        &self,
+        (name, command): &NamedCommand<'_, S::Name>,
+        attempt: u32,
+    ) -> bool {
         let token = command.tokens.token(attempt);
         let locked = self.locked.get(name);
         locked.is_some_and(|locked| *locked.token == *token.as_bytes())
@@ -153,11 +157,11 @@ impl<S: Session> SessionLocks<S> {
             Action::Acquire { .. } if locked.is_none() => None,
             Action::Swap {
                 old_attempt: old, ..
-            } if self.possibly_holds(named_command, old) => None,
+            } if self.has_token_of_attempt(named_command, old) => None,
             Action::Release { attempts, .. } => {
                 match attempts
                     .iter()
-                    .any(|attempt| self.possibly_holds(named_command, *attempt))
+                    .any(|attempt| self.has_token_of_attempt(named_command, *attempt))
                 {
                     true => None,
                     false => Some(released_reply(false)),
@@ -279,11 +283,11 @@ impl<S: Session> SessionLocks<S> {
             .map(|named_command| match named_command.1.action {
                 Action::Release {
                     attempts,
-                    holding_count,
+                    held_lock_attempt_count,
                     ..
-                } => attempts[..holding_count]
+                } => attempts[..held_lock_attempt_count]
                     .iter()
-                    .any(|attempt| self.possibly_holds(named_command, *attempt)),
+                    .any(|attempt| self.has_token_of_attempt(named_command, *attempt)),
                 _ => false,
             });
         let was_held: Vec<bool> = was_held.collect();
@@ -407,12 +411,12 @@ impl<S: Session> SessionLocks<S> {
             needs_retry || *owner == Owner::Nobody
         });
         let changed: Vec<Bytes> = changed.map(|(key, _)| key).collect();
-        changed.iter().for_each(|key| self.forget_key(key));
+        changed.iter().for_each(|key| self.remove_awaited_key(key));
         Ok(changed)
     }
 
     /// Removes a key from `awaited_keys`. The key is added again when another attempt for it is refused.
-    fn forget_key(&mut self, key: &[u8]) {
+    fn remove_awaited_key(&mut self, key: &[u8]) {
         if self.awaited_keys.remove(key).is_some() {
             local_waiters::stop_waiting(&self.change_notifier, key);
         }
@@ -463,7 +467,7 @@ impl<S: Session> Engine for SessionLocks<S> {
                     self.awaited_keys.insert(command.key.into(), now);
                     local_waiters::start_waiting(&self.change_notifier, command.key);
                 }
-                (Action::Acquire { .. }, Ok(_)) => self.forget_key(command.key),
+                (Action::Acquire { .. }, Ok(_)) => self.remove_awaited_key(command.key),
                 _ => {}
             }
         }

@@ -93,14 +93,14 @@ impl Future for Driver {
 /// parent task runs.
 struct SubTask {
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
-    wake_flag: Arc<FlaggingWaker>,
+    wake_flag: Arc<SubTaskWaker>,
     waker: Waker,
     /// The parent task's waker from the most recent poll.
     task_waker: Waker,
 }
 
 /// Marks a [`SubTask`] as woken, and wakes its parent task.
-struct FlaggingWaker {
+struct SubTaskWaker {
     is_woken: AtomicBool,
     task_waker: Mutex<Waker>,
 }
@@ -108,7 +108,7 @@ struct FlaggingWaker {
 impl SubTask {
     fn new(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> SubTask {
         let task_waker = Waker::noop().clone();
-        let wake_flag = Arc::new(FlaggingWaker {
+        let wake_flag = Arc::new(SubTaskWaker {
             // Start as woken, because otherwise the subtask would never get its first poll.
             is_woken: AtomicBool::new(true),
             task_waker: Mutex::new(task_waker.clone()),
@@ -136,7 +136,7 @@ impl SubTask {
     }
 }
 
-impl FlaggingWaker {
+impl SubTaskWaker {
     fn task_waker(&self) -> MutexGuard<'_, Waker> {
         self.task_waker
             .lock()
@@ -144,7 +144,7 @@ impl FlaggingWaker {
     }
 }
 
-impl Wake for FlaggingWaker {
+impl Wake for SubTaskWaker {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::Release);
         let task_waker = self.task_waker().clone();
@@ -191,17 +191,17 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
         let timer = timer.get_or_insert_with(|| Box::pin(shared.runtime.timer()));
         let mut state = shared.lock();
         let old_waker = watchers::replace_waker(&mut state.driver_waker, cx);
-        if state.requests_left_to_driver > 0 && !std::mem::replace(has_yielded, true) {
+        if state.batched_request_count > 0 && !std::mem::replace(has_yielded, true) {
             // Yield, so that other tasks can add their requests to the same write.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         *has_yielded = false;
-        state.requests_left_to_driver = 0;
+        state.batched_request_count = 0;
         // From now on, the driver reads all replies. If a task was reading its own reply, wake that task, so that it stops reading.
         state.last_request_at = None;
-        state.driver_reads = true;
-        wakers.extend(state.reading_caller_waker.take());
+        state.is_driver_reading = true;
+        wakers.extend(state.reader_task_waker.take());
         let poll = Self::run_rounds(shared, &mut state, timer, wakers, cx);
         std::mem::swap(&mut state.ended_locks, ended_locks);
         drop(state);
@@ -224,7 +224,7 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
             } = state.machine.poll_receive(cx);
             let now = received_at.unwrap_or_else(|| shared.runtime.now());
             if received_at.is_some() {
-                state.reader_selector.end_permit();
+                state.reader_selector.revoke_permit();
             }
             if may_have_more {
                 // Process all received data before checking for timeouts. The data could contain the reply to a renewal that would
@@ -252,17 +252,17 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
             }
             // If the timer is already set to an earlier time, do not reset it. An early wake-up costs only one extra check, and most
             // deadlines are cancelled before they are due.
-            if due < state.timer_due || state.timer_due <= now {
-                state.timer_due = due;
+            if due < state.timer_deadline || state.timer_deadline <= now {
+                state.timer_deadline = due;
                 if due != Tick::MAX {
                     timer.as_mut().set(due);
                 }
             }
-            if state.timer_due == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
+            if state.timer_deadline == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
             // The timer has fired. Mark it as not set, so that the next round sets it again.
-            state.timer_due = Tick::MAX;
+            state.timer_deadline = Tick::MAX;
         }
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -299,8 +299,8 @@ impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
         self.shared.change_state(|state, now, _| state.close(now));
         self.shared.wait_for_releases();
         let driver_waker = self.shared.change_state(|state, now, wakers| {
-            state.report_releases_unconfirmed(now, is_observed, wakers);
-            wakers.extend(state.reading_caller_waker.take());
+            state.report_unconfirmed_releases(now, is_observed, wakers);
+            wakers.extend(state.reader_task_waker.take());
             state.driver_waker.take()
         });
         drop(driver_waker);

@@ -68,7 +68,7 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
             return Ok(secret);
         }
         let mut secrets = [[0; 16]; SECRETS_PER_READ];
-        let count = state.requests_left_to_driver.clamp(1, SECRETS_PER_READ);
+        let count = state.batched_request_count.clamp(1, SECRETS_PER_READ);
         fill_random(&*self.shared.runtime, secrets[..count].as_flattened_mut())?;
         state.spare_secrets.extend(&secrets[1..count]);
         Ok(secrets[0])
@@ -152,7 +152,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
             .apply_change(driver_may_send, |state, now, wakers| {
                 // Check whether the lock has expired, because the driver may not have noticed the expiry yet.
                 let unreported_loss = match is_observed {
-                    true => lock_state.check(now).err().and_then(lost_event),
+                    true => lock_state.check(now).err().and_then(error_to_loss_event),
                     false => None,
                 };
                 let ended = lock_state.begin_release(wakers);
@@ -191,7 +191,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
                     slot.and_then(|slot| slot.take_if(|present| Arc::ptr_eq(present, lock_state)));
                 }
                 if state.driver_ended {
-                    state.report_releases_unconfirmed(now, is_observed, wakers);
+                    state.report_unconfirmed_releases(now, is_observed, wakers);
                 }
             });
         if end_action == EndAction::Drop {
@@ -324,7 +324,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
         let replaced_waker = state
             .watchers
             .watch(watcher_id, WaitReason::Time(deadline), cx);
-        let driver_waker = match deadline < state.timer_due {
+        let driver_waker = match deadline < state.timer_deadline {
             true => state.driver_waker.clone(),
             false => None,
         };
@@ -344,7 +344,7 @@ impl<M: Machine, B: Runtime> Store for Handle<M, B> {
 }
 
 /// Converts an [`Error::Lost`] to the equivalent event of the lease table. Returns `None` for other errors.
-fn lost_event(error: Error) -> Option<EventKind> {
+fn error_to_loss_event(error: Error) -> Option<EventKind> {
     let Error::Lost(Lost { cause, by, stop_by }) = error else {
         return None;
     };

@@ -6,16 +6,16 @@ use std::path::Path;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
-use crate::error::{TLS_FAILED, TLS_REFUSED};
+use crate::error::{PERMANENT_TLS_ERROR_PREFIX, TEMPORARY_TLS_ERROR_PREFIX};
 
 /// Creates an error for a problem that can go away even if the settings stay the same.
 pub(super) fn temporary_error(why: impl AsRef<str>) -> io::Error {
-    io::Error::other(format!("{TLS_FAILED}{}", why.as_ref()))
+    io::Error::other(format!("{TEMPORARY_TLS_ERROR_PREFIX}{}", why.as_ref()))
 }
 
 /// Creates an error for a problem that remains until the settings are changed.
 fn permanent_error(why: impl AsRef<str>) -> io::Error {
-    let text = format!("{TLS_REFUSED}{}", why.as_ref());
+    let text = format!("{PERMANENT_TLS_ERROR_PREFIX}{}", why.as_ref());
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 

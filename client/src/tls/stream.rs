@@ -104,7 +104,7 @@ impl<S: Stream> TlsStream<S> {
     }
 
     /// Calls [`flush`](TlsStream::flush). If flushing fails, saves the error for the next read to return.
-    fn flush_deferring_error(&mut self) {
+    fn flush_or_save_error(&mut self) {
         match self.flush() {
             Err(error) if error.kind() != ErrorKind::WouldBlock => {
                 self.pending_error.get_or_insert(error);
@@ -170,7 +170,7 @@ impl<S: Stream> TlsStream<S> {
         let processed = self.tls.process_new_packets();
         // Send the replies that the TLS protocol requires. If the inner stream does not accept these replies now, the driver sends them
         // later.
-        self.flush_deferring_error();
+        self.flush_or_save_error();
         match processed {
             Ok(_) => Poll::Ready(Ok(())),
             Err(error) => Poll::Ready(Err(explain::explain_error(&error, None))),
@@ -198,7 +198,7 @@ impl<S: Stream> Stream for TlsStream<S> {
         self.flush()?;
         let written = self.tls.writer().write(bytes)?;
         // Report success even if the flush fails, because part of the data may already have reached the server.
-        self.flush_deferring_error();
+        self.flush_or_save_error();
         Ok(written)
     }
 

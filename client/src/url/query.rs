@@ -134,7 +134,7 @@ pub(super) fn parse_number<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| !text.starts_with('+'))
 }
 
-pub(super) fn parse_database(text: &str) -> Result<u32, Error> {
+pub(super) fn parse_database_number(text: &str) -> Result<u32, Error> {
     let database = parse_number(text).filter(|database| *database <= 999_999_999);
     database.ok_or_else(|| {
         Error::invalid_input("the database of the URL must be a number from 0 to 999999999")
@@ -171,7 +171,7 @@ mod tests {
         UrlQuery::parse(text, &[SERVER_PARAMETERS, TLS_PARAMETERS])
     }
 
-    fn parse_for_file(text: &str) -> Result<UrlQuery<'_>, Error> {
+    fn parse_file_query(text: &str) -> Result<UrlQuery<'_>, Error> {
         UrlQuery::parse(text, &[FILE_PARAMETERS])
     }
 
@@ -202,11 +202,11 @@ mod tests {
 
     #[test]
     fn file_urls_have_their_own_parameters() {
-        let query = parse_for_file("prefix=a:&label=me&reply_timeout=1s&table=t").unwrap();
-        assert!(parse_for_file("=t").is_err());
+        let query = parse_file_query("prefix=a:&label=me&reply_timeout=1s&table=t").unwrap();
+        assert!(parse_file_query("=t").is_err());
         let values = ["prefix", "label", "reply_timeout", "table"].map(|name| query.get(name));
         assert_eq!(values, ["a:", "me", "1s", "t"].map(Some));
-        for (text, parse) in [("db=1", parse_for_file as fn(_) -> _), ("table=t", parse)] {
+        for (text, parse) in [("db=1", parse_file_query as fn(_) -> _), ("table=t", parse)] {
             let error: Error = parse(text).unwrap_err();
             let (name, _) = text.split_once('=').unwrap();
             let expected_text = format!("parameter `{name}` of the URL is not known");

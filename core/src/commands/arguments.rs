@@ -59,7 +59,7 @@ impl Exchange {
             (CommandForm::ReadRemovalAndToken | CommandForm::ReadRemoval(_), _) => {
                 let removal_key = tokens
                     .names
-                    .helper_parts(command.key, FORCED_RELEASE_SUFFIX);
+                    .helper_key_parts(command.key, FORCED_RELEASE_SUFFIX);
                 on_command(&[get, Arg::Parts(&removal_key)]);
             }
             (CommandForm::ReadToken, _) => on_command(&[get, key]),
@@ -132,7 +132,7 @@ fn script_arguments(
         sharing,
         ..
     } = *command;
-    let helper_key = |suffix| tokens.names.helper_parts(command.key, suffix);
+    let helper_key = |suffix| tokens.names.helper_key_parts(command.key, suffix);
     let (queue, waiter_leases, fence_counter) = (
         helper_key(QUEUE_SUFFIX),
         helper_key(WAITER_LEASES_SUFFIX),
@@ -237,7 +237,7 @@ fn script_arguments(
         }
         Action::Release {
             attempts,
-            holding_count,
+            held_lock_attempt_count,
             after_release,
         } => {
             let released_tokens: Vec<_> = attempts
@@ -272,7 +272,7 @@ fn script_arguments(
                 }
                 AfterRelease::Delete => return,
             }
-            args.push(Arg::Int(holding_count as u64));
+            args.push(Arg::Int(held_lock_attempt_count as u64));
             args.extend(
                 released_tokens
                     .iter()

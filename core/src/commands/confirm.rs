@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn s16_write_is_confirmed_only_by_enough_replicas() {
+    fn s16_confirmation_requires_enough_replicas() {
         let unconfirmed =
             |confirmed_count| Some(Failure::Unconfirmed(Confirmed::new(confirmed_count, 2)));
         for n in [2, 3, i64::MAX] {

@@ -84,12 +84,12 @@ pub struct PartialReply {
 #[derive(Clone, Copy, Debug, Default)]
 struct ReplyDetails {
     /// The number of release commands that the server has answered so far.
-    released_tokens: u8,
+    release_reply_count: u8,
     /// Whether the request still held the lock when it was released.
     was_held: bool,
     error: Option<ServerError>,
     /// Whether `CLIENT CACHING YES` failed. In that case, the read that follows it does not subscribe to the key.
-    caching_failed: bool,
+    subscription_failed: bool,
     /// Whether the `GET` after a write has subscribed to changes of the key.
     is_subscribed: bool,
     /// Whether the key changed between the write and the `GET` that follows it.
@@ -223,7 +223,7 @@ impl Exchange {
     /// Returns the first two arguments of the command that runs the operation's script: `EVAL <source>` or `EVALSHA <hash>`.
     #[inline]
     pub(super) fn script(&self) -> [Arg<'static>; 2] {
-        Script::of(&self.op).first_args(match self.form {
+        Script::of(&self.op).eval_command_prefix(match self.form {
             CommandForm::Script(sent) => sent,
             _ => ScriptForm::Text,
         })
@@ -246,7 +246,7 @@ impl Exchange {
             match value.error().map(ServerError::of) {
                 None => {}
                 // The server is busy or is still loading its data. The next attempt tries to subscribe again.
-                Some(error) if error.is_temporary() => partial.details.caching_failed = true,
+                Some(error) if error.is_temporary() => partial.details.subscription_failed = true,
                 Some(_) => capabilities.set_tracking(false),
             }
             return None;
@@ -350,7 +350,7 @@ impl Exchange {
         }
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
         Some(match (form, value) {
-            (CommandForm::Set, Value::Null) if is_acquire && capabilities.may_read => {
+            (CommandForm::Set, Value::Null) if is_acquire && capabilities.has_read_permission => {
                 ReplyMeaning::Resend(CommandForm::ReadToken)
             }
             (CommandForm::Set, Value::Null) if is_acquire => {
@@ -358,11 +358,13 @@ impl Exchange {
                 capabilities.tracking = Tracking::Off;
                 refused_reply(KeyHolder::Unknown)
             }
-            (CommandForm::Set, Value::Null) if renews(op.kind) => self.handle_missing_token(leases),
+            (CommandForm::Set, Value::Null) if renews(op.kind) => {
+                self.handle_token_mismatch(leases)
+            }
             (CommandForm::Script(_) | CommandForm::ReadRank, Value::Null | Value::Bool(false))
                 if op.shared =>
             {
-                self.handle_missing_token(leases)
+                self.handle_token_mismatch(leases)
             }
             (CommandForm::ReadType, Value::Simple(b"none")) => refused_reply(KeyHolder::Nobody),
             // A sorted set means that the lock is shared. Join the queue, because otherwise a steady stream of new shared holders could
@@ -458,7 +460,7 @@ impl Exchange {
                 let may_have_held = || {
                     let lease = leases.lease(op.id)?;
                     Some(
-                        usize::from(details.released_tokens)
+                        usize::from(details.release_reply_count)
                             < lease.attempts_on_server().of_held_lock().len(),
                     )
                 };
@@ -469,7 +471,7 @@ impl Exchange {
             }
             (text, _) => details.error = Some(text.map_or(ServerError::Other, ServerError::of)),
         }
-        details.released_tokens += 1;
+        details.release_reply_count += 1;
         match details.error {
             _ if reply.remaining_replies > 0 => None,
             None => Some(released_reply(details.was_held)),
@@ -497,8 +499,9 @@ impl Exchange {
         }
         if let ReplyMeaning::Reply(store::Reply::Refused(key_state)) = &mut meaning {
             // The client subscribes to the key by reading it with `PTTL`. If `PTTL` failed, the client must not rely on notifications.
-            let will_notify =
-                self.subscribes && !details.caching_failed && capabilities.tracking == Tracking::On;
+            let will_notify = self.subscribes
+                && !details.subscription_failed
+                && capabilities.tracking == Tracking::On;
             key_state.will_notify = will_notify && error.is_none();
             key_state.remaining = parse_ttl(ttl);
             if key_state.holder == KeyHolder::Nobody {
@@ -534,7 +537,7 @@ impl Exchange {
             capabilities.tracking = Tracking::Off;
         } else if matches!(error, None | Some(ServerError::WrongType)) {
             details.is_subscribed =
-                capabilities.tracking == Tracking::On && !details.caching_failed;
+                capabilities.tracking == Tracking::On && !details.subscription_failed;
             // A shared lock is stored as a sorted set, so `GET` fails with `WRONGTYPE` and returns no token to compare.
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
             details.has_changed = has_other_token && error.is_none();
@@ -603,7 +606,7 @@ impl Exchange {
 
     /// Handles a reply that says only that the key does not contain the expected token. If an earlier token rotation got no reply, assumes
     /// that the rotation succeeded. Otherwise, assumes that nobody holds the lock.
-    fn handle_missing_token(&self, leases: &LeaseTable) -> ReplyMeaning {
+    fn handle_token_mismatch(&self, leases: &LeaseTable) -> ReplyMeaning {
         let rotated_attempt = leases
             .lease(self.op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -628,7 +631,7 @@ impl Exchange {
             } => KeyLoss::Gone,
             _ => return None,
         };
-        leases.wants_removal_report(&self.op).then_some(loss)
+        leases.needs_force_release_note(&self.op).then_some(loss)
     }
 
     /// Passes the result of the operation to the lease table. If the operation needs more commands, returns their form instead.
@@ -663,7 +666,7 @@ impl Exchange {
             is_free = key_state.remaining == Some(Duration::ZERO) && !is_own;
         }
         // If a held lock is lost, find out next whether another client has released it by force.
-        if !is_follow_up && capabilities.may_read {
+        if !is_follow_up && capabilities.has_read_permission {
             if let Some(loss) = self.key_loss(&reply, leases) {
                 leases.handle_key_loss(now, op.id, loss);
                 return Some(CommandForm::ReadRemoval(loss));

@@ -8,7 +8,7 @@ use crate::names::escape;
 use crate::queries::{Queries, QueryId};
 use crate::resp::{Arg, Value};
 
-/// The sections of `INFO` that [`store_info_commands`] requests, in this order. That function sends `TIME` first, so that the slow `INFO`
+/// The sections of `INFO` that [`build_info_commands`] requests, in this order. That function sends `TIME` first, so that the slow `INFO`
 /// commands do not delay the clock reading.
 const STORE_INFO_SECTIONS: [&str; 4] = ["server", "memory", "persistence", "replication"];
 
@@ -85,14 +85,14 @@ impl InfoSection {
 }
 
 /// Builds the commands that read facts about the server, and passes the arguments of each to `on_command`.
-pub(super) fn store_info_commands(mut on_command: impl FnMut(&[Arg<'_>])) {
+pub(super) fn build_info_commands(mut on_command: impl FnMut(&[Arg<'_>])) {
     on_command(&["TIME".into()]);
     for section in STORE_INFO_SECTIONS {
         on_command(&["INFO".into(), section.into()]);
     }
 }
 
-/// Handles a reply to one of the commands of [`store_info_commands`]. `remaining_replies` is the number of replies that have not arrived
+/// Handles a reply to one of the commands of [`build_info_commands`]. `remaining_replies` is the number of replies that have not arrived
 /// yet.
 pub(super) fn handle_info_reply(
     id: QueryId,

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use super::info::{handle_info_reply, store_info_commands};
+use super::info::{build_info_commands, handle_info_reply};
 use super::{Capabilities, REMOVE, ScriptForm};
 use crate::connection::Response;
 use crate::decimal;
@@ -76,7 +76,7 @@ impl QueryExchange {
             None => {}
             Some(QueryStep::Read { keys }) => {
                 for key in keys {
-                    let fence_counter = queries.names().helper_parts(key, FENCE_SUFFIX);
+                    let fence_counter = queries.names().helper_key_parts(key, FENCE_SUFFIX);
                     let (key, fence_counter) = (Arg::Bytes(key), Arg::Parts(&fence_counter));
                     let (getrange, start) = ("GETRANGE".into(), Arg::Int(0));
                     on_command(&[getrange, key, start, Arg::Int(LAST_TOKEN_BYTE_INDEX)]);
@@ -102,7 +102,7 @@ impl QueryExchange {
                     on_command(&["PTTL".into(), key]);
                 }
             }
-            Some(QueryStep::StoreInfo) => store_info_commands(on_command),
+            Some(QueryStep::StoreInfo) => build_info_commands(on_command),
             Some(QueryStep::Scan {
                 cursor,
                 pattern,
@@ -126,9 +126,9 @@ impl QueryExchange {
                 remover_label,
                 only_token,
             }) => {
-                let removal_key = queries.names().helper_parts(key, FORCED_RELEASE_SUFFIX);
+                let removal_key = queries.names().helper_key_parts(key, FORCED_RELEASE_SUFFIX);
                 let ([eval, script], key_count) =
-                    (REMOVE.first_args(self.script_form), Arg::Int(2));
+                    (REMOVE.eval_command_prefix(self.script_form), Arg::Int(2));
                 let (key, removal_key, remover_label) = (
                     Arg::Bytes(key),
                     Arg::Parts(&removal_key),

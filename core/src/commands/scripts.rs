@@ -15,13 +15,13 @@ pub struct Script {
     pub text: &'static str,
     /// The SHA-1 hash of the text in hexadecimal. It identifies the script in the cache of the server.
     pub sha: &'static str,
-    /// The bit that stands for this script in [`KnownScripts`].
+    /// The bit that stands for this script in [`CachedScripts`].
     cache_bit: u16,
 }
 
 /// The scripts that the server has in its cache, as far as the client knows. Each bit stands for one script.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct KnownScripts(u16);
+pub(super) struct CachedScripts(u16);
 
 /// The form in which a script is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub enum ScriptForm {
     Text,
 }
 
-impl KnownScripts {
+impl CachedScripts {
     /// Returns how to send a script: as text until the server has executed it once on this connection, and as a hash after that.
     ///
     /// If the server does not know a hash, it replies with `NOSCRIPT`, and the client has to retry. A process that exits right after it
@@ -72,7 +72,7 @@ impl Script {
     }
 
     /// Returns the first two arguments of the command that runs the script.
-    pub(super) fn first_args(&self, form: ScriptForm) -> [Arg<'static>; 2] {
+    pub(super) fn eval_command_prefix(&self, form: ScriptForm) -> [Arg<'static>; 2] {
         match form {
             ScriptForm::Sha => ["EVALSHA".into(), self.sha.into()],
             ScriptForm::Text => ["EVAL".into(), self.text.into()],
@@ -509,7 +509,7 @@ mod tests {
     /// If a script fails, the server does not undo its writes. An error after the first write could therefore leave the lock taken,
     /// although the client sees a failure.
     #[test]
-    fn s14_script_does_everything_that_can_fail_before_its_first_write() {
+    fn s14_script_makes_all_checks_before_its_first_write() {
         for (script, counter) in [(&ACQUIRE_FENCED, "KEYS[2]"), (&ACQUIRE_FAIR, "KEYS[4]")] {
             let writes = positions(script, "redis.call('SET'");
             let reads = [
@@ -531,7 +531,7 @@ mod tests {
     /// if the clock of the server is set back. The script formats numbers as integers, because Lua would print a large number with an
     /// exponent.
     #[test]
-    fn s14_fence_counter_expires_one_day_after_the_time_in_its_fence() {
+    fn s14_fence_counter_expires_when_the_fence_is_one_day_old() {
         let expected_write = "SET',KEYS[2],string.format('%.0f',n),'PXAT',string.format('%.0f',math.ceil(n/1000)+86400000)";
         assert!(ACQUIRE_FENCED.text.contains(expected_write));
     }

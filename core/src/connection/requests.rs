@@ -16,13 +16,13 @@ pub(super) struct Requests<T> {
     /// The number of *started* requests in `queue`. A request has started when at least one of its bytes has been sent.
     started_count: usize,
     /// The end of the last started request, as a byte offset in the outgoing stream.
-    started_end_position: u64,
+    end_of_started_requests: u64,
     /// The bytes that the transport has not accepted yet.
     pub(super) unsent: Buffer,
     /// The offset of the first unsent byte in the outgoing stream.
     unsent_position: u64,
     /// The time of the last call of [`transmit`](Requests::transmit).
-    offered_at: Tick,
+    last_transmit_at: Tick,
     /// The earliest time at which a reply can become overdue. `None` if no reply is expected.
     earliest_reply_deadline: Option<Tick>,
 }
@@ -53,10 +53,10 @@ impl<T: Copy> Requests<T> {
         Requests {
             queue: VecDeque::new(),
             started_count: 0,
-            started_end_position: 0,
+            end_of_started_requests: 0,
             unsent: Buffer::new(),
             unsent_position: 0,
-            offered_at: Tick::ZERO,
+            last_transmit_at: Tick::ZERO,
             earliest_reply_deadline: None,
         }
     }
@@ -84,7 +84,7 @@ impl<T: Copy> Requests<T> {
         self.queue.push_back(QueuedRequest {
             tag,
             end_position: self.unsent_position + self.unsent.remaining() as u64,
-            sent_at: self.offered_at,
+            sent_at: self.last_transmit_at,
             timeout,
             remaining_replies,
         });
@@ -93,7 +93,7 @@ impl<T: Copy> Requests<T> {
     /// Returns the bytes to send, and remembers `now`. When the transport accepts the first byte of a request, the remembered time becomes
     /// the request's `sent_at`.
     pub(super) fn transmit(&mut self, now: Tick) -> &[u8] {
-        self.offered_at = now;
+        self.last_transmit_at = now;
         self.unsent.chunk()
     }
 
@@ -102,14 +102,14 @@ impl<T: Copy> Requests<T> {
         let count = count.min(self.unsent.remaining());
         self.unsent.advance(count);
         self.unsent_position += count as u64;
-        while self.started_end_position < self.unsent_position {
+        while self.end_of_started_requests < self.unsent_position {
             let Some(entry) = self.queue.get_mut(self.started_count) else {
                 return;
             };
-            entry.sent_at = self.offered_at;
-            self.started_end_position = entry.end_position;
+            entry.sent_at = self.last_transmit_at;
+            self.end_of_started_requests = entry.end_position;
             self.started_count += 1;
-            let due_at = self.offered_at + entry.timeout;
+            let due_at = self.last_transmit_at + entry.timeout;
             self.earliest_reply_deadline = Some(
                 self.earliest_reply_deadline
                     .map_or(due_at, |earliest| earliest.min(due_at)),
@@ -152,7 +152,7 @@ impl<T: Copy> Requests<T> {
 
     /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
     pub(super) fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
-        let mut start = self.started_end_position;
+        let mut start = self.end_of_started_requests;
         for index in self.started_count..self.queue.len() {
             let end = self.queue[index].end_position;
             if is_match(&self.queue[index].tag) {
@@ -199,7 +199,7 @@ impl<T: Copy> Requests<T> {
         self.unsent.clear();
         (
             self.started_count,
-            self.started_end_position,
+            self.end_of_started_requests,
             self.unsent_position,
         ) = (0, 0, 0);
         self.earliest_reply_deadline = None;

@@ -71,7 +71,7 @@ fn handshake(
 const HELLO_REPLY: &str = "%3\r\n+server\r\n+redis\r\n+version\r\n+8.6.3\r\n+proto\r\n:3\r\n";
 
 #[test]
-fn hello_sets_protocol_login_and_client_name_in_one_command() {
+fn hello_includes_credentials_and_client_name() {
     let (steps, info) = handshake(config(Some("u"), Some("pw"), 0, Some("me")), &[HELLO_REPLY]);
     assert_eq!(steps, ["HELLO 3 AUTH u pw SETNAME me"]);
     let info = info.unwrap();
@@ -95,7 +95,7 @@ fn cluster_node_is_refused() {
 }
 
 #[test]
-fn connection_without_hello_is_set_up_step_by_step_in_resp2() {
+fn handshake_falls_back_to_resp2_if_hello_is_refused() {
     for refusal in [
         "-ERR unknown command 'HELLO'\r\n",
         "-NOPROTO unsupported protocol version\r\n",
@@ -140,7 +140,7 @@ fn refused_client_name_is_ignored_but_a_refused_database_is_an_error() {
 }
 
 #[test]
-fn handshake_errors_that_need_an_operator_are_permanent() {
+fn authentication_errors_in_the_handshake_are_permanent() {
     for (replies, error) in [
         (
             &["-WRONGPASS invalid username-password pair or user is disabled.\r\n"][..],
@@ -328,7 +328,7 @@ fn request_counts_as_maybe_executed_after_its_first_byte_was_sent() {
 }
 
 #[test]
-fn sent_at_is_the_last_transmit_call_before_the_first_byte_was_sent() {
+fn send_time_of_a_request_is_the_time_of_its_first_byte() {
     let at = Tick::from_micros;
     let mut connection = ready_connection();
     submit(&mut connection, 1, TIMEOUT);
@@ -545,7 +545,7 @@ fn oversized_string_is_skipped_no_matter_how_it_is_split() {
 }
 
 #[test]
-fn first_of_two_commands_can_get_its_reply_before_the_second_is_sent() {
+fn first_reply_can_arrive_before_the_second_command_is_sent() {
     let mut connection = ready_connection();
     connection.submit(7, Duration::from_secs(1), |out| {
         encode_to(&["PING".into()], out);

@@ -80,7 +80,9 @@ impl Lease {
             }
             // A missing token normally means that the lock was lost. But if an earlier clean-up got no reply, that clean-up may have
             // removed the token.
-            Outcome::Cleared { was_held } if was_held || self.attempts_on_server.may_be_cleared => {
+            Outcome::Cleared { was_held }
+                if was_held || self.attempts_on_server.may_have_been_removed =>
+            {
                 Input::TokenRemoved
             }
             Outcome::Cleared { .. } => Input::TokenNotFound,
@@ -181,9 +183,9 @@ impl Lease {
     fn handle_failure(&mut self, kind: OpKind, failure: Failure, maybe_executed: bool) -> bool {
         self.last_failure = Some(failure);
         match kind {
-            OpKind::Clear => self.attempts_on_server.may_be_cleared |= maybe_executed,
+            OpKind::Clear => self.attempts_on_server.may_have_been_removed |= maybe_executed,
             OpKind::Rotate { attempt, .. } if maybe_executed => {
-                self.attempts_on_server.push_unanswered_renewal(attempt);
+                self.attempts_on_server.push_unanswered_rotation(attempt);
             }
             // The server has replaced the old token with the new one. Only the confirmation by replicas is missing.
             OpKind::Adopt { old, .. } if failure.is_unconfirmed_write() => {
@@ -237,7 +239,7 @@ impl Lease {
         }
         if let CurrentOp::Taken(kind) = self.current_op {
             if let OpKind::Rotate { attempt, .. } = kind {
-                self.attempts_on_server.push_unanswered_renewal(attempt);
+                self.attempts_on_server.push_unanswered_rotation(attempt);
             }
             let seq = self.seq;
             self.cancelled_op = Some(LeaseOp { seq, kind });
@@ -248,7 +250,7 @@ impl Lease {
     /// Starts a clean-up if a token may be left on the server. Otherwise, ends the lease.
     pub(super) fn clean_up_or_end(&mut self, now: Tick) {
         if self.attempts_on_server.is_empty()
-            || self.all_tokens_expired_at.is_some_and(|at| at <= now)
+            || self.all_tokens_expire_at.is_some_and(|at| at <= now)
         {
             self.apply(Input::NothingLeft, now);
         } else if self.current_op == CurrentOp::Idle && self.next_action_at.is_none() {
@@ -274,7 +276,7 @@ impl Lease {
                     attempt: confirmed_attempt,
                 })
             }
-            Act::ReportAcquired | Act::ReportRenewed => self.report_validity(act),
+            Act::ReportAcquired | Act::ReportRenewed => self.report_and_schedule_renewal(act),
             Act::RenewLease => {
                 self.next_action_at = None;
                 self.current_op = CurrentOp::Due(self.next_renewal_op());
@@ -310,7 +312,7 @@ impl Lease {
                 self.attempts_on_server.push_confirmed(confirmed_attempt);
                 let limit = self.reply_timeout().min(self.timing().lease());
                 if let LeasePhase::Granted(hold) = &mut self.phase {
-                    hold.report_due_at = Some(now + limit);
+                    hold.report_deadline = Some(now + limit);
                 }
             }
             Act::CleanUp => {
@@ -320,7 +322,7 @@ impl Lease {
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
                 // If the error is permanent, the clean-up would be retried forever. Call `handle_connection_down` to set
-                // `all_tokens_expired_at`: the retries stop at that time.
+                // `all_tokens_expire_at`: the retries stop at that time.
                 self.handle_connection_down(now);
             }
             Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),

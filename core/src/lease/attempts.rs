@@ -1,11 +1,11 @@
 //! Tracks which attempts of a request may have left a token on the server.
 
 /// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
-const MAX_UNANSWERED: usize = 6;
+const MAX_UNANSWERED_ATTEMPTS: usize = 6;
 
-/// The capacity of `AttemptsOnServer`. One extra entry holds the attempt that exceeds `MAX_UNANSWERED`. The other holds an attempt whose
+/// The capacity of `AttemptsOnServer`. One extra entry holds the attempt that exceeds `MAX_UNANSWERED_ATTEMPTS`. The other holds an attempt whose
 /// token the client later finds in the key.
-const CAPACITY: usize = MAX_UNANSWERED + 2;
+const CAPACITY: usize = MAX_UNANSWERED_ATTEMPTS + 2;
 
 /// A short list of the attempts that may have left a token on the server.
 ///
@@ -19,7 +19,7 @@ pub struct AttemptsOnServer {
     /// Whether the request may have a place in the queue of a fair lock.
     pub(super) may_be_in_queue: bool,
     /// Whether a clean-up may already have removed the tokens, although the server has not confirmed the removal.
-    pub(super) may_be_cleared: bool,
+    pub(super) may_have_been_removed: bool,
 }
 
 impl AttemptsOnServer {
@@ -38,9 +38,9 @@ impl AttemptsOnServer {
         self.len == 0 && !self.may_be_in_queue
     }
 
-    /// Returns whether the list has reached `MAX_UNANSWERED` attempts.
+    /// Returns whether the list has reached `MAX_UNANSWERED_ATTEMPTS` attempts.
     pub(super) fn is_full(&self) -> bool {
-        usize::from(self.len) >= MAX_UNANSWERED
+        usize::from(self.len) >= MAX_UNANSWERED_ATTEMPTS
     }
 
     /// Returns whether the list contains this attempt.
@@ -62,7 +62,7 @@ impl AttemptsOnServer {
     }
 
     /// Adds a token rotation that got no reply. It becomes the last entry of [`of_held_lock`](AttemptsOnServer::of_held_lock).
-    pub(super) fn push_unanswered_renewal(&mut self, attempt: u32) {
+    pub(super) fn push_unanswered_rotation(&mut self, attempt: u32) {
         self.insert(usize::from(self.held_lock_attempt_count), attempt);
     }
 

@@ -36,7 +36,7 @@ impl Lease {
             || self.may_be_lost()
             || hold.key_loss.is_some()
             || self.last_failure.is_some()
-            || self.all_tokens_expired_at.is_some();
+            || self.all_tokens_expire_at.is_some();
         // The compact form has no fields for rarely used options, because such fields would make it larger for every lock.
         let timing = &self.settings.timing;
         let has_rare_options = self.rotates()
@@ -46,8 +46,8 @@ impl Lease {
         if may_have_changed || is_busy || has_rare_options {
             return None;
         }
-        let no_read_before = self.watch.no_read_before.unwrap_or(hold.validity_start);
-        let read_pause = no_read_before.saturating_since(hold.validity_start);
+        let earliest_read_at = self.watch.earliest_read_at.unwrap_or(hold.validity_start);
+        let read_pause = earliest_read_at.saturating_since(hold.validity_start);
         Some(CompactHold {
             validity_start: hold.validity_start,
             next_action_at: self.next_action_at,
@@ -80,7 +80,7 @@ impl Lease {
             attempt: compact.attempt,
             confirmed_attempt: compact.confirmed_attempt,
             watch: Watch {
-                no_read_before: Some(compact.validity_start + read_pause),
+                earliest_read_at: Some(compact.validity_start + read_pause),
                 ..Watch::default()
             },
             state: State::Held,
@@ -126,7 +126,7 @@ mod tests {
 
     /// After a reconnect, the client renews all locks at once. It must then spread out their next renewals again.
     #[test]
-    fn locks_confirmed_together_are_renewed_at_different_times() {
+    fn simultaneous_renewals_are_spread_out_afterwards() {
         let renewals = (0..100).map(|seed| {
             let lease = granted_lease(seed);
             let mut restored = Lease::from_compact(&lease.to_compact().unwrap(), &lease.settings());

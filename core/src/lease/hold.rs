@@ -19,7 +19,7 @@ pub(super) struct Hold {
     pub(super) key_loss: Option<KeyLoss>,
     /// When the lock is released or lost, the lease waits for a reply from the server before it reports the event. This is the deadline for
     /// that reply. After the deadline, the lease reports the event anyway.
-    pub(super) report_due_at: Option<Tick>,
+    pub(super) report_deadline: Option<Tick>,
 }
 
 impl Hold {
@@ -28,7 +28,7 @@ impl Hold {
             validity_start,
             granted_at: Some(granted_at),
             key_loss: None,
-            report_due_at: None,
+            report_deadline: None,
         }
     }
 }
@@ -50,7 +50,7 @@ impl Lease {
     pub(super) fn give_up_at(&self) -> Option<Tick> {
         let hold = self.hold()?;
         let give_up_at = hold.validity_start + self.timing().give_up_after();
-        Some(give_up_at.min(hold.report_due_at.unwrap_or(Tick::MAX)))
+        Some(give_up_at.min(hold.report_deadline.unwrap_or(Tick::MAX)))
     }
 
     /// Reports the lock as lost if its validity has ended.
@@ -114,7 +114,7 @@ impl Lease {
             LeasePhase::Granted(hold) if is_valid && hold.key_loss.is_none() => {
                 hold.key_loss = Some(key_loss);
                 if self.state.is_held() {
-                    hold.report_due_at = Some(now + self.settings.timing.reply_timeout());
+                    hold.report_deadline = Some(now + self.settings.timing.reply_timeout());
                     self.report(LeaseEvent::NoLongerHeld);
                 }
             }
@@ -123,7 +123,7 @@ impl Lease {
     }
 
     /// Reports that the lock was acquired or renewed, and schedules the next renewal.
-    pub(super) fn report_validity(&mut self, act: Act) {
+    pub(super) fn report_and_schedule_renewal(&mut self, act: Act) {
         let Some(&hold) = self.hold() else { return };
         let valid_until = hold.validity_start + self.timing().validity();
         self.report(match act {
@@ -168,7 +168,7 @@ impl Lease {
             // Another client may hold the lock by now, but the server has not reported one. Set `last_failure`, because `None` would mean
             // that the holder is known.
             self.last_failure.get_or_insert(Failure::NoReply);
-        } else if !self.is_unchecked_after_reconnect() {
+        } else if !self.needs_check_after_reconnect() {
             // Unanswered renewals need no clean-up. They can succeed only while the key contains this holder's token, and that token is
             // gone.
             self.attempts_on_server.remove_attempts_of_held_lock();

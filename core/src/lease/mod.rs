@@ -111,7 +111,7 @@ pub struct Lease {
     next_action_at: Option<Tick>,
     /// The time by which all tokens of this lease will have expired on the server. A lost connection or a failed clean-up sets this field.
     /// The next operation that writes or renews a token resets it to `None`.
-    all_tokens_expired_at: Option<Tick>,
+    all_tokens_expire_at: Option<Tick>,
     /// The last failure. It is reset to `None` when a reply shows who holds the lock.
     last_failure: Option<Failure>,
     current_op: CurrentOp,
@@ -155,7 +155,7 @@ impl Lease {
                 waiter_lease_ms: None,
             },
             next_action_at: None,
-            all_tokens_expired_at: None,
+            all_tokens_expire_at: None,
             last_failure: Some(Failure::NoReply),
             current_op: CurrentOp::Idle,
             cancelled_op: None,
@@ -306,7 +306,7 @@ impl Lease {
             tick.map_or(Deadline::Never, |tick| Deadline::At(tick, reason))
         };
         let key_read_deadline = || match self.watch.key_read {
-            KeyRead::Due => at(self.watch.no_read_before, DeadlineReason::ReadDue),
+            KeyRead::Due => at(self.watch.earliest_read_at, DeadlineReason::ReadDue),
             _ => Deadline::Never,
         };
         let wait_deadline = || {
@@ -316,7 +316,7 @@ impl Lease {
             )
         };
         let clean_up_deadline = || {
-            at(self.all_tokens_expired_at, DeadlineReason::CleanUpUnneeded)
+            at(self.all_tokens_expire_at, DeadlineReason::CleanUpUnneeded)
                 .or_earlier(at(self.next_action_at, DeadlineReason::CleanUpRetry))
         };
         match self.state {
@@ -328,8 +328,8 @@ impl Lease {
                 .or_earlier(key_read_deadline()),
             State::Renewing => at(self.give_up_at(), DeadlineReason::GiveUp),
             State::Releasing => {
-                let report_due_at = self.hold().and_then(|hold| hold.report_due_at);
-                at(report_due_at, DeadlineReason::ReleaseReplyOverdue)
+                let report_deadline = self.hold().and_then(|hold| hold.report_deadline);
+                at(report_deadline, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
             // A lost lock has a deadline only after `close`, which sets `next_action_at` to the time when the key will have expired.
@@ -355,7 +355,7 @@ impl Lease {
             // Advance the attempt counter only now, when the driver takes the operation. An attempt that is cancelled earlier does not use
             // up a number.
             self.attempt = self.attempt.max(attempt);
-            self.all_tokens_expired_at = None;
+            self.all_tokens_expire_at = None;
         }
         self.current_op = CurrentOp::Taken(kind);
         if self.state == State::Ready {
@@ -451,8 +451,8 @@ impl Lease {
         if self.state == State::Lost && self.next_action_at.is_none() {
             // The client must be able to close even if the guard is never dropped. So stop waiting for the guard after one lease length,
             // when the key has expired.
-            self.all_tokens_expired_at = Some(now + self.timing().lease());
-            self.next_action_at = self.all_tokens_expired_at;
+            self.all_tokens_expire_at = Some(now + self.timing().lease());
+            self.next_action_at = self.all_tokens_expire_at;
         }
     }
 
@@ -493,10 +493,10 @@ impl Lease {
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
         // The margin is added because the client's clock may run faster than the server's. The millisecond is added because the server
         // rounds expiry times up.
-        let all_tokens_expired_at =
+        let all_tokens_expire_at =
             now + (lease - validity) + longest_lease + Duration::from_millis(1);
-        self.all_tokens_expired_at
-            .get_or_insert(all_tokens_expired_at);
+        self.all_tokens_expire_at
+            .get_or_insert(all_tokens_expire_at);
     }
 
     /// Handles a failed attempt to connect. This ends the request if it makes only one attempt, or if the failure is not temporary.

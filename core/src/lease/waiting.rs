@@ -14,7 +14,7 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// The shortest delay between two attempts.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
-const MIN_TIME_AFTER_LAST_ATTEMPT: Duration = Duration::from_millis(5);
+const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
 /// How long a waiter assumes that the server is still reachable after this process has released the lock. If the wait ends later than this
 /// and the server has not replied, the waiter reports an error instead of a timeout.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
@@ -100,7 +100,7 @@ impl Waiting {
         match self.time_limit {
             TimeLimit::SingleTry(_) | TimeLimit::NoLimit => Tick::MAX,
             TimeLimit::Wait { halfway, end } => {
-                (end - MIN_TIME_AFTER_LAST_ATTEMPT.max(self.round_trip() * 4)).max(halfway)
+                (end - MIN_TIME_FOR_LAST_ATTEMPT.max(self.round_trip() * 4)).max(halfway)
             }
         }
     }

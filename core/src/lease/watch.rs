@@ -21,7 +21,7 @@ pub(super) struct Watch {
     pub(super) notification: Option<Notification>,
     pub(super) key_read: KeyRead,
     /// The earliest time for the next read of the key. The first notification after a grant ignores this limit and causes a read at once.
-    pub(super) no_read_before: Option<Tick>,
+    pub(super) earliest_read_at: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(super) enum Notification {
 pub(super) enum KeyRead {
     #[default]
     NotDue,
-    /// A read is scheduled for `no_read_before`. It is the first read after a grant, a retry of a failed read, or a postponed read.
+    /// A read is scheduled for `earliest_read_at`. It is the first read after a grant, a retry of a failed read, or a postponed read.
     Due,
     /// A grant or renewal is under way. Afterwards, the client has to read the key to subscribe to notifications.
     DueAfterGrant,
@@ -49,13 +49,13 @@ pub(super) enum KeyRead {
 impl Watch {
     pub(super) fn schedule_read(&mut self, at: Tick) {
         self.key_read = KeyRead::Due;
-        self.no_read_before = Some(at);
+        self.earliest_read_at = Some(at);
     }
 
     /// Remembers that the key is being read now.
     pub(super) fn begin_read(&mut self, now: Tick) {
         if replace(&mut self.key_read, KeyRead::NotDue) == KeyRead::Due {
-            self.no_read_before = Some(now + MIN_BACKOFF);
+            self.earliest_read_at = Some(now + MIN_BACKOFF);
         }
     }
 
@@ -63,7 +63,7 @@ impl Watch {
     pub(super) fn handle_key_written(&mut self, sent_at: Tick) {
         match self.key_read {
             KeyRead::DueAfterGrant => self.schedule_read(sent_at + FIRST_READ_DELAY),
-            _ => (self.key_read, self.no_read_before) = (KeyRead::NotDue, None),
+            _ => (self.key_read, self.earliest_read_at) = (KeyRead::NotDue, None),
         }
     }
 }
@@ -71,12 +71,12 @@ impl Watch {
 impl Lease {
     /// Returns whether the lock may have been lost, because a notification has arrived or the client has reconnected.
     pub fn may_be_lost(&self) -> bool {
-        self.is_notified() || self.is_unchecked_after_reconnect()
+        self.is_notified() || self.needs_check_after_reconnect()
     }
 
     /// Returns whether the client has reconnected and has not read the key since then. The read is needed because the client may now be
     /// connected to a promoted replica, which may lack the newest token.
-    pub(super) fn is_unchecked_after_reconnect(&self) -> bool {
+    pub(super) fn needs_check_after_reconnect(&self) -> bool {
         self.attempts_on_server.of_held_lock().first() == Some(&self.confirmed_attempt)
     }
 
@@ -116,8 +116,8 @@ impl Lease {
             false => Notification::Expected,
         });
         // Limit the rate of reads, so that a burst of notifications does not cause a burst of reads.
-        if watch.no_read_before.is_none_or(|end| now >= end) || is_before_first_read {
-            watch.no_read_before = Some(now + MIN_BACKOFF);
+        if watch.earliest_read_at.is_none_or(|end| now >= end) || is_before_first_read {
+            watch.earliest_read_at = Some(now + MIN_BACKOFF);
             self.apply(Input::KeyChanged, now);
         } else if matches!(self.state, State::Backoff | State::Held) {
             watch.key_read = KeyRead::Due;

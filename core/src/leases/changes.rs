@@ -90,7 +90,7 @@ impl LeaseTable {
     }
 
     /// Handles a notification that all keys were deleted, in this database or in another one on the same server.
-    pub fn handle_all_changed(&mut self, now: Tick) {
+    pub fn handle_flush(&mut self, now: Tick) {
         self.last_flush = Some(self.advance_clock(now));
         self.update_all(now, Lease::handle_changed);
     }
@@ -115,7 +115,7 @@ impl LeaseTable {
 
     /// Returns `true` if the store seems to have reached its limit of tracked keys, because it keeps sending notifications about unchanged
     /// keys. The count of these notifications then restarts at zero.
-    pub fn take_needless_notifications(&mut self) -> bool {
+    pub fn take_tracking_overflow(&mut self) -> bool {
         let are_too_many = self.needless_notifications >= MAX_NEEDLESS_NOTIFICATIONS;
         if are_too_many {
             self.needless_notifications = 0;

@@ -49,7 +49,7 @@ impl LeaseTable {
                 let attempts_on_server = slot.lease.attempts_on_server();
                 Action::Release {
                     attempts: attempts_on_server.as_slice(),
-                    holding_count: attempts_on_server.of_held_lock().len(),
+                    held_lock_attempt_count: attempts_on_server.of_held_lock().len(),
                     after_release: self.after_release(slot, op),
                 }
             }
@@ -99,7 +99,7 @@ impl LeaseTable {
 
     /// Returns whether the store has to look up the note of a forced release if `op` does not find its token. The note says which client
     /// released the lock.
-    pub fn wants_removal_report(&self, op: &Op) -> bool {
+    pub fn needs_force_release_note(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
             OpKind::Clear => lease.state() == State::Releasing,
@@ -112,7 +112,7 @@ impl LeaseTable {
         match part {
             ReplyPart::KeyHolder(token) => self.record_holder(id, token),
             ReplyPart::ForceReleaseNote(force_release_note) => {
-                self.record_removal(id, force_release_note)
+                self.record_forced_release(id, force_release_note)
             }
             ReplyPart::ErrorText(text) => self.record_error_text(id, text),
         }
@@ -148,7 +148,7 @@ impl LeaseTable {
                 force_release_note,
             } => {
                 if let Some(force_release_note) = force_release_note {
-                    self.record_removal(id, &force_release_note);
+                    self.record_forced_release(id, &force_release_note);
                 }
                 Outcome::Cleared { was_held }
             }
@@ -189,7 +189,7 @@ impl LeaseTable {
     /// `Reply::Refused`.
     fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
-            self.record_removal(op.id, force_release_note);
+            self.record_forced_release(op.id, force_release_note);
         }
         // For a shared lock, the store reports only that the expected token is missing, not which tokens exist. An unanswered rotation may
         // have replaced the token, so try the token of that rotation next.
@@ -303,7 +303,7 @@ impl LeaseTable {
 
     /// Remembers which client released this lock by force, according to `force_release_note`. Ignores a note that refers to another
     /// holder's token.
-    fn record_removal(&mut self, id: LeaseId, force_release_note: &[u8]) {
+    fn record_forced_release(&mut self, id: LeaseId, force_release_note: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;
         };

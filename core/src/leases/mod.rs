@@ -276,7 +276,7 @@ impl LeaseTable {
 
     /// Returns whether any request was refused and waits for its lock. While this is `true`, the driver has to read notifications without
     /// delay.
-    pub fn awaits_change(&self) -> bool {
+    pub fn has_refused_waiters(&self) -> bool {
         !self.refused_waiters.is_empty()
     }
 
@@ -304,7 +304,7 @@ impl LeaseTable {
     }
 
     /// Returns whether [`poll_op`](LeaseTable::poll_op) may have an operation. If the result is `false`, there is certainly none.
-    pub(crate) fn wants_operations(&self) -> bool {
+    pub(crate) fn may_have_ops(&self) -> bool {
         !self.op_queue.is_empty()
     }
 

@@ -221,7 +221,7 @@ fn s10_debug_shows_no_secret() {
 }
 
 #[test]
-fn permanent_connection_error_ends_every_wait_with_its_text() {
+fn permanent_connection_error_is_reported_to_every_request() {
     let mut leases = leases();
     for wait in [Wait::Forever, Wait::Forever, Wait::Now] {
         acquire(&mut leases, START, b"a", wait);
@@ -306,7 +306,7 @@ fn s12_clock_going_back_does_not_end_a_cleanup_early() {
 }
 
 #[test]
-fn waiter_overtaken_by_a_local_try_acquire_stays_in_the_queue() {
+fn waiter_stays_queued_if_a_local_try_acquire_gets_the_lock_first() {
     let mut leases = leases();
     let first = acquire(&mut leases, START, b"a", Wait::Forever);
     let single_try = acquire(&mut leases, START, b"a", Wait::Now);
@@ -355,7 +355,7 @@ fn s15_expired_lock_does_not_block_requests_of_the_same_process() {
 }
 
 #[test]
-fn s15_lock_granted_twice_in_one_process_is_detected_at_once() {
+fn s15_double_grant_in_one_process_is_detected_at_once() {
     // Both attempts succeed, because the key was deleted between them.
     let mut leases = leases();
     let first = acquire(&mut leases, START, b"a", Wait::Forever);

@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use super::is_label;
+use super::is_valid_label;
 use crate::config::MAX_LABEL_LENGTH;
 use crate::decimal;
 
@@ -149,7 +149,7 @@ impl Token {
         let (label, secret) = rest.rsplit_once('.')?;
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         let is_hex = secret.len() == SECRET_DIGITS && secret.bytes().all(|b| b.is_ascii_hexdigit());
-        if !is_number(time) || !is_number(attempt) || !is_hex || !is_label(label) {
+        if !is_number(time) || !is_number(attempt) || !is_hex || !is_valid_label(label) {
             return None;
         }
         Some(ParsedToken {
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_are_not_tokens_are_foreign() {
+    fn malformed_tokens_have_no_label() {
         let hex = "0123456789abcdef0123456789abcdef";
         for foreign in [
             hex.as_bytes(),

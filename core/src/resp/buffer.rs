@@ -15,7 +15,7 @@ use bytes::{Buf, BytesMut};
 ///
 /// let mut buffer = Buffer::new();
 /// buffer.reserve_space(5)[..5].copy_from_slice(b"hello");
-/// buffer.add_written(5);
+/// buffer.commit_written(5);
 /// buffer.advance(1);
 /// assert_eq!(buffer.chunk(), b"ello");
 /// ```
@@ -33,11 +33,11 @@ impl Buffer {
         Buffer::default()
     }
 
-    /// Returns the free memory after the bytes in the queue. If fewer than `least` bytes are free, the buffer makes room first.
+    /// Returns the free memory after the bytes in the queue. If fewer than `min_len` bytes are free, the buffer makes room first.
     #[inline]
-    pub fn reserve_space(&mut self, least: usize) -> &mut [u8] {
-        if self.memory.len() - self.end < least {
-            self.make_room(least);
+    pub fn reserve_space(&mut self, min_len: usize) -> &mut [u8] {
+        if self.memory.len() - self.end < min_len {
+            self.make_room(min_len);
         }
         self.free_space()
     }
@@ -45,7 +45,7 @@ impl Buffer {
     /// Adds `count` newly written bytes to the queue. The caller must have written them to the start of the slice from
     /// [`reserve_space`](Buffer::reserve_space).
     #[inline]
-    pub fn add_written(&mut self, count: usize) {
+    pub fn commit_written(&mut self, count: usize) {
         self.end += count.min(self.memory.len() - self.end);
     }
 
@@ -85,12 +85,12 @@ impl Buffer {
     }
 
     #[cold]
-    fn make_room(&mut self, least: usize) {
+    fn make_room(&mut self, min_len: usize) {
         let count = self.remaining();
         // Move the queued bytes to the start of the memory. If that would free too little space, first grow the memory to at least twice
         // its size. Doubling keeps moves rare, so the amortized cost per byte is constant.
-        if count > self.start || self.memory.len() - count < least {
-            let needed = self.end.saturating_add(least);
+        if count > self.start || self.memory.len() - count < min_len {
+            let needed = self.end.saturating_add(min_len);
             self.memory.resize(needed.max(2 * self.memory.len()), 0);
         }
         self.memory.copy_within(self.start..self.end, 0);
@@ -158,7 +158,7 @@ mod tests {
                             expected.push(next);
                             next = next.wrapping_add(1);
                         }
-                        buffer.add_written(count);
+                        buffer.commit_written(count);
                         max_len = max_len.max(expected.len());
                     }
                     2 => {

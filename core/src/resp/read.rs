@@ -275,7 +275,7 @@ fn read_value_start(bytes: &[u8]) -> Option<ValueStart<'_>> {
         b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => Content::Bytes(line),
         b'$' | b'*' if line == b"-1" => Content::Null,
         b'$' | b'!' | b'=' => {
-            let len = usize::try_from(line::length(line)?).ok()?;
+            let len = usize::try_from(line::parse_length(line)?).ok()?;
             let payload = rest.get(..len)?;
             let rest = rest.get(len.checked_add(2)?..)?;
             return Some(ValueStart {
@@ -284,8 +284,8 @@ fn read_value_start(bytes: &[u8]) -> Option<ValueStart<'_>> {
                 rest,
             });
         }
-        b'*' | b'~' | b'>' => Content::Aggregate(line::length(line)?),
-        b'%' | b'|' => Content::Aggregate(line::length(line)?.checked_mul(2)?),
+        b'*' | b'~' | b'>' => Content::Aggregate(line::parse_length(line)?),
+        b'%' | b'|' => Content::Aggregate(line::parse_length(line)?.checked_mul(2)?),
         _ => return None,
     };
     Some(ValueStart {
@@ -300,10 +300,10 @@ fn parse_scalar(type_byte: u8, content: &[u8]) -> Option<Value<'_>> {
     Some(match type_byte {
         b'+' => Value::Simple(content),
         b'-' => Value::Error(content),
-        b':' => Value::Int(line::integer(content)?),
+        b':' => Value::Int(line::parse_integer(content)?),
         b'$' => Value::Bulk(content),
         b'#' => Value::Bool(content == b"t"),
-        b',' => Value::Double(line::double(content)?),
+        b',' => Value::Double(line::parse_double(content)?),
         b'(' => Value::BigNumber(content),
         b'!' => Value::BulkError(content),
         b'=' => {

@@ -190,7 +190,7 @@ impl Scanner {
             [b'$', b'-', b'1', b'\r', b'\n', ..] => (Value::Null, 5),
             _ => return None,
         };
-        self.accept_frame(len).then_some((value, len))
+        self.accept_fast_path_frame(len).then_some((value, len))
     }
 
     /// Returns the position of the payload, if the next frame is a complete string of less than 1,000 bytes.
@@ -215,14 +215,14 @@ impl Scanner {
         };
         let end = start + len;
         let is_complete = bytes.get(end..end + 2) == Some(b"\r\n");
-        (is_complete && self.accept_frame(end + 2)).then_some(start..end)
+        (is_complete && self.accept_fast_path_frame(end + 2)).then_some(start..end)
     }
 
     /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may exceed a limit. Also returns `false`
     /// after an error, or in the middle of a frame.
     ///
     /// The check of `Limits::line` assumes that the frame's first line has at most three bytes of content.
-    fn accept_frame(&mut self, len: usize) -> bool {
+    fn accept_fast_path_frame(&mut self, len: usize) -> bool {
         let is_frame_start = self.position == 0 && self.error.is_none();
         if !is_frame_start || len > self.limits.frame || self.limits.line < 3 {
             return false;
@@ -405,14 +405,17 @@ impl Scanner {
         };
         match self.type_byte {
             b'+' | b'-' => Ok(LineContent::Value),
-            b':' => value_if_valid(line::integer(line).is_some(), ProtocolError::BadInteger),
+            b':' => value_if_valid(
+                line::parse_integer(line).is_some(),
+                ProtocolError::BadInteger,
+            ),
             b'_' => value_if_valid(line.is_empty(), ProtocolError::BadNull),
             b'#' => value_if_valid(matches!(line, b"t" | b"f"), ProtocolError::BadBool),
-            b',' => value_if_valid(line::double(line).is_some(), ProtocolError::BadDouble),
+            b',' => value_if_valid(line::parse_double(line).is_some(), ProtocolError::BadDouble),
             b'(' => value_if_valid(line::is_big_number(line), ProtocolError::BadBigNumber),
             b'$' | b'*' if line == b"-1" => Ok(LineContent::Value),
             type_byte => {
-                let Some(count) = line::length(line) else {
+                let Some(count) = line::parse_length(line) else {
                     return Err(if line == b"?" {
                         ProtocolError::Streamed
                     } else {

@@ -379,11 +379,17 @@ fn try_to_execute(
         }
         Action::Release {
             attempts,
-            holding_count,
+            held_lock_attempt_count,
             after_release,
         } => {
             let own = written(command, attempts);
-            Some(release(table, command, &own, holding_count, after_release)?)
+            Some(release(
+                table,
+                command,
+                &own,
+                held_lock_attempt_count,
+                after_release,
+            )?)
         }
     })
 }
@@ -443,17 +449,17 @@ fn release(
     table: &mut Table<'_>,
     command: &Command<'_>,
     own: &[Bytes],
-    holding_count: usize,
+    held_lock_attempt_count: usize,
     after_release: AfterRelease<'_>,
 ) -> Result<Reply<'static>, StoreError> {
     let (key, tokens) = (command.key, &command.tokens);
     let placeholder = tokens.placeholder();
     let mut was_held = false;
     let state = match after_release {
-        AfterRelease::Delete => table.release(key, (own, holding_count), None)?,
+        AfterRelease::Delete => table.release(key, (own, held_lock_attempt_count), None)?,
         AfterRelease::KeepTaken(rest) => {
             let keep = (placeholder.as_bytes(), rest);
-            let state = table.release(key, (own, holding_count), Some(keep))?;
+            let state = table.release(key, (own, held_lock_attempt_count), Some(keep))?;
             // An earlier message has already replaced the token, but its reply was lost.
             was_held = state.is_held() && state.token.as_deref() == Some(placeholder.as_bytes());
             state
@@ -470,7 +476,7 @@ fn release(
             match command.sharing.is_shared() {
                 true => {
                     let (state, was_shared) =
-                        shared::release(table, key, (own, holding_count), leaving, next)?;
+                        shared::release(table, key, (own, held_lock_attempt_count), leaving, next)?;
                     was_held = was_shared;
                     state
                 }
@@ -489,7 +495,7 @@ fn release(
         .iter()
         .position(|token| Some(token) == state.token.as_ref());
     Ok(Reply::Released {
-        was_held: was_held || at.is_some_and(|at| at < holding_count),
+        was_held: was_held || at.is_some_and(|at| at < held_lock_attempt_count),
         force_release_note: state.note.map(|note| Cow::Owned(note.into())),
     })
 }

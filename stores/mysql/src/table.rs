@@ -212,15 +212,15 @@ impl Table<'_> {
         Ok(column(rows).collect())
     }
 
-    /// Releases a key that has one of `tokens`. If the token is one of the first `holding_count`, it belongs to a holder. Then the key can
+    /// Releases a key that has one of `tokens`. If the token is one of the first `held_lock_attempt_count`, it belongs to a holder. Then the key can
     /// keep a placeholder for some time, as `keep` says. Returns the state of the key before the release.
     pub(crate) fn release(
         &mut self,
         key: &[u8],
-        (tokens, holding_count): (&[Bytes], usize),
+        (tokens, held_lock_attempt_count): (&[Bytes], usize),
         keep: Option<(&[u8], Duration)>,
     ) -> Result<KeyRow, StoreError> {
-        let held = &tokens[..holding_count.min(tokens.len())];
+        let held = &tokens[..held_lock_attempt_count.min(tokens.len())];
         let set = match keep {
             Some((placeholder, rest)) if !held.is_empty() => {
                 let (held, placeholder) =

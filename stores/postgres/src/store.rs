@@ -212,7 +212,7 @@ impl Postgres {
             }
             Action::Release {
                 attempts,
-                holding_count,
+                held_lock_attempt_count,
                 after_release,
             } => {
                 Some(match after_release {
@@ -226,7 +226,10 @@ impl Postgres {
                             attempts,
                             next.as_ref(),
                         )?;
-                        released(place.is_some_and(|place| place < holding_count), note)
+                        released(
+                            place.is_some_and(|place| place < held_lock_attempt_count),
+                            note,
+                        )
                     }
                     AfterRelease::Delete | AfterRelease::KeepTaken(_) => {
                         match self.release(&[command], limit)?.pop() {

@@ -260,7 +260,7 @@ impl Reference {
             record
                 .force_release_note
                 .take_if(|(_, until)| *until <= now);
-            let is_kept = |fence: &u64| fence::kept_until_ms(*fence) > now / 1_000;
+            let is_kept = |fence: &u64| fence::counter_expiry_ms(*fence) > now / 1_000;
             record.fence = record.fence.filter(is_kept);
         }
     }

@@ -192,10 +192,10 @@ fn name() -> ServerName<'static> {
 
 /// Opens a connection on which one read or write transfers at most `max_transfer` bytes.
 fn open(max_transfer: usize) -> (TlsStream<InnerStream>, TestServer, InnerStream) {
-    open_on(InnerStream::new(usize::MAX, max_transfer))
+    open_with_stream(InnerStream::new(usize::MAX, max_transfer))
 }
 
-fn open_on(inner: InnerStream) -> (TlsStream<InnerStream>, TestServer, InnerStream) {
+fn open_with_stream(inner: InnerStream) -> (TlsStream<InnerStream>, TestServer, InnerStream) {
     let (client, mut peer) = create_client_and_server(&inner);
     let name = name();
     let wake_counter = Arc::new(WakeCounter::default());
@@ -263,7 +263,7 @@ fn one_read_returns_all_received_data() {
 }
 
 #[test]
-fn driver_flushes_accepted_data_that_was_not_sent_yet() {
+fn driver_flushes_buffered_tls_data() {
     let (mut stream, mut peer, inner) = open(usize::MAX);
     let wake_counter = Arc::new(WakeCounter::default());
     let waker = Waker::from(Arc::clone(&wake_counter));
@@ -291,7 +291,7 @@ fn driver_flushes_accepted_data_that_was_not_sent_yet() {
 fn driver_also_flushes_the_buffer_of_the_inner_stream() {
     let inner = InnerStream::new(usize::MAX, usize::MAX);
     inner.wire().is_buffering = true;
-    let (mut stream, mut peer, _) = open_on(inner);
+    let (mut stream, mut peer, _) = open_with_stream(inner);
     assert_eq!(stream.try_write(b"hello").unwrap(), 5);
     assert!(!stream.is_flushed());
     assert!(peer.receive().is_empty());
@@ -320,7 +320,7 @@ fn s5_accepted_data_counts_as_written_even_if_the_connection_breaks() {
 }
 
 #[test]
-fn data_received_before_the_connection_closed_is_read_first() {
+fn read_returns_remaining_data_before_reporting_a_closed_connection() {
     for sends_close_notify in [true, false] {
         let (mut stream, mut peer, inner) = open(usize::MAX);
         peer.send_text(b"last");

@@ -41,7 +41,10 @@ fn states_section() -> String {
             true => "-".to_string(),
             false => format!("{:?}", rule.next),
         };
-        let acts = rule.acts.iter().map(|act| words(&format!("{act:?}")));
+        let acts = rule
+            .acts
+            .iter()
+            .map(|act| camel_case_to_words(&format!("{act:?}")));
         let acts = acts.collect::<Vec<_>>().join(", ");
         let input = format!("{input:?}");
         match rows
@@ -68,7 +71,7 @@ fn states_section() -> String {
 }
 
 /// Converts a name into words: `ReportTimedOut` -> `report timed out`.
-fn words(name: &str) -> String {
+fn camel_case_to_words(name: &str) -> String {
     let mut out = String::new();
     for letter in name.chars() {
         if letter.is_uppercase() && !out.is_empty() {

@@ -28,7 +28,7 @@ struct TestedLease {
     /// The number of events that reported the failure of the request.
     request_failures: u32,
     /// The number of events that reported the end of a held lock.
-    hold_ends: u32,
+    ended_holds: u32,
     /// Whether the lock was lost and its guard still exists.
     is_lost: bool,
     /// Whether the caller has dropped the guard or the future.
@@ -58,7 +58,7 @@ impl TestedLease {
             cancelled_ops: Vec::new(),
             grants: 0,
             request_failures: 0,
-            hold_ends: 0,
+            ended_holds: 0,
             is_lost: false,
             guard_dropped: false,
             only_clean_up_allowed: false,
@@ -234,14 +234,14 @@ impl TestedLease {
                     self.only_clean_up_allowed = true;
                 }
                 LeaseEvent::Renewed { .. } | LeaseEvent::RenewalFailed(_) => {
-                    assert_eq!((self.grants, self.hold_ends), (1, 0), "{event:?}");
+                    assert_eq!((self.grants, self.ended_holds), (1, 0), "{event:?}");
                 }
                 LeaseEvent::NoLongerHeld => {
-                    assert_eq!((self.grants, self.hold_ends), (1, 0), "{event:?}");
+                    assert_eq!((self.grants, self.ended_holds), (1, 0), "{event:?}");
                     assert!(!self.lease.holds_at(Tick::ZERO));
                 }
                 LeaseEvent::Lost(loss) => {
-                    self.hold_ends += 1;
+                    self.ended_holds += 1;
                     self.is_lost = self.lease.state() == State::Lost;
                     self.only_clean_up_allowed = true;
                     assert!(
@@ -250,16 +250,16 @@ impl TestedLease {
                     );
                 }
                 LeaseEvent::Released { .. } | LeaseEvent::Abandoned => {
-                    self.hold_ends += 1;
+                    self.ended_holds += 1;
                     self.only_clean_up_allowed = true;
                 }
             }
         }
         assert!(
-            self.grants + self.request_failures <= 1 && self.hold_ends <= self.grants,
+            self.grants + self.request_failures <= 1 && self.ended_holds <= self.grants,
             "one end"
         );
-        if self.hold_ends > 0 {
+        if self.ended_holds > 0 {
             assert!(!self.lease.holds_at(Tick::ZERO) && self.lease.valid_until().is_none());
         }
         if self.lease.state() != State::Lost {
@@ -268,7 +268,7 @@ impl TestedLease {
         assert!(self.lease.attempts_on_server().as_slice().len() <= 8);
         if self.lease.state() == State::Done {
             assert!(
-                self.guard_dropped || self.request_failures + self.hold_ends == 1,
+                self.guard_dropped || self.request_failures + self.ended_holds == 1,
                 "over without a word"
             );
             assert!(!self.lease.has_op());
@@ -345,7 +345,7 @@ proptest! {
     }
 
     #[test]
-    fn timeout_call_before_the_deadline_changes_nothing(
+    fn calling_handle_timeout_too_early_changes_nothing(
         steps in prop::collection::vec((any::<u64>(), any::<u64>()), 0..60),
         delay_ms in 0u64..2_000,
     ) {

@@ -55,7 +55,7 @@ fn s1_lock_is_held_until_exactly_the_end_of_its_validity() {
 }
 
 #[test]
-fn s1_renewal_that_was_sent_earlier_does_not_shorten_validity() {
+fn s1_renewal_never_shortens_the_validity() {
     let mut lease = held_lease();
     lease.renew_now(START + MS * 100);
     let op = next_op(&mut lease);
@@ -83,7 +83,7 @@ fn s2_expired_lock_is_lost_even_if_a_late_reply_confirms_its_renewal() {
 }
 
 #[test]
-fn s4_release_and_drop_clean_up_a_lost_lock_but_abandon_does_not() {
+fn s4_lost_lock_is_cleaned_up_on_release_and_drop_but_not_on_abandon() {
     for ending in 0..3 {
         let mut lease = held_lease();
         lease.handle_timeout(START + MS * 700);
@@ -134,7 +134,7 @@ fn s5_attempts_have_unique_numbers_and_only_sent_ones_need_cleanup() {
 }
 
 #[test]
-fn s5_attempt_refused_because_of_its_own_token_is_adopted() {
+fn s5_request_adopts_the_lock_if_it_finds_its_own_token() {
     // A proxy sends a command twice. The first copy acquires the lock, so the server refuses the second copy.
     let mut lease = ready_lease(Wait::Now);
     let first_op = next_op(&mut lease);
@@ -167,7 +167,7 @@ fn s5_attempt_refused_because_of_its_own_token_is_adopted() {
 }
 
 #[test]
-fn s5_too_many_unanswered_attempts_fail_the_request_and_are_cleaned_up() {
+fn s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
     let mut lease = ready_lease(Wait::Forever);
     for attempt in 1..=7 {
         assert_eq!(lease.poll_event(), None, "{attempt}");
@@ -182,7 +182,7 @@ fn s5_too_many_unanswered_attempts_fail_the_request_and_are_cleaned_up() {
 }
 
 #[test]
-fn s5_too_many_refused_adoptions_fail_the_request_and_are_cleaned_up() {
+fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
     // A proxy sends each command twice. The client receives only the reply to the second copy, which the server always refuses.
     let mut lease = ready_lease(Wait::Forever);
     for attempt in 1..=7 {
@@ -267,7 +267,7 @@ fn s6_request_dropped_between_two_attempts_is_cleaned_up_at_once() {
 }
 
 #[test]
-fn s6_close_keeps_a_cleanup_that_can_still_get_a_reply() {
+fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
     let mut lease = ready_lease(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
@@ -322,7 +322,7 @@ fn s7_failed_renewal_is_retried_after_a_short_delay() {
 }
 
 #[test]
-fn s8_unconfirmed_release_is_reported_once_and_continues() {
+fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
     let mut lease = held_lease();
     lease.release(START + MS);
     let clear_op = next_op(&mut lease);
@@ -424,7 +424,7 @@ fn s8_retry_of_an_unexecuted_release_still_detects_a_loss() {
 }
 
 #[test]
-fn s8_message_of_a_late_loss_suggests_that_the_process_was_paused() {
+fn s8_message_mentions_a_pause_if_the_loss_is_noticed_late() {
     let expired = |late_by| std::format!("{}", Cause::Expired { late_by });
     assert!(!expired(MS * 50 - Duration::from_micros(1)).contains("paused"));
     assert!(expired(MS * 50).contains("50ms late; it may have been paused"));
@@ -454,7 +454,7 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
 }
 
 #[test]
-fn s9_no_attempt_follows_the_last_one_before_the_timeout() {
+fn s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
     let mut lease = ready_lease(Wait::For(MS * 100));
     let mut now = START;
     let mut last_attempt_at = START;
@@ -511,7 +511,7 @@ fn s9_late_refusal_is_followed_by_one_last_attempt() {
 }
 
 #[test]
-fn s9_late_grant_is_confirmed_if_less_than_half_of_its_validity_remains() {
+fn s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
     let microsecond = Duration::from_micros(1);
     for (delay, expected_state) in [
         (MS * 450, State::Held),

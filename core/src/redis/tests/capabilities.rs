@@ -178,9 +178,9 @@ fn concurrent_releases_each_fall_back_to_the_script() {
 }
 
 #[test]
-fn user_without_read_permission_gets_commands_without_get() {
+fn client_omits_get_if_the_user_has_no_read_permission() {
     let (acquire, renew, release, mut world) = acquire_renew_release(Server {
-        user_may_read: false,
+        has_read_permission: false,
         ..Server::valkey()
     });
     assert_eq!(acquire, ["SET NX GET", "SET NX"]);
@@ -207,7 +207,7 @@ fn user_without_read_permission_gets_commands_without_get() {
 }
 
 #[test]
-fn refused_attempt_reads_holder_and_remaining_time() {
+fn client_reads_holder_and_ttl_after_a_refused_attempt() {
     let other_token = b"tn1:p:1:you.0123456789abcdef0123456789abcdef.1";
     for (server, expected) in [
         (Server::redis(), ["SET NX GET", "PTTL"].to_vec()),
@@ -238,7 +238,7 @@ fn refused_attempt_reads_holder_and_remaining_time() {
 }
 
 #[test]
-fn old_server_adopts_an_unanswered_attempt_by_script() {
+fn unanswered_attempt_is_adopted_with_a_script_on_old_servers() {
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
     let earlier_lock = world.acquire_and_wait("warm", timing(ms(30_000)));
@@ -264,7 +264,7 @@ fn old_server_adopts_an_unanswered_attempt_by_script() {
 }
 
 #[test]
-fn s5_failed_script_is_cleaned_up_because_it_may_have_written() {
+fn s5_key_written_by_a_failed_script_is_deleted() {
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
     let earlier_lock = world.acquire_and_wait("warm", timing(ms(30_000)));
@@ -353,7 +353,7 @@ fn script_hashes_match_the_script_texts() {
 }
 
 #[test]
-fn operation_resent_in_another_form_survives_a_connection_failure() {
+fn retry_after_noscript_survives_a_connection_failure() {
     // The error `NOSCRIPT` and an invalid reply arrive in the same read.
     let mut world = World::new(Server {
         hello_reply: Some(("redis", "7.4.0")),
@@ -449,7 +449,7 @@ fn permission_error_for_one_key_does_not_stop_reads_of_other_keys() {
 }
 
 #[test]
-fn full_server_renews_by_script_and_refuses_adoptions() {
+fn out_of_memory_error_retries_a_renewal_as_a_script_but_fails_an_adoption() {
     let mut capabilities = Capabilities::of(&ServerInfo::default());
     let mut meaning_of_error = |kind| {
         capabilities.handle_error(

@@ -72,7 +72,7 @@ fn s14_fence_grows_with_each_holder_on_every_server() {
 }
 
 #[test]
-fn s14_one_script_grants_lock_and_fence_and_renewals_keep_the_fence() {
+fn s14_fence_is_granted_with_the_lock_and_survives_renewals() {
     let mut world = World::with_notifications(Server::redis(), 1);
     world.run(ms(30));
     let log_len = world.server.log.len();
@@ -265,7 +265,7 @@ fn s14_failed_script_is_cleaned_up_and_its_fence_is_never_used() {
     // Now the server refuses the script without executing it. The client cannot tell whether the script wrote its token, so it still tries
     // to delete the token.
     let mut world = World::new(Server::redis());
-    world.server.user_may_read = false;
+    world.server.has_read_permission = false;
     let id = acquire(&mut world, 0);
     assert_eq!(failure(&world, id), Failure::Server(ServerError::NoPerm));
     assert_eq!(world.server.count_commands("DELEX"), 1);

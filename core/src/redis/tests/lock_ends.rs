@@ -31,7 +31,7 @@ fn s8_release_returns_at_the_reply_timeout_and_cleanup_continues() {
 }
 
 #[test]
-fn s8_executed_release_with_a_lost_reply_is_confirmed_later() {
+fn s8_release_is_confirmed_after_a_reconnect_if_its_reply_was_lost() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_wait("a", timing(ms(30_000)));
     world.loses_replies = true;
@@ -60,7 +60,7 @@ fn s8_release_that_finds_no_key_reports_a_loss() {
 }
 
 #[test]
-fn s8_release_that_finds_only_its_own_late_attempt_reports_a_loss() {
+fn s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
@@ -100,7 +100,7 @@ fn s8_loss_event_names_the_new_holder() {
 }
 
 #[test]
-fn s8_loss_event_does_not_name_a_holder_from_before_the_grant() {
+fn s8_loss_event_does_not_name_the_previous_holder() {
     let mut world = World::new(Server::redis());
     let now = world.now.as_micros();
     let other_token = b"tn1:p:1:you.0123456789abcdef0123456789abcdef.1";

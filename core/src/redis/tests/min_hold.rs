@@ -83,7 +83,7 @@ fn s6_dropped_guard_leaves_a_placeholder_only_until_minimum_hold_time_ends() {
 }
 
 #[test]
-fn s6_placeholder_is_shown_as_released_and_a_waiter_gets_the_lock_after_it() {
+fn s6_placeholder_is_shown_as_released_but_blocks_waiters_until_it_expires() {
     on_each_server(|mut world| {
         let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
         world.release(id);
@@ -162,7 +162,7 @@ fn s3_release_does_not_replace_another_holders_key_with_a_placeholder() {
 }
 
 #[test]
-fn s6_on_a_full_server_the_old_token_stays_until_minimum_hold_time_ends() {
+fn s6_minimum_hold_keeps_the_old_token_if_the_server_is_out_of_memory() {
     on_each_server(|mut world| {
         let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
         world.server.is_out_of_memory = true;
@@ -177,7 +177,7 @@ fn s6_on_a_full_server_the_old_token_stays_until_minimum_hold_time_ends() {
 }
 
 #[test]
-fn s5_placeholder_write_with_a_lost_reply_is_repeated_and_confirmed() {
+fn s5_release_with_minimum_hold_is_retried_after_a_lost_reply() {
     on_each_server(|mut world| {
         let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
         world.loses_replies = true;

@@ -190,7 +190,7 @@ fn s9_flushing_the_database_notifies_the_waiter() {
 }
 
 #[test]
-fn s9_waiter_tries_at_expiry_with_or_without_a_notification() {
+fn s9_waiter_retries_when_the_key_expires_even_without_a_notification() {
     for is_notified in [true, false] {
         let mut world = World::with_notifications(Server::redis(), 1);
         let expires_at = world.now + ms(900);
@@ -315,7 +315,7 @@ fn missing_notifications_are_reported_once_and_replaced_by_polling() {
         (Server::older_version(), NoNotifications::NoResp3),
         (
             Server {
-                user_may_read: false,
+                has_read_permission: false,
                 ..Server::redis()
             },
             NoNotifications::NoPermission,
@@ -354,7 +354,7 @@ fn polling_only_client_does_not_subscribe_to_notifications() {
 // ---- holders ----
 
 /// Returns when and why the lock was lost, and the label of the client that caused the loss.
-fn loss_of(world: &World, id: LeaseId) -> (Tick, Cause, Option<&str>) {
+fn reported_loss(world: &World, id: LeaseId) -> (Tick, Cause, Option<&str>) {
     match world.last_event(id) {
         (at, EventKind::Lost { lost, by }) => (at, lost.cause, by.as_deref()),
         other => panic!("{other:?}"),
@@ -376,7 +376,7 @@ fn holder_learns_of_a_deleted_key_within_two_round_trips() {
             world.server.remove(KEY);
             world.run(ms(100));
             assert_eq!(
-                loss_of(&world, id),
+                reported_loss(&world, id),
                 (deleted_at + world.latency * 3, Cause::Gone, None)
             );
         }
@@ -394,7 +394,7 @@ fn holder_learns_who_replaced_its_key() {
     world.run(ms(100));
     let reported_at = replaced_at + world.latency * 3;
     assert_eq!(
-        loss_of(&world, id),
+        reported_loss(&world, id),
         (reported_at, Cause::Replaced, Some("them"))
     );
 }
@@ -416,7 +416,7 @@ fn holder_subscribes_again_shortly_after_its_last_renewal() {
     assert_eq!(world.server.count_commands("forced"), 0);
     world.server.remove(KEY);
     world.run(ms(10));
-    assert_eq!(loss_of(&world, id).1, Cause::Gone);
+    assert_eq!(reported_loss(&world, id).1, Cause::Gone);
 }
 
 #[test]
@@ -438,18 +438,18 @@ fn notification_about_an_unchanged_token_does_not_end_the_lock() {
     assert_eq!(world.server.count_commands("SET"), 2);
     world.server.remove(KEY);
     world.run(ms(10));
-    assert_eq!(loss_of(&world, id).1, Cause::Gone);
+    assert_eq!(reported_loss(&world, id).1, Cause::Gone);
 }
 
 #[test]
-fn key_replaced_by_another_type_is_a_loss() {
+fn lock_is_lost_if_its_key_changes_type() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = hold_and_subscribe(&mut world, timing(LEASE));
     world.server.change_keys(|server| {
         server.keys.insert(KEY.into(), (StoredValue::List, None));
     });
     world.run(ms(10));
-    assert_eq!(loss_of(&world, id).1, Cause::Replaced);
+    assert_eq!(reported_loss(&world, id).1, Cause::Replaced);
 }
 
 #[test]
@@ -461,11 +461,11 @@ fn lock_without_renewals_is_checked_after_a_reconnect() {
     assert!(world.is_held(id));
     world.server.remove(KEY);
     world.run(ms(10));
-    assert_eq!(loss_of(&world, id).1, Cause::Gone);
+    assert_eq!(reported_loss(&world, id).1, Cause::Gone);
 }
 
 #[test]
-fn renewal_requested_during_a_check_is_sent() {
+fn renew_now_works_while_the_key_is_being_checked() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = hold_and_subscribe(&mut world, timing(LEASE));
     world.server.change_keys(|server| {
@@ -505,7 +505,7 @@ fn holder_learns_who_force_released_its_lock() {
     world.run(ms(10));
     let reported_at = released_at + world.latency * 3;
     assert_eq!(
-        loss_of(&world, id),
+        reported_loss(&world, id),
         (reported_at, Cause::Forced, Some("admin"))
     );
 }
@@ -528,7 +528,7 @@ fn renewals_and_releases_also_detect_a_force_release() {
                     not_held_since.get_or_insert(world.now);
                 }
             }
-            let (at, cause, by) = loss_of(&world, id);
+            let (at, cause, by) = reported_loss(&world, id);
             assert_eq!((cause, by), (Cause::Forced, Some("admin")));
             // As soon as the client learns that the key is gone, the lock no longer counts as held. The client reports the loss later, when
             // it knows the cause.
@@ -547,7 +547,7 @@ fn earlier_force_release_is_not_blamed_for_a_later_loss() {
     let second = hold_and_subscribe(&mut world, timing(LEASE));
     world.server.remove(KEY);
     world.run(ms(10));
-    assert_eq!(loss_of(&world, second).1, Cause::Gone);
+    assert_eq!(reported_loss(&world, second).1, Cause::Gone);
 }
 
 #[test]
@@ -560,7 +560,7 @@ fn loss_is_reported_even_if_its_cause_cannot_be_read() {
     world.run(world.latency * 5 / 2);
     assert!(!world.is_held(id) && world.events_of(id).len() == 1);
     world.disconnect();
-    assert_eq!(loss_of(&world, id).1, Cause::Gone);
+    assert_eq!(reported_loss(&world, id).1, Cause::Gone);
 }
 
 #[test]
@@ -611,7 +611,7 @@ fn reply_to_an_unsent_command_does_not_extend_the_lease() {
 }
 
 #[test]
-fn max_hold_also_limits_renewals_requested_during_a_check() {
+fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
     let mut world = World::with_notifications(Server::valkey(), 1);
     let config = LeaseConfig::new(LEASE).max_hold(ms(40_000));
     let id = world.acquire_and_wait("a", config.build().unwrap());
@@ -633,7 +633,7 @@ fn max_hold_also_limits_renewals_requested_during_a_check() {
 }
 
 #[test]
-fn s7_reconnects_slow_down_even_if_the_replica_answers_reads() {
+fn s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
     for (notifications, check) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         (config.notifications, config.check_server_settings) = (notifications, check);
@@ -658,7 +658,7 @@ fn s7_reconnects_slow_down_even_if_the_replica_answers_reads() {
 }
 
 #[test]
-fn s9_client_without_permission_to_read_the_ttl_reports_it_and_polls() {
+fn s9_client_falls_back_to_polling_if_pttl_is_denied() {
     for seed in 0..50 {
         let server = Server {
             denies_pttl: true,
@@ -685,7 +685,7 @@ fn s9_client_without_permission_to_read_the_ttl_reports_it_and_polls() {
 }
 
 #[test]
-fn forbidden_check_of_one_lock_does_not_affect_other_requests() {
+fn denied_get_for_one_lock_does_not_affect_other_requests() {
     let mut world = World::new(Server {
         denies_get: true,
         ..Server::redis()
@@ -715,7 +715,7 @@ fn lock_missing_on_a_replica_is_still_deleted_on_the_primary() {
     let keys = core::mem::take(&mut world.server.keys);
     world.server.is_read_only = true;
     world.run(ms(500));
-    assert_eq!(loss_of(&world, id).1, Cause::Gone);
+    assert_eq!(reported_loss(&world, id).1, Cause::Gone);
     world.disconnect();
     world.server.keys = keys;
     world.server.is_read_only = false;
@@ -731,8 +731,8 @@ fn force_release_is_recognized_for_any_label() {
     let id = hold_and_subscribe(&mut world, timing(LEASE));
     force_release(&mut world.server, "ops.tn1:x");
     world.run(ms(10));
-    assert_eq!(loss_of(&world, id).1, Cause::Forced);
-    assert_eq!(loss_of(&world, id).2, Some("ops.tn1:x"));
+    assert_eq!(reported_loss(&world, id).1, Cause::Forced);
+    assert_eq!(reported_loss(&world, id).2, Some("ops.tn1:x"));
 }
 
 #[test]
@@ -810,12 +810,12 @@ fn s9_notifications_resume_after_the_server_was_busy() {
         world.run(ms(10));
         let expected_at = freed_at + world.latency * 3;
         assert_eq!(acquired_at(&world, id), Some(expected_at), "{reconnects}");
-        assert_eq!(loss_of(&world, held_lock).1, Cause::Gone);
+        assert_eq!(reported_loss(&world, held_lock).1, Cause::Gone);
     }
 }
 
 #[test]
-fn s9_notifications_with_a_known_reason_do_not_cause_polling() {
+fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let names: Vec<String> = (0..200).map(|number| format!("n{number}")).collect();
     let ids: Vec<LeaseId> = names
@@ -858,7 +858,7 @@ fn s9_notifications_with_a_known_reason_do_not_cause_polling() {
 }
 
 #[test]
-fn new_lock_whose_key_becomes_a_list_is_lost() {
+fn lock_is_lost_if_its_key_becomes_a_list_right_after_the_grant() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = world.acquire_and_wait("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
     world
@@ -866,11 +866,11 @@ fn new_lock_whose_key_becomes_a_list_is_lost() {
         .keys
         .insert(KEY.into(), (StoredValue::List, None));
     world.run(ms(110));
-    assert_eq!(loss_of(&world, id).1, Cause::Replaced);
+    assert_eq!(reported_loss(&world, id).1, Cause::Replaced);
 }
 
 #[test]
-fn lock_is_not_held_once_its_key_is_known_to_be_gone() {
+fn lock_stops_being_held_as_soon_as_the_client_finds_its_key_missing() {
     let mut world = World::with_notifications(Server::redis(), 1);
     world.sends_replies_separately = true;
     let id = world.acquire_and_wait("a", timing(LEASE));
@@ -890,7 +890,7 @@ fn lock_is_not_held_once_its_key_is_known_to_be_gone() {
     );
     assert!(!world.is_held(id) && world.events_of(id).len() == 1);
     world.run(ms(10));
-    assert_eq!(loss_of(&world, id).1, Cause::Gone);
+    assert_eq!(reported_loss(&world, id).1, Cause::Gone);
 }
 
 #[test]
@@ -919,7 +919,7 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
             .change_keys(|server| server.put("lock:d", &std::vec![b'x'; 300_000], None));
         world.client.renew_now(world.now, lost_lock);
         world.run(ms(100));
-        assert_eq!(loss_of(&world, lost_lock).1, Cause::Replaced);
+        assert_eq!(reported_loss(&world, lost_lock).1, Cause::Replaced);
     }
 }
 

@@ -9,7 +9,7 @@ use crate::leases::EventKind;
 
 /// Acquires a lock, simulates an outage, and returns whether the lock was lost. `renewal_phase` sets when the outage starts: from 0 (the
 /// start of a renewal interval) to 16 (its end).
-fn loses_lock(
+fn is_lock_lost_in_outage(
     lease: Duration,
     renewal_phase: u32,
     outage: Duration,
@@ -39,12 +39,18 @@ fn loses_lock(
 }
 
 #[test]
-fn s7_outage_of_a_third_of_the_lease_loses_no_lock() {
+fn s7_lock_survives_an_outage_that_lasts_a_third_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
             for seed in 0..12 {
                 for connect_result in [ConnectResult::Hangs, ConnectResult::Refused] {
-                    let is_lost = loses_lock(lease, renewal_phase, lease / 3, connect_result, seed);
+                    let is_lost = is_lock_lost_in_outage(
+                        lease,
+                        renewal_phase,
+                        lease / 3,
+                        connect_result,
+                        seed,
+                    );
                     assert!(
                         !is_lost,
                         "{lease:?} phase {renewal_phase} seed {seed} {connect_result:?}"
@@ -56,14 +62,14 @@ fn s7_outage_of_a_third_of_the_lease_loses_no_lock() {
 }
 
 #[test]
-fn s7_connecting_for_a_fifth_of_the_lease_loses_no_lock() {
+fn s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
             // Connecting takes longer than the reply timeout, but less than the connect timeout. The connection closes at most 1/5 of a
             // lease after a renewal, and reconnecting takes at most another 1/5. That is soon enough, because the client gives up the lock
             // only after 2/3 of a lease.
             let slow_connect = ConnectResult::SucceedsAfter((lease / 5).min(ms(4_000)));
-            let is_lost = loses_lock(
+            let is_lost = is_lock_lost_in_outage(
                 lease,
                 renewal_phase,
                 lease * 2,
@@ -76,12 +82,12 @@ fn s7_connecting_for_a_fifth_of_the_lease_loses_no_lock() {
 }
 
 #[test]
-fn s7_outage_of_over_two_thirds_of_the_lease_always_loses_the_lock() {
+fn s7_lock_is_lost_if_an_outage_exceeds_two_thirds_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
             for connect_result in [ConnectResult::Hangs, ConnectResult::Refused] {
                 assert!(
-                    loses_lock(
+                    is_lock_lost_in_outage(
                         lease,
                         renewal_phase,
                         lease * 2 / 3 + ms(2),

@@ -137,7 +137,7 @@ fn inspection_warns_about_foreign_keys_and_keys_without_expiry() {
 }
 
 #[test]
-fn locks_are_listed_in_order_once_each_without_helper_keys() {
+fn lock_list_is_sorted_and_has_no_duplicates_or_helper_keys() {
     let mut world = connected_world(Server::redis());
     let mut names: Vec<String> = (0..500).map(|number| format!("order:{number}")).collect();
     names.push("order:{x}*?".to_owned());
@@ -231,7 +231,7 @@ fn force_release_returns_the_holder_and_records_who_did_it() {
 }
 
 #[test]
-fn s8_holder_learns_who_force_released_its_lock_and_a_waiter_gets_it() {
+fn s8_force_release_notifies_the_local_holder_and_waiter() {
     for notifications in [false, true] {
         let mut world = match notifications {
             true => World::with_notifications(Server::redis(), 1),
@@ -286,7 +286,7 @@ fn s8_holder_learns_who_force_released_its_lock_even_if_it_is_taken_again() {
 fn permission_errors_of_admin_queries_are_reported() {
     for query in [INSPECT, FORCE_RELEASE] {
         let mut world = connected_world(Server::redis());
-        world.server.user_may_read = false;
+        world.server.has_read_permission = false;
         let id = world.query(&query);
         world.run(ms(5));
         let fault = world.query_result(id).1.as_ref().unwrap_err();
@@ -333,7 +333,7 @@ fn permanent_connection_error_fails_an_admin_query_at_once() {
 }
 
 #[test]
-fn reads_are_retried_but_a_force_release_that_may_have_run_is_not() {
+fn client_resends_reads_after_a_disconnect_but_not_a_force_release() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
     let start: &[u8] = b"";
@@ -375,7 +375,7 @@ fn unsent_force_release_is_sent_on_the_next_connection() {
 }
 
 #[test]
-fn sent_force_release_without_a_reply_has_an_unknown_outcome() {
+fn unanswered_force_release_has_an_unknown_outcome() {
     let mut world = connected_world(Server::redis());
     world.connect_result = ConnectResult::Refused;
     world.write_limit = 0;
@@ -391,7 +391,7 @@ fn sent_force_release_without_a_reply_has_an_unknown_outcome() {
 }
 
 #[test]
-fn list_completes_even_if_connections_keep_failing() {
+fn list_query_ends_even_if_connections_keep_failing() {
     let mut world = connected_world(Server::redis());
     for at in 0..500 {
         put(
@@ -439,7 +439,7 @@ fn cancelled_admin_query_is_neither_sent_nor_answered() {
 }
 
 #[test]
-fn close_answers_each_admin_query_exactly_once() {
+fn each_query_fails_exactly_once_when_the_client_closes() {
     let mut world = connected_world(Server::redis());
     let (inspection, force_release) = (world.query(&INSPECT), world.query(&FORCE_RELEASE));
     world.client.close(world.now);

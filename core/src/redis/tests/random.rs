@@ -239,7 +239,7 @@ fn unnecessary_driver_calls_change_nothing() {
 }
 
 #[test]
-fn rules_hold_if_the_driver_processes_output_late() {
+fn locks_stay_safe_if_the_driver_processes_output_late() {
     // `simulate` itself checks the rules, so this test needs no assertion.
     for seed in 1..80 {
         simulate(seed, DriverMode::DelaysOutput);

@@ -112,7 +112,7 @@ fn s16_client_waits_for_replicas_after_every_write_and_only_then() {
 }
 
 #[test]
-fn s16_grant_waits_for_replicas_and_is_valid_from_the_send_time_of_the_write() {
+fn s16_validity_of_a_replicated_lock_starts_when_the_write_is_sent() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let (requested_at, from) = (world.now, world.server.log.len());
@@ -140,7 +140,7 @@ fn s16_unconfirmed_try_acquire_fails_and_is_cleaned_up() {
 }
 
 #[test]
-fn s16_waiter_gets_the_lock_by_a_new_write_once_replicas_are_back() {
+fn s16_waiter_gets_the_lock_with_a_new_token_when_replicas_recover() {
     let mut world = World::new(server_with_replicas(0));
     let id = acquire(&mut world, Wait::Forever);
     // The client makes many attempts. Each attempt overwrites the previous token, so only the last token has to be deleted at the end.
@@ -168,7 +168,7 @@ fn s16_timed_out_waiter_leaves_no_unconfirmed_key_behind() {
 }
 
 #[test]
-fn s16_renewals_unconfirmed_by_replicas_do_not_keep_the_lock() {
+fn s16_lock_is_lost_if_replicas_do_not_confirm_renewals() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let requested_at = world.now;
@@ -196,7 +196,7 @@ fn s16_renewals_unconfirmed_by_replicas_do_not_keep_the_lock() {
 }
 
 #[test]
-fn s16_renewal_confirmed_after_earlier_failures_keeps_the_lock() {
+fn s16_lock_survives_if_replicas_recover_in_time() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let id = acquire_and_wait(&mut world);
@@ -253,7 +253,7 @@ fn s16_after_a_reconnect_only_a_new_write_can_extend_a_lock() {
 }
 
 #[test]
-fn s16_after_a_refused_write_the_reply_about_replicas_is_ignored() {
+fn s16_replica_confirmation_is_ignored_if_the_write_was_refused() {
     for replica_error in [None, Some("NOPERM no"), Some("UNBLOCKED no")] {
         let mut world = World::new(Server {
             wait_error: replica_error,
@@ -367,7 +367,7 @@ fn s16_fence_of_an_unconfirmed_grant_is_never_used() {
 }
 
 #[test]
-fn s16_replica_timeout_too_long_for_the_lease_is_refused_before_any_command() {
+fn s16_request_is_invalid_if_the_replica_timeout_is_too_long_for_the_lease() {
     let mut world = World::new(server_with_replicas(1));
     let replicas = Replicas {
         within_ms: 7_500,

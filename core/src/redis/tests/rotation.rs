@@ -35,7 +35,7 @@ fn stored_token(world: &mut World) -> String {
 }
 
 /// Runs the simulation for `span` and drops all replies during that time. Then closes the connection.
-fn lose_replies(world: &mut World, span: Duration) {
+fn lose_replies_then_disconnect(world: &mut World, span: Duration) {
     world.loses_replies = true;
     world.run(span);
     world.loses_replies = false;
@@ -48,7 +48,7 @@ fn renew(world: &mut World, id: LeaseId) {
 }
 
 /// Runs two clients against the same server until `span` has passed.
-fn run_both(first: &mut World, second: &mut World, span: Duration) {
+fn run_both_clients(first: &mut World, second: &mut World, span: Duration) {
     let end = first.now.max(second.now) + span;
     while first.now < end {
         first.run(ms(1));
@@ -103,7 +103,7 @@ fn a5_token_stays_the_same_without_rotation() {
 }
 
 #[test]
-fn a5_one_of_two_process_copies_loses_the_lock_at_its_first_renewal() {
+fn a5_only_one_copy_of_a_process_keeps_the_lock_after_a_renewal() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
@@ -111,7 +111,7 @@ fn a5_one_of_two_process_copies_loses_the_lock_at_its_first_renewal() {
         let mut copy = original.clone_process();
         // Until the next renewal, both processes hold the lock.
         assert!(original.is_held(id) && copy.is_held(id));
-        run_both(&mut original, &mut copy, ms(700));
+        run_both_clients(&mut original, &mut copy, ms(700));
         assert_ne!(original.is_held(id), copy.is_held(id));
         let (winner, loser) = if original.is_held(id) {
             (&original, &copy)
@@ -127,7 +127,7 @@ fn a5_one_of_two_process_copies_loses_the_lock_at_its_first_renewal() {
             true => copy.client.drop_guard(copy.now, id),
             false => original.drop_guard(id),
         }
-        run_both(&mut original, &mut copy, ms(5_000));
+        run_both_clients(&mut original, &mut copy, ms(5_000));
         assert!(original.stored_token("a").is_some());
         assert!(if copy_has_lost {
             original.is_held(id)
@@ -150,7 +150,7 @@ fn a5_copies_made_during_a_renewal_do_not_accept_each_others_tokens() {
         original.loses_replies = false;
         let mut copy = original.clone_process();
         original.disconnect();
-        run_both(&mut original, &mut copy, ms(900));
+        run_both_clients(&mut original, &mut copy, ms(900));
         assert_ne!(original.is_held(id), copy.is_held(id));
         let loser = if original.is_held(id) {
             &mut copy
@@ -159,14 +159,14 @@ fn a5_copies_made_during_a_renewal_do_not_accept_each_others_tokens() {
         };
         assert_eq!(loss_cause(loser, id), Cause::Replaced);
         loser.client.drop_guard(loser.now, id);
-        run_both(&mut original, &mut copy, ms(3_000));
+        run_both_clients(&mut original, &mut copy, ms(3_000));
         assert!(original.is_held(id) || copy.is_held(id));
         assert!(original.stored_token("a").is_some());
     }
 }
 
 #[test]
-fn a5_unanswered_rotation_is_recognized_and_renewed_after_a_reconnect() {
+fn a5_lock_survives_if_the_reply_to_a_rotation_is_lost() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
@@ -189,7 +189,7 @@ fn a5_unanswered_rotation_is_recognized_and_renewed_after_a_reconnect() {
 }
 
 #[test]
-fn a5_rotation_that_never_reached_the_server_does_not_lose_the_lock() {
+fn a5_lock_survives_if_a_rotation_never_reaches_the_server() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     world.loses_all_bytes = true;
@@ -220,7 +220,7 @@ fn s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
 }
 
 #[test]
-fn s6_release_deletes_the_key_whichever_rotated_token_it_has() {
+fn s6_release_deletes_the_key_at_any_stage_of_a_rotation() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         for case in 0..4 {
             let mut world = World::new(server.clone());
@@ -237,7 +237,7 @@ fn s6_release_deletes_the_key_whichever_rotated_token_it_has() {
                 }
                 // Several rotations were sent, and no reply arrived.
                 2 => {
-                    lose_replies(&mut world, ms(900));
+                    lose_replies_then_disconnect(&mut world, ms(900));
                     world.loses_replies = true;
                     world.run(ms(100));
                     world.loses_replies = false;
@@ -263,7 +263,7 @@ fn s6_release_deletes_the_key_whichever_rotated_token_it_has() {
 }
 
 #[test]
-fn s7_lock_with_token_rotation_survives_a_full_server() {
+fn s7_lock_with_token_rotation_survives_if_the_server_is_out_of_memory() {
     for server in [Server::valkey(), Server::older_version()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
@@ -285,7 +285,7 @@ fn s7_lock_with_token_rotation_survives_a_full_server() {
 }
 
 #[test]
-fn s7_without_random_bytes_renewals_keep_the_old_token() {
+fn s7_renewals_keep_the_old_token_if_random_bytes_are_unavailable() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     world.run(ms(1_000));
@@ -332,7 +332,7 @@ fn s7_number_of_unanswered_rotations_is_limited_during_a_long_outage() {
 #[test]
 fn a5_client_without_read_permission_keeps_the_lock_after_an_unanswered_rotation() {
     let mut world = World::new(Server::valkey());
-    world.server.user_may_read = false;
+    world.server.has_read_permission = false;
     let id = acquire(&mut world);
     renew(&mut world, id);
     for _ in 0..3 {
@@ -351,7 +351,7 @@ fn a5_client_without_read_permission_keeps_the_lock_after_an_unanswered_rotation
 }
 
 #[test]
-fn a5_check_that_finds_an_unanswered_rotation_keeps_the_lock() {
+fn a5_client_with_notifications_keeps_the_lock_after_an_unanswered_rotation() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = acquire(&mut world);
     world.loses_replies = true;

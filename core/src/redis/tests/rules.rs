@@ -222,7 +222,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
 }
 
 #[test]
-fn s4_renewal_requested_after_expiry_cancels_the_unsent_one() {
+fn s4_renew_now_on_an_expired_lock_cancels_the_unsent_renewal() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_wait("a", timing(ms(3_000)));
     world.write_limit = 0;
@@ -530,7 +530,7 @@ fn s6_unanswered_cleanup_is_repeated() {
 }
 
 #[test]
-fn s6_cleanup_without_a_connection_ends_once_the_key_must_have_expired() {
+fn s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_wait("a", timing(ms(3_000)));
     world.connect_result = ConnectResult::Refused;
@@ -552,7 +552,7 @@ fn s6_cleanup_without_a_connection_ends_once_the_key_must_have_expired() {
 }
 
 #[test]
-fn s6_cleanup_with_a_permanent_error_is_given_up() {
+fn s6_client_gives_up_cleanup_after_a_permanent_error() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_wait("a", timing(ms(3_000)));
     world.server.command_error = Some("NOPERM this user has no permissions");
@@ -599,7 +599,7 @@ fn s7_client_leaves_a_replica_and_reconnects_at_a_limited_rate() {
 }
 
 #[test]
-fn s7_locks_on_a_full_server_are_renewed_by_script() {
+fn s7_locks_are_renewed_by_script_if_the_server_is_out_of_memory() {
     for server in [Server::redis(), Server::valkey()] {
         let mut world = World::new(server);
         let id = world.acquire_and_wait("a", timing(ms(3_000)));

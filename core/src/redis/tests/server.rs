@@ -6,7 +6,7 @@ use std::string::{String, ToString};
 use std::vec::Vec;
 
 use crate::commands;
-use crate::fence::{FenceFault, kept_until_ms, new_fence};
+use crate::fence::{FenceFault, counter_expiry_ms, new_fence};
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,7 +30,7 @@ pub(super) struct Server {
     pub(super) supports_delex: bool,
     pub(super) supports_delifeq: bool,
     /// Whether the user has the permission to read keys.
-    pub(super) user_may_read: bool,
+    pub(super) has_read_permission: bool,
     /// Whether the memory is full. If so, the server refuses `SET`, and cannot create fences or placeholders.
     pub(super) is_out_of_memory: bool,
     pub(super) is_read_only: bool,
@@ -81,7 +81,7 @@ impl Server {
             supports_ifeq: true,
             supports_delex: true,
             supports_delifeq: false,
-            user_may_read: true,
+            has_read_permission: true,
             is_out_of_memory: false,
             is_read_only: false,
             denies_pttl: false,
@@ -215,7 +215,7 @@ impl Server {
         bytes.extend(core::mem::take(&mut self.unsent_notifications));
         if next_read_subscribes
             && matches!(&args[0][..], b"GET" | b"GETRANGE" | b"PTTL")
-            && self.user_may_read
+            && self.has_read_permission
             && !(self.denies_pttl && args[0] == b"PTTL")
             && !(self.denies_get && args[0] == b"GET")
         {
@@ -293,13 +293,13 @@ impl Server {
             "PTTL" if self.denies_pttl => error_reply("NOPERM no"),
             "GET" if self.denies_get => error_reply("NOPERM no"),
             "SET" => self.run_set(now, &words, args),
-            "GET" if !self.user_may_read => error_reply("NOPERM no"),
+            "GET" if !self.has_read_permission => error_reply("NOPERM no"),
             "GET" => match self.keys.get(&arg(1)) {
                 None => self.null_reply(),
                 Some((StoredValue::Text(text), _)) => bulk_string(text),
                 Some(_) => error_reply("WRONGTYPE Operation against a key"),
             },
-            "GETRANGE" if !self.user_may_read => error_reply("NOPERM no"),
+            "GETRANGE" if !self.has_read_permission => error_reply("NOPERM no"),
             "GETRANGE" => match self.keys.get(&arg(1)) {
                 None => bulk_string(b""),
                 Some((StoredValue::Text(text), _)) => bulk_string(&text[..text.len().min(256)]),
@@ -329,7 +329,7 @@ impl Server {
                 Some((StoredValue::List, _)) => b"+list\r\n".to_vec(),
                 Some((StoredValue::SortedSet, _)) => b"+zset\r\n".to_vec(),
             },
-            "PTTL" if !self.user_may_read => error_reply("NOPERM no"),
+            "PTTL" if !self.has_read_permission => error_reply("NOPERM no"),
             "PTTL" => match self.keys.get(&arg(1)) {
                 None => integer_reply(-2),
                 Some((_, None)) => integer_reply(-1),
@@ -398,7 +398,7 @@ impl Server {
         if (ifeq.is_some() && !self.supports_ifeq) || (nx && get && !self.supports_nx_get) {
             return error_reply("ERR syntax error");
         }
-        if get && !self.user_may_read {
+        if get && !self.has_read_permission {
             return error_reply("NOPERM no");
         }
         if self.is_out_of_memory {
@@ -481,7 +481,7 @@ impl Server {
     }
 
     fn run_script(&mut self, now: u64, sha: &str, key: &[u8], argv: &[Vec<u8>]) -> Vec<u8> {
-        if !self.user_may_read {
+        if !self.has_read_permission {
             return error_reply("NOPERM no");
         }
         if sha == commands::REMOVE.sha {
@@ -562,7 +562,7 @@ impl Server {
         if self.is_out_of_memory {
             return error_reply("OOM command not allowed when used memory > 'maxmemory'.");
         }
-        let counter_expires_at = kept_until_ms(fence) * 1_000 - self.start_time_us;
+        let counter_expires_at = counter_expiry_ms(fence) * 1_000 - self.start_time_us;
         let counter = StoredValue::Text(fence.to_string().into_bytes());
         self.keys
             .insert(counter_key.clone(), (counter, Some(counter_expires_at)));
@@ -581,7 +581,13 @@ impl Server {
         current_token: Option<Vec<u8>>,
         argv: &[Vec<u8>],
     ) -> Vec<u8> {
-        let [placeholder, remaining_ms, holding_count, tokens @ ..] = argv else {
+        let [
+            placeholder,
+            remaining_ms,
+            held_lock_attempt_count,
+            tokens @ ..,
+        ] = argv
+        else {
             panic!("{argv:?}")
         };
         let parse_number = |text: &[u8]| {
@@ -598,7 +604,7 @@ impl Server {
         else {
             return integer_reply(0);
         };
-        if index as u64 >= parse_number(holding_count) {
+        if index as u64 >= parse_number(held_lock_attempt_count) {
             self.keys.remove(key);
             return integer_reply(0);
         }

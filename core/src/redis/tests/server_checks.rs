@@ -63,7 +63,7 @@ fn server_risk_is_reported_once_per_change() {
 }
 
 #[test]
-fn without_info_permission_locks_work_and_no_risk_is_reported() {
+fn locks_work_and_no_risk_is_reported_if_info_is_denied() {
     let mut world = world_with_checks(Server::redis(), false);
     (world.server.memory_info, world.server.persistence_info) =
         ("-NOPERM no", "-ERR unknown command");

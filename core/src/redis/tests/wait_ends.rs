@@ -23,7 +23,7 @@ fn acquire(world: &mut World, fence: Option<u64>, wait: Duration) -> LeaseId {
 }
 
 #[test]
-fn s10_waits_that_end_together_all_time_out_and_name_the_holder() {
+fn s10_simultaneous_timeouts_all_report_the_holder() {
     let timed_out = EventKind::TimedOut(Holder::labelled("you", None));
     for seed in 0..50 {
         let mut world = world_with_other_holder(seed);

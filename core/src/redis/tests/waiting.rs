@@ -68,7 +68,7 @@ fn s9_unanswered_try_acquire_fails_and_is_cleaned_up() {
 }
 
 #[test]
-fn s9_try_acquire_without_a_connection_fails_at_the_first_failed_connect() {
+fn s9_try_acquire_fails_as_soon_as_a_connection_attempt_fails() {
     let mut world = World::new(Server::redis());
     world.connect_result = ConnectResult::Refused;
     world.run(ms(400));
@@ -130,7 +130,7 @@ fn s9_last_attempt_is_made_early_enough_to_get_a_reply() {
 }
 
 #[test]
-fn s9_waiter_times_out_on_time_and_names_the_holder() {
+fn s9_waiter_times_out_at_its_deadline_and_reports_the_holder() {
     let mut world = world_with_other_holder(ms(1));
     let requested_at = world.now;
     let first = world.acquire("a", timing(ms(3_000)), Wait::Forever);
@@ -146,12 +146,12 @@ fn s9_waiter_times_out_on_time_and_names_the_holder() {
 }
 
 #[test]
-fn s9_timeout_names_no_holder_if_the_last_refusal_showed_none() {
+fn s9_timeout_reports_an_unknown_holder_if_the_token_became_unreadable() {
     let mut world = world_with_other_holder(ms(1));
     let id = world.acquire("a", timing(ms(3_000)), Wait::For(ms(250)));
     world.run(ms(100));
     // From now on, the client has no permission to read the token, so it does not know the holder.
-    world.server.user_may_read = false;
+    world.server.has_read_permission = false;
     world.run(ms(200));
     assert_eq!(world.events_of(id), [&EventKind::TimedOut(Holder::UNKNOWN)]);
 }
@@ -265,7 +265,7 @@ fn s9_late_grant_is_released_if_its_confirmation_is_late_too() {
 }
 
 #[test]
-fn s9_unsent_confirmation_of_a_try_acquire_is_repeated() {
+fn s9_try_acquire_confirms_a_late_grant_after_a_reconnect() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Now);
@@ -403,7 +403,7 @@ fn lock_acquired_after_a_loss_is_renewed_on_schedule() {
 }
 
 #[test]
-fn all_waiters_for_a_lock_time_out_on_time() {
+fn all_queued_waiters_time_out_at_their_deadline() {
     let mut world = world_with_other_holder(ms(1));
     let requested_at = world.now;
     let ids: Vec<_> = (0..20)
@@ -417,7 +417,7 @@ fn all_waiters_for_a_lock_time_out_on_time() {
 }
 
 #[test]
-fn local_queue_keeps_its_order_and_leaving_it_sends_no_command() {
+fn cancelling_a_local_waiter_sends_no_command_and_keeps_the_queue_order() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_wait("a", timing(ms(30_000)));
     let ids: Vec<_> = (0..6)

@@ -77,7 +77,7 @@ const FRAGMENTS: &[&str] = &[
     "0123456789",
     "*1\r\n",
 ];
-const EARLIER_BYTES: &[&[u8]] = &[b"", b"+A\r\n", b"+A", b"?"];
+const PREVIOUS_INPUTS: &[&[u8]] = &[b"", b"+A\r\n", b"+A", b"?"];
 
 proptest! {
     /// The fast paths are `scan_common_reply` and `scan_short_string`. The slow path is `scan_parts`.
@@ -86,12 +86,12 @@ proptest! {
         fragments in prop::collection::vec(prop::sample::select(FRAGMENTS), 0..16),
         frame in 0_usize..20,
         line in 0_usize..5,
-        earlier_bytes in prop::sample::select(EARLIER_BYTES),
+        previous_input in prop::sample::select(PREVIOUS_INPUTS),
     ) {
         let bytes = fragments.concat().into_bytes();
         let limits = Limits { frame, line, ..Limits::DEFAULT };
         let mut scanner = Scanner::new(limits);
-        let _ = scanner.scan(earlier_bytes);
+        let _ = scanner.scan(previous_input);
         let mut slow_scanner = scanner.clone();
         let expected = match slow_scanner.error {
             Some(error) => Err(error),

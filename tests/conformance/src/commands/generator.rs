@@ -175,7 +175,7 @@ impl Generator {
                 };
                 Action::Release {
                     attempts: &attempts,
-                    holding_count: self.below(attempts.len() + 1),
+                    held_lock_attempt_count: self.below(attempts.len() + 1),
                     after_release,
                 }
             }

@@ -136,13 +136,17 @@ impl Redis {
         });
         let answers = commands.iter().map(|command| self.send(command));
         let answers = answers.collect::<Result<Vec<RedisReply>, StoreError>>()?;
-        if let Action::Release { holding_count, .. } = command.action {
+        if let Action::Release {
+            held_lock_attempt_count,
+            ..
+        } = command.action
+        {
             let mut released = answers.iter().map(|answer| *answer == RedisReply::Int(1));
             let at = released.position(|released| released);
             return Ok(Reply::Released {
                 // A script that gets all tokens reports directly whether one of them held the lock.
                 was_held: at.is_some_and(|at| {
-                    exchange.op.fair || exchange.op.keep_taken || at < holding_count
+                    exchange.op.fair || exchange.op.keep_taken || at < held_lock_attempt_count
                 }),
                 force_release_note: self.force_release_note(command.key)?,
             });
