@@ -18,7 +18,8 @@ const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, 
 
 /// Starts a thread that sends an event for every signal.
 ///
-/// A signal that was ignored when `tenure` started stays ignored, both in `tenure` and in the command. `nohup` relies on this behaviour.
+/// On Linux, a forwarded signal that was ignored when `tenure` started stays ignored, both in `tenure` and in the command. `nohup` relies
+/// on this behaviour.
 pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED_SIGNALS

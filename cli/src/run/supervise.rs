@@ -439,14 +439,15 @@ impl RunningCommand<'_> {
         self.group.send_signal(command, signal);
     }
 
-    /// Forwards a signal to the command. A second TERM or INT kills the command at once.
+    /// Forwards a signal to the command. If `tenure` is already stopping the command, TERM or INT kills it at once.
     fn forward_signal(&mut self, signal: i32) {
         let name = signals::short_name(signal);
         let asks_to_end = matches!(signal, SIGTERM | SIGINT);
+        self.shutdown_requested |= asks_to_end;
         if asks_to_end && self.kill_at.is_some() {
             self.supervisor
                 .messages
-                .print_verbose(&format!("received {name} again; killing the command now"));
+                .print_verbose(&format!("received {name}; killing the command now"));
             self.kill_at = Some(Instant::now());
             return self.kill_if_due();
         }
@@ -465,7 +466,6 @@ impl RunningCommand<'_> {
         self.supervisor
             .event_log
             .report("signal", |object| object.text("signal", &name));
-        self.shutdown_requested |= asks_to_end;
         if asks_to_end && !already_received {
             let grace = self.supervisor.args.grace;
             self.kill_at = Some(Instant::now() + grace);

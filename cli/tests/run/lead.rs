@@ -40,6 +40,17 @@ on_every_store! {
         assert_eq!(store.remaining_lease("a"), None);
     }
 
+    fn leader_exits_if_it_receives_sigterm_while_it_steps_down(store) {
+        let markers = MarkerFiles::new();
+        // When the command receives TERM because of the loss, it sends TERM to `tenure`.
+        let script = format!("trap 'kill $PPID' TERM; touch {}; while :; do sleep 100 & wait; done", markers.path_string("runs"));
+        let mut leader = Tenure::lead(store, &["a", "--lease", "5s", "--", "sh", "-c", &script]).start();
+        markers.wait_for("runs");
+        store.freeze();
+        assert_eq!(leader.wait().code(), Some(76));
+        store.thaw();
+    }
+
     fn the_next_host_leads_when_the_command_ends(store) {
         let markers = MarkerFiles::new();
         let script = format!("{}; test -e {}", fence_script(&markers).replace("100", "0"), markers.path_string("works"));
