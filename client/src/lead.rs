@@ -49,7 +49,8 @@ impl Request {
     /// result is dropped, and this process waits for the lock again.
     ///
     /// # Errors
-    /// Returns errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`].
+    /// Returns errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`] and
+    /// [`Error::Forked`]. With [`max_waiters`](Request::max_waiters), can also return [`Error::QueueFull`].
     ///
     /// # Cancellation
     /// Dropping the future drops the work and releases the lock. Tasks that the work has spawned keep running. To cancel them as well, keep

@@ -390,8 +390,11 @@ impl Request {
     ///
     /// # Errors
     /// When the time limit is reached, returns [`Error::TimedOut`] if the lock is still taken, or [`Error::Unavailable`] if the server is
-    /// unavailable. Permanent errors are returned at once: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and
-    /// [`Error::Closed`].
+    /// unavailable. Permanent errors are returned at once: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`],
+    /// [`Error::Closed`] and [`Error::Forked`].
+    ///
+    /// The request also ends early with [`Error::Unavailable`] if too many attempts get no reply, and with [`Error::QueueFull`] if
+    /// [`max_waiters`](Request::max_waiters) is reached.
     pub fn acquire(self) -> Acquire {
         Acquire(TryAcquire::new(self))
     }

@@ -93,7 +93,8 @@ pub trait Runtime: Send + Sync + 'static {
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()>;
 
     /// Returns whether the process can exit without waiting for the driver, for example because the driver runs on a detached thread. If
-    /// `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) waits for the replies to all releases. Default: `false`.
+    /// `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) waits until exiting cannot lose a release. Default:
+    /// `false`.
     fn driver_is_detached(&self) -> bool {
         false
     }

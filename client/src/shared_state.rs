@@ -227,16 +227,16 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         Arc::clone(job_runner).spawn_worker();
     }
 
-    /// Executes the remaining jobs when a guard is dropped, because the process could exit right afterwards. If another thread is executing
-    /// a job, waits for that job too. Does nothing if this thread is not allowed to block.
+    /// Executes up to [`CALLER_MAX_JOBS`] jobs when a guard is dropped, because the process could exit right afterwards. If another thread
+    /// is executing a job, waits for that job too. Does nothing if this thread is not allowed to block.
     fn finish_jobs(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
             self.run_jobs_on_this_thread(job_runner, true, false);
         }
     }
 
-    /// Executes jobs on this thread. Unless `all` is set, stops after [`CALLER_MAX_JOBS`] jobs or [`CALLER_MAX_JOB_TIME`]. If `wait` is set,
-    /// also waits for a job that another thread is executing.
+    /// Executes jobs on this thread. Unless `all` is set, stops after [`CALLER_MAX_JOBS`] jobs or [`CALLER_MAX_JOB_TIME`]. If `wait` is
+    /// set, also waits for a job that another thread is executing.
     fn run_jobs_on_this_thread(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
         let until = self.runtime.now() + CALLER_MAX_JOB_TIME;
         let mut executed = 0;

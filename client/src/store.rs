@@ -21,7 +21,8 @@ use crate::watchers;
 
 /// One client's interface to a store. It manages all locks of the client.
 ///
-/// Every method returns at once, can be called from any thread, and needs no runtime.
+/// Every method can be called from any thread, and needs no runtime. No method blocks, unless the runtime allows blocking or the driver has
+/// ended.
 pub trait Store: Send + Sync + 'static {
     /// Returns [`Error::Forked`] if this is a forked process, in which the client must not be used.
     fn forked_error(&self) -> Option<Error> {

@@ -201,7 +201,7 @@ impl<T: Copy> Connection<T> {
         self.requests.len()
     }
 
-    /// Returns the text of the error that ended the handshake. The text is empty if there was no error.
+    /// Returns the error reply that ended the handshake or the connection. The text is empty if there was no error.
     pub fn fault_text(&self) -> &[u8] {
         &self.fault_text
     }

@@ -11,8 +11,8 @@
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! The store can delete the counter at the time that [`counter_expiry_ms`] returns. Fences keep growing even without the counter, because a new
-//! fence is at least the current time in microseconds. By the time the counter is deleted, the clock has passed the last fence.
+//! The store can delete the counter at the time that [`counter_expiry_ms`] returns. Fences keep growing even without the counter, because a
+//! new fence is at least the current time in microseconds. By the time the counter is deleted, the clock has passed the last fence.
 //!
 //! ```
 //! use tenure_core::fence::{DAY, FenceFault, new_fence};

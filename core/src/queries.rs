@@ -339,7 +339,10 @@ impl Queries {
     }
 
     /// Handles the reply to a [`QueryStep::Remove`]. `removed` is `None` if there was nothing to remove.
-    pub fn handle_removed(&mut self, id: QueryId, removed: Option<LockInfo>) {
+    pub fn handle_removed(&mut self, id: QueryId, mut removed: Option<LockInfo>) {
+        if let Some(removed) = &mut removed {
+            removed.set_fence(None);
+        }
         self.finish(id, Ok(Answer::Removed(removed)));
     }
 

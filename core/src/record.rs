@@ -31,8 +31,8 @@ pub type Bytes = Box<[u8]>;
 /// The data that a store keeps for one lock. All times are Unix time in microseconds, on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// The holder, or all holders of a shared lock. An expired holder stays in this list until another client acquires the lock. While it
-    /// is in the list, it can still renew its lease.
+    /// The holder, or all holders of a shared lock. An expired holder is not removed at once, and can still renew its lease until it is
+    /// removed.
     pub holders: Vec<HolderEntry>,
     /// The fence that the holders of a shared lock have in common.
     pub shared_fence: Option<u64>,

@@ -1,7 +1,6 @@
 //! Lua scripts for the operations that Redis and Valkey cannot do with a built-in command.
 //!
-//! If a script fails, the server does not undo its writes. Therefore each script makes all checks before its first write. A script that
-//! grants a lock writes the lock's key last, so that it cannot fail after it has granted the lock.
+//! If a script fails, the server does not undo its writes. Therefore each script makes all checks before its first write.
 
 use crate::error::ServerError;
 use crate::lease::OpKind;
@@ -375,8 +374,8 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// - the tokens of earlier attempts for a shared lock, which the script removes
 ///
 /// On success, returns the fence, or 1 if no fence was requested. If the lock is taken, returns the holder's token and the TTL, followed by
-/// a 1 if the queue is full. For a shared lock, the TTL is reported as -1, because the key's TTL does not show when another holder can
-/// join. The error codes are the same as for [`ACQUIRE_FENCED`].
+/// a 1 if the queue is full. If the queue has room and the lock is shared, the TTL is -1, because the key's TTL does not show when another
+/// holder can join. The error codes are the same as for [`ACQUIRE_FENCED`].
 pub const ACQUIRE_FAIR: Script = Script {
     text: concat!(
         read_token_or_holders!(),

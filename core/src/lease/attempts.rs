@@ -3,8 +3,8 @@
 /// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
 const MAX_UNANSWERED_ATTEMPTS: usize = 6;
 
-/// The capacity of `AttemptsOnServer`. One extra entry holds the attempt that exceeds `MAX_UNANSWERED_ATTEMPTS`. The other holds an attempt whose
-/// token the client later finds in the key.
+/// The capacity of `AttemptsOnServer`. One extra entry holds the attempt that exceeds `MAX_UNANSWERED_ATTEMPTS`. The other holds an attempt
+/// whose token the client later finds in the key.
 const CAPACITY: usize = MAX_UNANSWERED_ATTEMPTS + 2;
 
 /// A short list of the attempts that may have left a token on the server.

@@ -177,7 +177,8 @@ impl Lease {
         self
     }
 
-    /// Sets the longest delay between two attempts of a waiter that gets notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`], 10 s.
+    /// Sets the longest delay between two attempts of a waiter that gets notifications. Values below 400 ms are raised to 400 ms. Default:
+    /// [`DEFAULT_MAX_POLL_INTERVAL`], 10 s.
     pub fn with_max_poll_interval(mut self, limit: Duration) -> Lease {
         self.settings.max_poll_interval_ms = millis(limit.max(waiting::MAX_BACKOFF));
         self

@@ -53,7 +53,7 @@ pub enum EventKind {
     },
     /// The holder has released the lock.
     Released {
-        /// Whether the server has confirmed the release. If not, the client keeps trying to release the lock.
+        /// Whether the server has confirmed the release. If not, the client keeps trying until the key has expired.
         confirmed: bool,
     },
     /// The holder has stopped renewing the lease. The lock stays taken until the lease expires.

@@ -216,7 +216,8 @@ impl LeaseTable {
         self
     }
 
-    /// Sets the longest delay between two attempts of a waiter that gets notifications. Default: 10 s.
+    /// Sets the longest delay between two attempts of a waiter that gets notifications. Values below 400 ms are raised to 400 ms. Default:
+    /// 10 s.
     pub fn with_max_poll_interval(mut self, limit: Duration) -> LeaseTable {
         self.max_poll_interval = limit;
         self

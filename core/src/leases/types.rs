@@ -63,8 +63,9 @@ pub struct Options {
     /// this duration.
     pub fair_waiter_lease: Option<Duration>,
     /// The maximum number of waiters in the queue, including the new request. If the queue is full, the request fails with
-    /// [`Failure::QueueFull`](crate::error::Failure::QueueFull). This option requires [`fair_waiter_lease`](Options::fair_waiter_lease).
-    /// The store counts each process as one waiter. Each process also applies the limit to its local queue.
+    /// [`Failure::QueueFull`](crate::error::Failure::QueueFull). The store has a queue only if you also set
+    /// [`fair_waiter_lease`](Options::fair_waiter_lease). The store counts each process as one waiter. Each process also applies the limit
+    /// to its local queue.
     pub max_waiters: Option<u32>,
     /// If set, [replicas](crate::replicas) have to confirm every write.
     pub replicas: Option<Replicas>,

@@ -97,8 +97,8 @@ pub(crate) fn acquire(
     })
 }
 
-/// Removes the shares of the tokens `own`. The first `held_lock_attempt_count` of them may belong to a holder, the others to attempts. The request
-/// `leaving` leaves the queue, and `next` joins it. Then the next waiters get the free shares.
+/// Removes the shares of the tokens `own`. The first `held_lock_attempt_count` of them may belong to a holder, the others to attempts. The
+/// request `leaving` leaves the queue, and `next` joins it. Then the next waiters get the free shares.
 ///
 /// Returns the state of the lock, and whether the request held it.
 pub(crate) fn release(

@@ -212,8 +212,8 @@ impl Table<'_> {
         Ok(column(rows).collect())
     }
 
-    /// Releases a key that has one of `tokens`. If the token is one of the first `held_lock_attempt_count`, it belongs to a holder. Then the key can
-    /// keep a placeholder for some time, as `keep` says. Returns the state of the key before the release.
+    /// Releases a key that has one of `tokens`. If the token is one of the first `held_lock_attempt_count`, it belongs to a holder. Then
+    /// the key can keep a placeholder for some time, as `keep` says. Returns the state of the key before the release.
     pub(crate) fn release(
         &mut self,
         key: &[u8],

@@ -14,7 +14,7 @@ const END: &str = "<!-- to here -->\n";
 
 fn states_section() -> String {
     let mut section = String::from(
-        "This section is generated from the transition table in `core/src/lease/table.rs`, which is what runs. After a change, run\n\
+        "This section is generated from the transition table in `core/src/lease/table.rs`, which every lease executes. After a change, run\n\
          `TENURE_BLESS=1 cargo test -p tenure-core --lib diagram`. An input that is not listed for a state is ignored: it can only be a late\n\
          or repeated call.\n\n\
          ```mermaid\nstateDiagram-v2\n    [*] --> Queued\n",

@@ -205,7 +205,7 @@ impl TestedLease {
             OpKind::Acquire { attempt }
             | OpKind::Adopt { attempt, .. }
             | OpKind::Rotate { attempt, .. } => {
-                assert!(attempt > self.newest_attempt, "a value is written once");
+                assert!(attempt > self.newest_attempt, "a token was used twice");
                 self.newest_attempt = attempt;
                 assert!(!self.only_clean_up_allowed, "S4: {op:?}");
             }
@@ -257,7 +257,7 @@ impl TestedLease {
         }
         assert!(
             self.grants + self.request_failures <= 1 && self.ended_holds <= self.grants,
-            "one end"
+            "the end was reported twice"
         );
         if self.ended_holds > 0 {
             assert!(!self.lease.holds_at(Tick::ZERO) && self.lease.valid_until().is_none());
@@ -269,7 +269,7 @@ impl TestedLease {
         if self.lease.state() == State::Done {
             assert!(
                 self.guard_dropped || self.request_failures + self.ended_holds == 1,
-                "over without a word"
+                "the lease ended without an event"
             );
             assert!(!self.lease.has_op());
         }
@@ -308,7 +308,7 @@ fn random_runs_cover_every_state_transition() {
     let untested: Vec<_> = transitions::all()
         .filter(|(state, input, _)| transitions::times_made(*state, *input) == 0)
         .collect();
-    assert!(untested.is_empty(), "not met: {untested:#?}");
+    assert!(untested.is_empty(), "untested transitions: {untested:#?}");
 }
 
 proptest! {

@@ -13,7 +13,7 @@ use crate::config::Wait;
 use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::Cause;
 use crate::leases::EventKind;
-use crate::names::Token;
+use crate::names::{Token, TokenKind};
 use crate::queries::{Answer, LockInfo, LockList, Query, Warning};
 use crate::time::Tick;
 
@@ -65,6 +65,14 @@ fn force_release(world: &mut World) -> Option<LockInfo> {
         Ok(Answer::Removed(removed)) => removed.clone(),
         other_answer => panic!("{other_answer:?}"),
     }
+}
+
+#[test]
+fn force_release_reports_no_fence() {
+    let mut world = connected_world(Server::redis());
+    let token = Token::with_kind(TokenKind::Fenced, "them", 7, &[9; 16], 1);
+    put(&mut world, "lock:a", token.as_bytes(), Some(LEASE));
+    assert_eq!(force_release(&mut world).unwrap().fence, None);
 }
 
 #[test]

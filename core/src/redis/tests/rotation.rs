@@ -272,11 +272,8 @@ fn s7_lock_with_token_rotation_survives_if_the_server_is_out_of_memory() {
         let token_before = stored_token(&mut world);
         world.run(ms(8_000));
         assert!(world.is_held(id));
-        // A server that is out of memory refuses `SET`, so the client keeps the old token. Skip this check for the older server. There the
-        // client rotates tokens with a script, which the simulated server runs even when it is out of memory.
-        if world.server.supports_ifeq {
-            assert_eq!(stored_token(&mut world), token_before);
-        }
+        // A server that is out of memory refuses `SET`, so the client keeps the old token.
+        assert_eq!(stored_token(&mut world), token_before);
         world.server.is_out_of_memory = false;
         world.run(ms(2_000));
         assert!(world.is_held(id));

@@ -513,6 +513,9 @@ impl Server {
             );
         }
         let new_token = if sha == commands::ADOPT.sha {
+            if self.is_out_of_memory {
+                return error_reply("OOM command not allowed when used memory > 'maxmemory'.");
+            }
             &argv[2]
         } else {
             &argv[0]
