@@ -28,15 +28,15 @@
 //!         commands.iter().map(execute).map(Ok).collect()
 //!     }
 //!
-//!     fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
+//!     fn inspect(&mut self, keys: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
 //!         Ok(keys.iter().map(|_| KeyInfo::default()).collect())
 //!     }
 //!
-//!     fn list(&mut self, _: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+//!     fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
 //!         Ok(Vec::new())
 //!     }
 //!
-//!     fn remove(&mut self, _: &[u8], _: &str, _: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+//!     fn remove(&mut self, _: &[u8], _: &str, _: Option<&[u8]>, _: Duration) -> Result<Option<Bytes>, StoreError> {
 //!         Ok(None)
 //!     }
 //! }
@@ -53,6 +53,8 @@ mod client;
 mod engine_trait;
 mod local_waiters;
 mod queue;
+#[cfg(feature = "system")]
+mod server_clock;
 mod session;
 mod session_locks;
 
@@ -63,5 +65,7 @@ pub use tenure_core::store::{
 pub use crate::clock_comparison::ClockStep;
 pub use client::open_with;
 pub use engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, StoreError};
+#[cfg(feature = "system")]
+pub use server_clock::ServerClock;
 pub use session::{Owner, Session};
 pub use session_locks::SessionLocks;

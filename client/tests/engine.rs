@@ -180,19 +180,25 @@ impl Engine for TestStore {
             .collect()
     }
 
-    fn inspect(&mut self, _: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
+    fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         panic!("unexpected query")
     }
 
-    fn list(&mut self, _: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
         panic!("unexpected query")
     }
 
-    fn remove(&mut self, _: &[u8], _: &str, _: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+    fn remove(
+        &mut self,
+        _: &[u8],
+        _: &str,
+        _: Option<&[u8]>,
+        _: Duration,
+    ) -> Result<Option<Bytes>, StoreError> {
         panic!("unexpected query")
     }
 
-    fn changes(&mut self) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn changes(&mut self, _: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         let mut state = self.state();
         state.log.push("changes".to_owned());
         Ok(Some(std::mem::take(&mut state.changed)))
@@ -370,7 +376,7 @@ async fn s9_store_notification_makes_waiters_for_that_key_retry_at_once() -> Res
         state
             .change_notifier
             .clone()
-            .expect("the client has set an alarm")
+            .expect("the client has set a change notifier")
     };
     std::thread::spawn(move || change_notifier.notify())
         .join()

@@ -283,7 +283,7 @@ impl Process {
     /// Checks for changes, as the client does 40 times per second.
     fn check_changes(&mut self) {
         let now = self.now();
-        match self.engine.changes() {
+        match self.engine.changes(Duration::MAX) {
             Ok(changed) => {
                 for key in changed.unwrap_or_default() {
                     self.leases.handle_changed(now, &key);

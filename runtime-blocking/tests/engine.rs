@@ -51,15 +51,21 @@ impl Engine for SlowStore {
         replies.collect()
     }
 
-    fn inspect(&mut self, _: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
+    fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         Ok(Vec::new())
     }
 
-    fn list(&mut self, _: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
         Ok(Vec::new())
     }
 
-    fn remove(&mut self, _: &[u8], _: &str, _: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+    fn remove(
+        &mut self,
+        _: &[u8],
+        _: &str,
+        _: Option<&[u8]>,
+        _: Duration,
+    ) -> Result<Option<Bytes>, StoreError> {
         Ok(None)
     }
 }

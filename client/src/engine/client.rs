@@ -15,7 +15,7 @@ use tenure_core::store::{Reply, ReplyPart};
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Bytes, Engine, KeyInfo, PollingSettings, StoreError};
-use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob};
+use super::queue::{FinishedJob, Job, JobQueue, JobResult, MIN_JOB_TIMEOUT, QueryJob};
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
 use crate::error::Error;
@@ -73,6 +73,8 @@ pub(super) struct EngineClient<E: Engine> {
     refused_waiters: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
     last_checked_at: Option<Tick>,
+    /// The shortest `give_up_after` of all granted locks. It is reset when no lock is held.
+    shortest_give_up_after: Duration,
     clock_comparison: ClockComparison,
     /// Whether the locks belong to a database session.
     has_session_locks: bool,
@@ -107,6 +109,7 @@ impl<E: Engine> EngineClient<E> {
             polling_settings: PollingSettings::default(),
             refused_waiters: HashSet::new(),
             last_checked_at: Some(Tick::ZERO),
+            shortest_give_up_after: Duration::MAX,
             clock_comparison: ClockComparison::default(),
             has_session_locks,
         }
@@ -120,6 +123,8 @@ impl<E: Engine> EngineClient<E> {
                 // This job may run on the thread of a caller that waits for a lock, so it must not block past that caller's deadline.
                 let due = self.leases.timer().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
+                // If this attempt hangs, there must be time for another one before a held lock is lost.
+                let time_left = time_left.min(self.leases.max_connect_time(now));
                 let limit = self
                     .settings
                     .connect_timeout
@@ -147,14 +152,12 @@ impl<E: Engine> EngineClient<E> {
                 break;
             };
             if let Some(job) = create_query_job(&self.queries, id) {
-                self.jobs
-                    .push(Job::Query(id, job), self.settings.reply_timeout);
+                self.jobs.push(Job::Query(id, job), self.job_timeout());
             }
         }
         if self.next_change_check_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
-            self.jobs
-                .push(Job::CheckChanges, self.settings.reply_timeout);
+            self.jobs.push(Job::CheckChanges, self.job_timeout());
         }
     }
 
@@ -165,7 +168,17 @@ impl<E: Engine> EngineClient<E> {
             Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
-        time_left.min(self.leases.reply_timeout(op))
+        let limit = time_left.min(self.leases.reply_timeout(op));
+        limit.min(self.job_timeout())
+    }
+
+    /// Returns the longest time that any job may take. Jobs run one at a time, so a job that hangs delays all renewals.
+    fn job_timeout(&self) -> Duration {
+        let limit = match self.leases.holds_any() {
+            true => (self.shortest_give_up_after / 3).max(MIN_JOB_TIMEOUT),
+            false => Duration::MAX,
+        };
+        limit.min(self.settings.reply_timeout)
     }
 
     /// Withdraws the jobs of cancelled operations. Jobs that have already started are not affected.
@@ -271,6 +284,12 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, mut reply: Reply<'static>) {
         self.failures = 0;
+        if let (Reply::Granted { .. }, Some(lease)) = (&reply, self.leases.lease(op.id)) {
+            let give_up_after = lease.timing().give_up_after();
+            if !self.leases.holds_any() || give_up_after < self.shortest_give_up_after {
+                self.shortest_give_up_after = give_up_after;
+            }
+        }
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
             key_state.will_notify = self.settings.notifications;
             if !self.polling_settings.reports_all_keys && matches!(op.kind, OpKind::Acquire { .. })
@@ -319,6 +338,8 @@ impl<E: Engine> EngineClient<E> {
         let was_open = self.connection == EngineState::Open;
         let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
         let delay = FIRST_REOPEN_DELAY * (1 << self.failures.min(10));
+        // While locks are held, try often enough to renew them soon after the outage ends.
+        let delay = delay.min(FIRST_REOPEN_DELAY.max(self.leases.shortest_reply_timeout() / 4));
         self.failures += 1;
         self.connection = EngineState::Closed(now + delay.min(self.settings.max_reconnect_delay));
         let is_command_or_query = |job: &Job<E>| matches!(job, Job::Execute(..) | Job::Query(..));
@@ -379,8 +400,8 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
     Some(match queries.step(id)? {
         QueryStep::Read { keys } => {
             let keys: Vec<Bytes> = keys.iter().map(|key| key[..].into()).collect();
-            Box::new(move |engine| {
-                let key_infos = engine.inspect(&keys)?;
+            Box::new(move |engine, limit| {
+                let key_infos = engine.inspect(&keys, limit)?;
                 let fallback_ttl = match engine.has_session_locks() {
                     true => Ttl::UntilSessionEnds,
                     false => Ttl::NeverExpires,
@@ -394,8 +415,8 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
         }
         QueryStep::Scan { start, .. } => {
             let start = Bytes::from(start);
-            Box::new(move |engine| {
-                let keys = engine.list(&start)?;
+            Box::new(move |engine, limit| {
+                let keys = engine.list(&start, limit)?;
                 Ok(Box::new(move |now, queries, _| {
                     queries.handle_page(now, id, 0, keys.iter().map(|key| &**key));
                 }))
@@ -412,8 +433,8 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 remover_label.to_owned(),
                 only_token.map(Bytes::from),
             );
-            Box::new(move |engine| {
-                let token = engine.remove(&key, &remover_label, only_token.as_deref())?;
+            Box::new(move |engine, limit| {
+                let token = engine.remove(&key, &remover_label, only_token.as_deref(), limit)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
                         // The holder or some waiters may belong to this client. Notify them at once.
@@ -423,8 +444,8 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 }))
             })
         }
-        QueryStep::StoreInfo => Box::new(move |engine| {
-            let facts = engine.facts()?;
+        QueryStep::StoreInfo => Box::new(move |engine, limit| {
+            let facts = engine.facts(limit)?;
             Ok(Box::new(move |_, queries, _| {
                 let facts = facts.iter().map(|(name, value)| (&**name, &**value));
                 if let Some(store_facts) = queries.store_facts(id) {

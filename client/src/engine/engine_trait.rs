@@ -16,6 +16,8 @@ pub use tenure_core::record::Bytes;
 /// rule lets a holder keep its lock when the clock jumps forward.
 ///
 /// Other clients must see either all changes of a step or none of them.
+///
+/// The parameter `limit` says how long a call may take. While a call runs, the client cannot renew its locks.
 pub trait Engine: Send + 'static {
     /// Opens the store. After some errors, such as [`StoreFault::Io`], the client calls this method again. The store must then close its
     /// old connection or file before it opens a new one.
@@ -43,13 +45,13 @@ pub trait Engine: Send + 'static {
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError>;
+    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError>;
 
     /// Returns the keys that begin with `start` and whose locks are held.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError>;
+    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError>;
 
     /// Releases a lock by force, and returns the token that was removed. If `only_token` is set, removes the token only if it matches.
     ///
@@ -66,13 +68,14 @@ pub trait Engine: Send + 'static {
         key: &[u8],
         remover_label: &str,
         only_token: Option<&[u8]>,
+        limit: Duration,
     ) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns facts about the store and its settings, as pairs of a name and a value. Default: none.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn facts(&mut self, _limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(Vec::new())
     }
 
@@ -85,7 +88,7 @@ pub trait Engine: Send + 'static {
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn changes(&mut self) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn changes(&mut self, _limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         Ok(None)
     }
 

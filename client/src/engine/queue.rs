@@ -22,6 +22,9 @@ use crate::machine::JobRunner;
 use crate::process::OwnerProcess;
 use crate::watchers;
 
+/// The time limit for jobs that could delay the renewal of a short lease. A lower limit would mistake a locked row for a broken connection.
+pub(super) const MIN_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
+
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
@@ -36,7 +39,7 @@ pub(super) enum Job<E> {
 
 /// One step of a query.
 pub(super) type QueryJob<E> =
-    Box<dyn FnOnce(&mut E) -> Result<QueryResultHandler, StoreError> + Send>;
+    Box<dyn FnOnce(&mut E, Duration) -> Result<QueryResultHandler, StoreError> + Send>;
 /// A function that passes the result of a query step to [`Queries`], and tells the lease table if the step has changed a key.
 pub(super) type QueryResultHandler = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
 
@@ -196,7 +199,7 @@ impl<E: Engine> JobQueue<E> {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(limit))),
             Job::CheckChanges => {
                 self.was_notified.store(false, Ordering::Release);
-                JobResult::ChangesChecked(catch_panic(|| engine.changes()))
+                JobResult::ChangesChecked(catch_panic(|| engine.changes(limit)))
             }
             Job::Execute(op, command) => {
                 let mut commands = vec![(op, command)];
@@ -205,7 +208,7 @@ impl<E: Engine> JobQueue<E> {
                 }
                 JobResult::Executed(self.execute(engine, &commands, limit))
             }
-            Job::Query(id, query) => JobResult::Queried(id, catch_panic(|| query(engine))),
+            Job::Query(id, query) => JobResult::Queried(id, catch_panic(|| query(engine, limit))),
         };
         let polling_settings = engine.polling_settings();
         let mut state = lock(&self.state);
@@ -299,7 +302,7 @@ fn create_change_notifier<E: Engine>(
     ChangeNotifier::new(move || {
         if !was_notified.swap(true, Ordering::AcqRel) {
             let mut state = lock(&state);
-            state.jobs.push_back((Job::CheckChanges, Duration::MAX));
+            state.jobs.push_back((Job::CheckChanges, MIN_JOB_TIMEOUT));
             let driver_waker = state.driver_waker.clone();
             drop(state);
             driver_waker.into_iter().for_each(Waker::wake);
@@ -351,12 +354,12 @@ mod tests {
             Vec::new()
         }
 
-        fn inspect(&mut self, _: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
+        fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
             self.0.fetch_add(1_000_000, Ordering::Relaxed);
             Ok(Vec::new())
         }
 
-        fn list(&mut self, _: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+        fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
             Ok(Vec::new())
         }
 
@@ -365,6 +368,7 @@ mod tests {
             _: &[u8],
             _: &str,
             _: Option<&[u8]>,
+            _: Duration,
         ) -> Result<Option<Bytes>, StoreError> {
             Ok(None)
         }
@@ -384,8 +388,8 @@ mod tests {
         let mut queries = Queries::new(names, Duration::MAX);
         let query = Query::Inspect { name: b"a" };
         let id = queries.start_query(Tick::ZERO, &query).unwrap();
-        let query = |engine: &mut SlowEngine| -> Result<QueryResultHandler, StoreError> {
-            engine.inspect(&[])?;
+        let query = |engine: &mut SlowEngine, limit| -> Result<QueryResultHandler, StoreError> {
+            engine.inspect(&[], limit)?;
             Ok(Box::new(|_, _, _| ()))
         };
         jobs.push(Job::Query(id, Box::new(query)), Duration::MAX);

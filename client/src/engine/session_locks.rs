@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use tenure_core::config::DEFAULT_REPLY_TIMEOUT;
 use tenure_core::error::StoreFault;
 use tenure_core::names::{Token, escape};
 use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
@@ -391,21 +390,21 @@ impl<S: Session> SessionLocks<S> {
 
     /// Unlocks the names whose leases have ended, and returns the keys that waiting requests should try again. A key is returned if its
     /// lock is free, or if its last attempt is older than [`FORGET_AWAITED_KEY_AFTER`].
-    fn check_changes(&mut self) -> Result<Vec<Bytes>, StoreError> {
+    fn check_changes(&mut self, limit: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
             (locked.held_until <= now).then(|| name.clone())
         };
         let expired: Vec<S::Name> = self.locked.iter().filter_map(expired_name).collect();
         if !expired.is_empty() {
-            self.unlock(&expired, DEFAULT_REPLY_TIMEOUT)?;
+            self.unlock(&expired, limit)?;
         }
         if self.awaited_keys.is_empty() && self.locked.is_empty() {
             return Ok(Vec::new());
         }
         let keys: Vec<Bytes> = self.awaited_keys.keys().cloned().collect();
         let names: Vec<S::Name> = keys.iter().map(|key| self.session.name(key)).collect();
-        let owners = self.session.owners(&names, DEFAULT_REPLY_TIMEOUT)?;
+        let owners = self.session.owners(&names, limit)?;
         let changed = keys.into_iter().zip(owners).filter(|(key, owner)| {
             let needs_retry = now >= self.awaited_keys[key] + FORGET_AWAITED_KEY_AFTER;
             needs_retry || *owner == Owner::Nobody
@@ -423,11 +422,11 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Returns which session has locked each of these names.
-    fn owners(&mut self, names: &[S::Name]) -> Result<Vec<Owner>, StoreError> {
+    fn owners(&mut self, names: &[S::Name], limit: Duration) -> Result<Vec<Owner>, StoreError> {
         match self.session_error() {
             Some(error) => Err(error),
             None => {
-                let owners = self.session.owners(names, DEFAULT_REPLY_TIMEOUT);
+                let owners = self.session.owners(names, limit);
                 owners.map_err(|error| self.handle_error(error))
             }
         }
@@ -483,10 +482,10 @@ impl<S: Session> Engine for SessionLocks<S> {
         replies
     }
 
-    fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
+    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         let now = self.session.now();
         let names: Vec<S::Name> = keys.iter().map(|key| self.session.name(key)).collect();
-        let owners = self.owners(&names)?;
+        let owners = self.owners(&names, limit)?;
         let key_info = |(name, owner)| match (self.locked.get(name), owner) {
             (Some(locked), Owner::ThisSession) => KeyInfo {
                 tokens: vec![locked.token.clone()],
@@ -502,7 +501,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         Ok(names.iter().zip(owners).map(key_info).collect())
     }
 
-    fn list(&mut self, _: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
         let text = "inspect each name by itself: the server cannot list the names of session locks";
         Err(StoreError::new(StoreFault::Unsupported, text))
     }
@@ -512,8 +511,9 @@ impl<S: Session> Engine for SessionLocks<S> {
         key: &[u8],
         _: &str,
         _: Option<&[u8]>,
+        limit: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        let text = match self.owners(&[self.session.name(key)])?.pop() {
+        let text = match self.owners(&[self.session.name(key)], limit)?.pop() {
             Some(Owner::OtherSession {
                 kill_session_sql, ..
             }) => {
@@ -529,19 +529,19 @@ impl<S: Session> Engine for SessionLocks<S> {
         Err(StoreError::new(StoreFault::Unsupported, text))
     }
 
-    fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         if let Some(error) = self.session_error() {
             return Err(error);
         }
-        let mut facts = self.session.facts(DEFAULT_REPLY_TIMEOUT)?;
+        let mut facts = self.session.facts(limit)?;
         facts.push((b"locks".as_slice().into(), b"session".as_slice().into()));
         Ok(facts)
     }
 
-    fn changes(&mut self) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         let mut changed = Vec::new();
         if self.session_error.is_none() {
-            match self.check_changes() {
+            match self.check_changes(limit) {
                 Ok(free) => changed = free,
                 Err(error) => _ = self.handle_error(error),
             }

@@ -23,6 +23,9 @@ pub(crate) const BEGIN: &str = "start transaction;";
 /// connection in the meantime.
 const MAY_BE_CLOSED_AFTER: Duration = Duration::from_secs(1);
 
+/// How long a statement can wait for a locked row. The limit on the server is 1 s, but MySQL checks it only once a second.
+pub(crate) const MAX_ROW_WAIT: Duration = Duration::from_millis(2_200);
+
 /// How long to wait when the connection is closed gracefully.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -60,7 +63,7 @@ impl DatabaseConnection {
         let session = match drive(&runtime, connect) {
             Ok(Ok(conn)) => Ok(SessionState::Idle(conn)),
             Ok(Err(error)) => Err(error::of(&error)),
-            Err(_) => Err(error::no_answer(limit)),
+            Err(_) => Err(error::connect_timed_out(limit)),
         };
         let mut connection = DatabaseConnection {
             runtime: Some(runtime),
@@ -98,9 +101,11 @@ impl DatabaseConnection {
         if let SessionState::Busy(_) = self.session {
             let earlier = self.wait(until);
             if earlier.is_none() {
+                // Several short timeouts in a row can show that the connection is broken.
+                let total_wait = Some(self.used_at.elapsed()).filter(|wait| *wait > MAX_ROW_WAIT);
                 return Err(StoreError {
                     maybe_executed: false,
-                    ..error::no_answer(limit)
+                    ..error::no_answer(total_wait.unwrap_or(limit))
                 });
             }
         }
@@ -108,6 +113,7 @@ impl DatabaseConnection {
             SessionState::Idle(conn) => SessionState::Busy(Box::pin(execute(conn, sql))),
             SessionState::Busy(_) | SessionState::Closed => return Err(error::closed()),
         };
+        self.used_at = Instant::now();
         self.wait(until)
             .unwrap_or_else(|| Err(error::no_answer(limit)))
     }

@@ -138,6 +138,13 @@ pub(crate) fn no_answer(limit: Duration) -> StoreError {
     }
 }
 
+/// Returns the error for an attempt to connect that has timed out.
+pub(crate) fn connect_timed_out(limit: Duration) -> StoreError {
+    let text =
+        format!("check that the server is running and can be reached; no reply within {limit:?}");
+    StoreError::new(StoreFault::Io, text)
+}
+
 /// Returns the error for a closed connection, on which nothing was sent.
 pub(crate) fn closed() -> StoreError {
     StoreError::new(StoreFault::Io, "the connection to the server is closed")

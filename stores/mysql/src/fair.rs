@@ -71,7 +71,7 @@ pub(crate) fn acquire(
 ) -> Result<AttemptOutcome, StoreError> {
     let (name, token, ttl) = (Hex(request.key), Hex(request.token), request.ttl_us);
     let waiting = request.waiting();
-    let (fence, mintable) = match request.floor.map(clamp) {
+    let (fence, fence_ok) = match request.floor.map(clamp) {
         None => ("fence".to_owned(), "true".to_owned()),
         Some(floor) => (
             format!("if(@grants, greatest(fence + 1, @us, {floor} + 1), fence)"),
@@ -91,15 +91,15 @@ pub(crate) fn acquire(
           where l.name = {name};
         set @turn = ifnull(if(@taken, @token in ({token}, {waiting}), @first is null or @first = {waiting}
           or ({waiting} is not null and {came} < @first_came)), false);
-        set @grants = @turn and {mintable};
+        set @grants = @turn and {fence_ok};
         update tenure_locks set fence = {fence}, token = if(@grants, {token}, if(@turn, '', @first)),
             until_us = if(@grants, @us + {ttl}, if(@turn, 0, @us + @first_lease))
           where name = {name} and (@grants or not @taken);
         delete from tenure_queue where name = {name}
-          and (alive_us <= @us or token = if(@turn, if({mintable}, {waiting}, null), if(@taken, null, @first)));
+          and (alive_us <= @us or token = if(@turn, if({fence_ok}, {waiting}, null), if(@taken, null, @first)));
         delete from tenure_holders where name = if(left(@token, 1) = '*', {name}, null) and until_us <= @us;
         {join}
-        select {full}, @turn, @turn and {mintable}, {columns} from tenure_locks l where l.name = {name};
+        select {full}, @turn, @turn and {fence_ok}, {columns} from tenure_locks l where l.name = {name};
         commit",
         lock = lock(request.key),
         first = first(request.key),

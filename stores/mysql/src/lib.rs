@@ -75,7 +75,6 @@
 #[cfg(test)]
 extern crate self as tenure_mysql;
 
-mod clock;
 #[cfg(test)]
 #[path = "../tests/common/mod.rs"]
 mod common;

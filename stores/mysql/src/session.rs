@@ -1,5 +1,6 @@
 //! Session locks: `GET_LOCK`, with the same names as the .NET library DistributedLock.
 
+use std::hash::{Hash, Hasher};
 use std::str;
 use std::time::{Duration, Instant};
 
@@ -44,6 +45,35 @@ fn hash(name: &[u8]) -> String {
     digest.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
+/// The name of a lock on the server. Two names are equal if the server could treat them as one lock.
+#[derive(Clone, Debug, Eq)]
+pub(crate) struct SessionLockName {
+    /// The name that is sent. It keeps its case, because Rust and MySQL disagree about the lower case of some letters, such as `ẞ`.
+    text: String,
+    ignores_case: bool,
+}
+
+impl SessionLockName {
+    fn chars_to_compare(&self) -> impl Iterator<Item = char> {
+        self.text.chars().map(|char| match self.ignores_case {
+            true => char.to_lowercase().next().unwrap_or(char),
+            false => char,
+        })
+    }
+}
+
+impl PartialEq for SessionLockName {
+    fn eq(&self, other: &SessionLockName) -> bool {
+        self.chars_to_compare().eq(other.chars_to_compare())
+    }
+}
+
+impl Hash for SessionLockName {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.chars_to_compare().for_each(|char| char.hash(state));
+    }
+}
+
 /// A database session and its user-level locks.
 pub(crate) struct LockSession {
     server: Opts,
@@ -70,7 +100,7 @@ impl LockSession {
     fn query(
         &mut self,
         limit: Duration,
-        names: &[String],
+        names: &[SessionLockName],
         expression: impl Fn(&str) -> String,
     ) -> Result<Row, StoreError> {
         let idle_limit = self
@@ -78,7 +108,7 @@ impl LockSession {
             .map(|limit| limit.as_millis().div_ceil(1_000));
         let idle_limit = idle_limit.unwrap_or(IDLE_LIMIT);
         let columns = names.iter().map(|name| {
-            let name = format!("_utf8mb4 {}", Hex(name.as_bytes()));
+            let name = format!("_utf8mb4 {}", Hex(name.text.as_bytes()));
             format!(", {}", expression(&name))
         });
         let columns: String = columns.collect();
@@ -93,7 +123,7 @@ impl LockSession {
 }
 
 impl Session for LockSession {
-    type Name = String;
+    type Name = SessionLockName;
 
     /// The database driver does not report the end of the connection, so the engine checks often.
     const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -130,22 +160,24 @@ impl Session for LockSession {
             .is_ok_and(DatabaseConnection::is_open)
     }
 
-    fn name(&self, key: &[u8]) -> String {
-        let name = lock_name(key);
+    fn name(&self, key: &[u8]) -> SessionLockName {
+        let (mut text, ignores_case) = (lock_name(key), self.ignores_case);
         // MySQL refuses characters such as emojis, and ignores everything after a zero byte.
-        let is_refused = |char| char == '\0' || char > '\u{ffff}';
-        match self.ignores_case {
-            true if name.contains(is_refused) => hash(key).to_lowercase(),
-            true => name.to_lowercase(),
-            false => name,
+        if ignores_case && text.contains(|char| char == '\0' || char > '\u{ffff}') {
+            text = hash(key);
         }
+        SessionLockName { text, ignores_case }
     }
 
     fn set_idle_limit(&mut self, limit: Option<Duration>) {
         self.idle_limit = limit;
     }
 
-    fn try_lock(&mut self, names: &[String], limit: Duration) -> Result<Vec<bool>, StoreError> {
+    fn try_lock(
+        &mut self,
+        names: &[SessionLockName],
+        limit: Duration,
+    ) -> Result<Vec<bool>, StoreError> {
         // The server would grant a lock to the same session twice, and it may treat two names as the same.
         let mut row = self.query(limit, names, |name| {
             format!("if(is_used_lock({name}) = connection_id(), 0, get_lock({name}, 0))")
@@ -155,12 +187,16 @@ impl Session for LockSession {
             .collect())
     }
 
-    fn unlock(&mut self, names: &[String], limit: Duration) -> Result<(), StoreError> {
+    fn unlock(&mut self, names: &[SessionLockName], limit: Duration) -> Result<(), StoreError> {
         let unlocked = self.query(limit, names, |name| format!("release_lock({name})"));
         unlocked.map(drop)
     }
 
-    fn owners(&mut self, names: &[String], limit: Duration) -> Result<Vec<Owner>, StoreError> {
+    fn owners(
+        &mut self,
+        names: &[SessionLockName],
+        limit: Duration,
+    ) -> Result<Vec<Owner>, StoreError> {
         let mut row = self.query(limit, names, |name| format!("is_used_lock({name})"))?;
         let own = number(&mut row, 0);
         let owner = |at| match number(&mut row, at) {

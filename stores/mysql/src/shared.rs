@@ -34,7 +34,7 @@ pub(crate) fn acquire(
     let waiting = request.waiting();
     let earlier = list(earlier.iter().map(|token| &**token));
     // All holders have the same fencing token. With different ones, the protected resource would accept only the newest holder.
-    let (fence, mintable, shared) = match request.floor.map(clamp) {
+    let (fence, fence_ok, shared) = match request.floor.map(clamp) {
         None => (
             "fence".to_owned(),
             "true".to_owned(),
@@ -65,7 +65,7 @@ pub(crate) fn acquire(
           from tenure_holders where name = {name};
         set @turn = ifnull(if(@alone, @token = {waiting}, @has_place or (@holders < least(@most, {most})
           and (@first is null or @first = {waiting} or ({waiting} is not null and {came} < @first_came)))), false);
-        set @grants = @turn and {mintable};
+        set @grants = @turn and {fence_ok};
         set @passes = not @turn and not @alone and @holders = 0;
         delete from tenure_holders where name = if(@grants, {name}, null) and token in ({token}, {waiting});
         insert into tenure_holders (name, token, until_us, most) select {name}, {token}, @us + {ttl}, {most} from dual where @grants;
@@ -329,9 +329,9 @@ pub(crate) fn remove(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::ServerClock;
     use crate::common::{Server, on_both};
     use crate::connection::DatabaseConnection;
+    use tenure_client::engine::ServerClock;
     use tenure_core::config::Sharing;
 
     const LIMIT: Duration = Duration::from_secs(60);
@@ -349,7 +349,7 @@ mod tests {
         let url = crate::server(&server.url()).unwrap();
         let mut table = Table {
             connection: &mut DatabaseConnection::open(&url, LIMIT).unwrap(),
-            clock: &ServerClock::new(),
+            clock: &ServerClock::default(),
             limit: LIMIT,
         };
         table.prepare().unwrap();

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use mysql_async::Opts;
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, PollingSettings, Reply, StoreError};
-use tenure_core::config::DEFAULT_REPLY_TIMEOUT;
+use tenure_client::engine::{
+    Bytes, Command, Engine, KeyInfo, PollingSettings, Reply, ServerClock, StoreError,
+};
 use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
-use crate::clock::ServerClock;
-use crate::connection::DatabaseConnection;
+use crate::connection::{DatabaseConnection, MAX_ROW_WAIT};
 use crate::error;
 use crate::fair::{self, AttemptOutcome};
 use crate::shared;
@@ -45,7 +45,7 @@ impl MySql {
         MySql {
             server,
             connection: Err(error::closed()),
-            clock: ServerClock::new(),
+            clock: ServerClock::default(),
             watch: WatchedKeys::default(),
             until_sweep: random as usize % SWEEP_EVERY,
         }
@@ -59,11 +59,29 @@ impl MySql {
         })
     }
 
+    /// Executes statements, and closes the connection if it has failed.
+    fn query<T>(
+        &mut self,
+        limit: Duration,
+        is_repeatable: bool,
+        query: impl Fn(&mut Table<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let result = self.query_or_reconnect(limit, is_repeatable, query);
+        result.inspect_err(|error| self.handle_error(error))
+    }
+
+    /// Closes a connection that has failed, so that the next commands fail at once instead of waiting for their own timeouts.
+    fn handle_error(&mut self, error: &StoreError) {
+        if error.fault == StoreFault::Io {
+            self.connection = Err(error.clone());
+        }
+    }
+
     /// Executes statements. If the connection ended while it was idle, uses a new one.
     ///
     /// The database driver notices the end of a connection only when it sends something. Statements that may be executed twice are sent at
     /// once, and repeated if necessary. Before other statements, an empty one tests the connection.
-    fn query<T>(
+    fn query_or_reconnect<T>(
         &mut self,
         limit: Duration,
         is_repeatable: bool,
@@ -157,11 +175,17 @@ impl MySql {
         limit: Duration,
         replies: &mut Vec<Result<Reply<'static>, StoreError>>,
     ) {
+        // A renewal must wait long enough to tell a locked row from a broken connection, even if its lease is short.
+        let limit = match group.iter().all(is_renewal) {
+            true => limit.max(MAX_ROW_WAIT),
+            false => limit,
+        };
         let renewed = match group.len() {
             0 | 1 => Ok(HashSet::new()),
             _ => self.renew(group, limit),
         };
-        match renewed.or_else(|error| match error::is_undone(&error) {
+        // One locked row makes the whole statement fail. Then renew the locks one by one.
+        match renewed.or_else(|error| match error.fault == StoreFault::Busy {
             true => Ok(HashSet::new()),
             false => Err(error),
         }) {
@@ -191,9 +215,11 @@ fn open_connection(
 
 impl Engine for MySql {
     fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
+        let started_at = Instant::now();
         self.connection = Err(error::closed());
         self.connection = DatabaseConnection::open(&self.server, limit);
-        let prepared = self.table(limit)?.prepare();
+        let left = limit.saturating_sub(started_at.elapsed());
+        let prepared = self.table(left)?.prepare();
         if let Err(error) = &prepared {
             self.connection = Err(error.clone());
         }
@@ -228,8 +254,8 @@ impl Engine for MySql {
         replies
     }
 
-    fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
-        let (mut states, holders) = self.query(DEFAULT_REPLY_TIMEOUT, true, |table| {
+    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        let (mut states, holders) = self.query(limit, true, |table| {
             let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
             let states = table.inspect(&keys, "false")?;
             let mut several = states.iter().filter(|(_, state, _)| state.is_shared());
@@ -259,8 +285,8 @@ impl Engine for MySql {
         Ok(keys.iter().map(info).collect())
     }
 
-    fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-        self.query(DEFAULT_REPLY_TIMEOUT, true, |table| table.list(start))
+    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError> {
+        self.query(limit, true, |table| table.list(start))
     }
 
     fn remove(
@@ -268,9 +294,10 @@ impl Engine for MySql {
         key: &[u8],
         by: &str,
         only_token: Option<&[u8]>,
+        limit: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         let by = format!("{by}.");
-        self.query(DEFAULT_REPLY_TIMEOUT, false, |table| {
+        self.query(limit, false, |table| {
             let by = by.as_bytes();
             match table.remove(key, by, only_token)? {
                 None => shared::remove(table, key, by, only_token),
@@ -279,7 +306,7 @@ impl Engine for MySql {
         })
     }
 
-    fn changes(&mut self) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         let (keys, admits) = self.watch.locks_to_check();
         if keys.is_empty() {
             return Ok(None);
@@ -287,9 +314,10 @@ impl Engine for MySql {
         let mut table = Table {
             connection: open_connection(&mut self.connection)?,
             clock: &self.clock,
-            limit: DEFAULT_REPLY_TIMEOUT,
+            limit,
         };
-        let states = table.inspect(&keys, &admits)?;
+        let states = table.inspect(&keys, &admits);
+        let states = states.inspect_err(|error| self.handle_error(error))?;
         Ok(Some(self.watch.compare(states)))
     }
 
@@ -300,8 +328,8 @@ impl Engine for MySql {
         }
     }
 
-    fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.query(DEFAULT_REPLY_TIMEOUT, true, |table| table.facts())
+    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.query(limit, true, |table| table.facts())
     }
 
     fn unix_time_us(&self) -> u64 {
@@ -333,7 +361,7 @@ fn try_to_execute(
         Action::Acquire {
             attempt,
             queue: Some(queue),
-        } => take_turn(table, command, attempt, queue)?,
+        } => acquire_fair(table, command, attempt, queue)?,
         Action::Swap {
             old_attempt: old,
             new_attempt: new,
@@ -394,7 +422,7 @@ fn try_to_execute(
     })
 }
 
-fn take_turn(
+fn acquire_fair(
     table: &mut Table<'_>,
     command: &Command<'_>,
     attempt: u32,

@@ -14,10 +14,9 @@ use std::time::Duration;
 use mysql_async::Row;
 use mysql_async::prelude::FromValue;
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::{Bytes, ServerClock, StoreError};
 use tenure_core::names::ALL_HOLDERS;
 
-use crate::clock::ServerClock;
 use crate::connection::{BEGIN, DatabaseConnection};
 use crate::error;
 
@@ -57,8 +56,10 @@ pub(crate) const NOW: &str = "timestampdiff(microsecond,'1970-01-01',utc_timesta
 pub(crate) const DAY: u64 = 86_400_000_000;
 
 /// Session settings that the statements rely on. A statement waits up to 1 s for a row that another transaction has locked.
+///
+/// With another `completion_type`, `commit` could start a new transaction. Later renewals would then succeed without being committed.
 const SETTINGS: &str = "set session transaction isolation level read committed;
-set session autocommit = 1, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483;
+set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483;
 select cast(@@global.read_only as char), (select count(*) from information_schema.tables
   where table_schema = database() and table_name in ('tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_transactions'))";
 
@@ -115,13 +116,14 @@ pub(crate) struct Table<'a> {
 impl Table<'_> {
     /// Sets up the session, and creates the tables if they are missing.
     pub(crate) fn prepare(&mut self) -> Result<(), StoreError> {
-        let mut rows = self.query(SETTINGS.to_owned())?;
+        let mut rows = self.query(format!("{SETTINGS}, {NOW}"))?;
         let Some(row) = rows.first_mut() else {
             return Err(error::closed());
         };
         if error::is_set(value(row, 0)) {
             return Err(error::read_only());
         }
+        self.clock.handle_reply(number(row, 2));
         match number(row, 1) {
             4 => Ok(()),
             // Another client may be creating them now, which can take a while.
@@ -173,7 +175,7 @@ impl Table<'_> {
         floor: Option<u64>,
     ) -> Result<KeyRow, StoreError> {
         let (name, old, new, ttl) = (Hex(key), Hex(old), Hex(new), micros(ttl));
-        let (fence, mintable) = match floor.map(clamp) {
+        let (fence, fence_ok) = match floor.map(clamp) {
             None => Default::default(),
             Some(floor) => (
                 format!(", fence = greatest(fence + 1, {NOW}, {floor} + 1)"),
@@ -182,7 +184,7 @@ impl Table<'_> {
         };
         self.state(format!(
             "update tenure_locks set token = {new}, until_us = {NOW} + {ttl}{fence}
-            where name = {name} and token = {old}{mintable};{}",
+            where name = {name} and token = {old}{fence_ok};{}",
             read(key)
         ))
     }
@@ -425,7 +427,7 @@ mod tests {
             let url = crate::server(&server.url()).unwrap();
             let mut table = Table {
                 connection: &mut DatabaseConnection::open(&url, LIMIT).unwrap(),
-                clock: &ServerClock::new(),
+                clock: &ServerClock::default(),
                 limit: LIMIT,
             };
             table.prepare().unwrap();

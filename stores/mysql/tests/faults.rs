@@ -178,3 +178,15 @@ fn request_waits_for_a_row_locked_by_another_transaction() {
         });
     });
 }
+
+#[test]
+fn locks_are_committed_even_if_the_server_chains_transactions() {
+    on_both(|server| {
+        server.sql("set global completion_type = 1");
+        let (ours, theirs) = (server.connect(), server.connect());
+        // A fair lock uses `commit`, and a plain lock does not.
+        let _fair = ours.lock("fair").lease(LONG).fair().acquire().unwrap();
+        let _plain = ours.lock("a").lease(LONG).acquire().unwrap();
+        assert!(theirs.inspect("a").unwrap().is_some());
+    });
+}

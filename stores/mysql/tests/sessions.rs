@@ -58,6 +58,7 @@ fn the_dotnet_library_and_tenure_exclude_each_other() {
         for (name, theirs) in [
             ("order:42", "order:42"),
             ("tenant:ü:日本", "tenant:ü:日本"),
+            ("İstanbul:STRAẞE:ΟΔΟΣ", "İstanbul:STRAẞE:ΟΔΟΣ"),
             (long, hash),
         ] {
             assert!(succeeds(format!("GET_LOCK('{theirs}', 0)")));

@@ -13,6 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 #[cfg(feature = "tls")]
 use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{LoadBalanceHosts, TargetSessionAttrs};
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Row, SimpleQueryMessage, Socket};
@@ -56,7 +57,7 @@ pub(crate) struct Listener {
 impl DatabaseConnection {
     /// Connects within `limit`.
     pub(crate) fn open(
-        address: &Address,
+        address: &mut Address,
         listener: Listener,
         limit: Duration,
     ) -> Result<DatabaseConnection, StoreError> {
@@ -71,17 +72,30 @@ impl DatabaseConnection {
             })?;
         let runtime = OwnRuntime(Some(runtime));
         let (sender, notifications) = mpsc::channel();
-        let server = address.server.clone();
+        let mut server = address.server.clone();
+        let host_count = server.get_hosts().len().max(server.get_hostaddrs().len());
+        if host_count > 1 {
+            // An unreachable host must not use up the time for the other hosts.
+            let configured = server.get_connect_timeout().copied().unwrap_or(limit);
+            server.connect_timeout(configured.min(limit / host_count as u32));
+        }
         let listener = (listener, sender);
         let connected = match server.get_ssl_mode() {
             #[cfg(feature = "tls")]
             SslMode::Require => {
                 let tls = crate::tls::connector(&address.tls)?;
-                runtime.run(limit, connect(server, tls, listener))?
+                runtime.run(limit, connect(server, tls, listener))
             }
-            _ => runtime.run(limit, connect(server, NoTls, listener))?,
+            _ => runtime.run(limit, connect(server, NoTls, listener)),
         };
-        let (client, process) = connected.map_err(|error| error::of(&error))?;
+        if connected.is_err()
+            && address.server.get_target_session_attrs() == TargetSessionAttrs::ReadWrite
+        {
+            // A frozen host accepts the connection but never replies. The driver cannot skip it, so try the hosts in random order from now
+            // on.
+            address.server.load_balance_hosts(LoadBalanceHosts::Random);
+        }
+        let (client, process) = connected?.map_err(|error| error::of(&error))?;
         Ok(DatabaseConnection {
             runtime,
             client: Arc::new(client),
@@ -260,7 +274,7 @@ async fn drive<S, T>(
             None => break error::closed(),
         }
     };
-    // Close the connection first, so that `Client::is_closed` returns `true` when the alarm rings.
+    // Close the connection first, so that `Client::is_closed` returns `true` when the client is notified.
     drop(connection);
     report(Err(error));
 }

@@ -90,7 +90,17 @@ const READ_ONLY: &str = "connect to the primary: this server is read-only";
 fn of_server(error: &DbError) -> StoreError {
     let code = error.code();
     let is = |one: &SqlState| code == one;
-    let (fault, advice) = match code.code().as_bytes() {
+    // PgBouncer uses one code for all its errors. Replace it with the code that PostgreSQL would send.
+    let meaning = match (code.code(), error.message()) {
+        ("08P01", text)
+            if text.contains("authentication failed") || text.starts_with("no such user") =>
+        {
+            "28000"
+        }
+        ("08P01", text) if text.starts_with("no such database") => "3D000",
+        (code, _) => code,
+    };
+    let (fault, advice) = match meaning.as_bytes() {
         _ if is(&SqlState::LOCK_NOT_AVAILABLE) => (
             StoreFault::Busy,
             "end the transaction that has locked a row of tenure_locks",
@@ -134,8 +144,8 @@ fn of_server(error: &DbError) -> StoreError {
             "use PostgreSQL 12 or newer: this server rejected a statement",
         ),
     };
-    let said = error.message();
-    let text = format!("{advice}; PostgreSQL says: {said} ({})", code.code());
+    let message = error.message();
+    let text = format!("{advice}; PostgreSQL says: {message} ({})", code.code());
     let ended = matches!(
         error.parsed_severity(),
         Some(Severity::Fatal | Severity::Panic)

@@ -34,22 +34,22 @@ const ACQUIRE: &str = concat!(
       from p left join q on true group by p.us, p.age),
     d as materialized (select case when l.free then f.token is null or coalesce(f.token = p.w or (p.w is not null and m.came < f.came_us), false)
           else coalesce(l.token = p.w, false) end turn,
-        p.floor is null or greatest(l.fence, p.floor) <= p.us + 86400000000 mintable
+        p.floor is null or greatest(l.fence, p.floor) <= p.us + 86400000000 fence_ok
       from p, l, m left join f on true),
-    g as (update tenure_locks x set token = case when not d.turn then f.token when d.mintable then p.t end,
-        until_us = case when not d.turn then p.us + f.lease_us when d.mintable then p.us + p.ttl else 0 end,
-        fence = case when d.turn and d.mintable and p.floor is not null then greatest(x.fence + 1, p.us, p.floor + 1) else x.fence end
+    g as (update tenure_locks x set token = case when not d.turn then f.token when d.fence_ok then p.t end,
+        until_us = case when not d.turn then p.us + f.lease_us when d.fence_ok then p.us + p.ttl else 0 end,
+        fence = case when d.turn and d.fence_ok and p.floor is not null then greatest(x.fence + 1, p.us, p.floor + 1) else x.fence end
       from p, l, d left join f on true
-      where x.key = p.k and (l.free or d.turn and d.mintable)
+      where x.key = p.k and (l.free or d.turn and d.fence_ok)
       returning x.token, x.until_us, x.fence, case when not (select turn from d)
         then pg_notify('tenure_released', encode(x.key, 'hex') || '=' || encode(x.token, 'hex')) end),
     o as (delete from tenure_queue x using p, l, d where x.key = p.k and (x.alive_us <= p.us and x.token is distinct from p.w
-        or case when d.turn then d.mintable and x.token = p.w else l.free and x.token = (select token from f) end)),
+        or case when d.turn then d.fence_ok and x.token = p.w else l.free and x.token = (select token from f) end)),
     j as (insert into tenure_queue as x select p.k, p.w, m.came, p.us + p.lease, p.lease from p, l, d, m
       where p.w is not null and not d.turn and (m.waits or p.waiters is null or m.waiters - l.free::int < p.waiters)
       on conflict (key, token) do update set came_us = excluded.came_us, alive_us = excluded.alive_us returning 1),
     c as (delete from tenure_holders x using p, l where ", is_shared!("l"), " and x.key = p.k and x.until_us <= p.us)
-    select d.turn, d.mintable, p.w is not null and not d.turn and not exists (select from j),
+    select d.turn, d.fence_ok, p.w is not null and not d.turn and not exists (select from j),
       encode(coalesce(g.token, case when not l.free then l.token end), 'hex'), coalesce(g.until_us, l.until_us), coalesce(g.fence, l.fence),
       encode(case when l.note_until_us > p.us then l.note end, 'hex'), p.us,
       case when g.token is null then set_config('synchronous_commit', 'off', true) end

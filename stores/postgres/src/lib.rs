@@ -75,7 +75,6 @@
 #![forbid(unsafe_code)]
 
 mod batch;
-mod clock;
 mod connection;
 mod error;
 mod fair;

@@ -119,7 +119,7 @@ impl Session for LockSession {
             awaited: Arc::default(),
             change_notifier: self.change_notifier.clone(),
         };
-        let mut connection = DatabaseConnection::open(&self.address, listener, limit)?;
+        let mut connection = DatabaseConnection::open(&mut self.address, listener, limit)?;
         let left = until.saturating_duration_since(Instant::now());
         let rows = connection.query(left, GREETING, Vec::new())?;
         let greeting = rows.first().ok_or_else(error::closed)?;
@@ -171,7 +171,7 @@ impl Session for LockSession {
 
     fn owners(&mut self, ids: &[i64], limit: Duration) -> Result<Vec<Owner>, StoreError> {
         if ids.is_empty() {
-            // The alarm rings when the connection ends, so the server need not be asked.
+            // The connection reports its own end, so the server need not be asked.
             return match self.has_ended() {
                 true => Err(error::closed()),
                 false => Ok(Vec::new()),
@@ -208,12 +208,16 @@ impl Session for LockSession {
 
 /// Reads the columns of `OWNERS`.
 fn owner(row: &Row) -> Owner {
+    // A lock of a prepared transaction has no process.
+    let Some(process) = row.get::<_, Option<i32>>(1) else {
+        return Owner::OtherSession {
+            label: "prepared-transaction".to_owned(),
+            kill_session_sql: "rollback prepared 'GID' -- see pg_prepared_xacts".to_owned(),
+        };
+    };
     if row.get(2) {
         return Owner::ThisSession;
     }
-    // A lock of a prepared transaction has no process.
-    let process: Option<i32> = row.get(1);
-    let process = process.unwrap_or_default();
     let application: Option<&str> = row.get(3);
     let application = application.filter(|name| !name.is_empty());
     let application = application.map(|name| format!(",application={name}"));

@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{
-    Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Reply, StoreError,
+    Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Reply, ServerClock,
+    StoreError,
 };
-use tenure_core::config::DEFAULT_REPLY_TIMEOUT;
 use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
 use crate::batch;
-use crate::clock::ServerClock;
 use crate::connection::{DatabaseConnection, Listener};
 use crate::error;
 use crate::fair::{self, AttemptOutcome};
@@ -30,7 +29,7 @@ const TRIES: usize = 20;
 const SWEEP_EVERY: usize = 10_000;
 /// How often to check for free locks if a pooler does not forward notifications.
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// How often to check for notifications that have not rung the alarm. There should be none.
+/// How often to check for notifications that were not reported to the client. There should be none.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The store in a PostgreSQL database.
@@ -58,7 +57,7 @@ impl Postgres {
                 awaited: Arc::default(),
                 change_notifier: ChangeNotifier::new(|| ()),
             },
-            clock: ServerClock::new(),
+            clock: ServerClock::default(),
             until_sweep: random as usize % SWEEP_EVERY,
         }
     }
@@ -80,7 +79,8 @@ impl Postgres {
     /// Connects, creates the tables if they are missing, and subscribes to notifications.
     fn connect(&mut self, limit: Duration) -> Result<DatabaseConnection, StoreError> {
         let until = Instant::now() + limit;
-        let mut connection = DatabaseConnection::open(&self.address, self.listener.clone(), limit)?;
+        let mut connection =
+            DatabaseConnection::open(&mut self.address, self.listener.clone(), limit)?;
         let table = Table {
             connection: &connection,
             clock: &self.clock,
@@ -107,17 +107,27 @@ impl Postgres {
         }
     }
 
+    /// Runs `query`, and closes the connection if it has failed.
+    fn query<T>(
+        &mut self,
+        limit: Duration,
+        query: impl FnOnce(Table<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let result = query(self.table(limit)?);
+        result.inspect_err(|error| self.handle_error(error))
+    }
+
     /// Subscribes to notifications of releases after a lock was refused. Returns whether the subscription is new. Then a release may have
     /// been missed since the refusal, so the lock must be checked again.
     pub(crate) fn subscribe_to_releases(&self, limit: Duration) -> Result<bool, StoreError> {
-        let heard = match self.is_pooled {
+        let is_new = match self.is_pooled {
             true => Ok(false),
             false => self
                 .table(limit)
                 .and_then(|table| table.set_release_subscription(true)),
         };
         // The commands before it were executed.
-        heard.map_err(|error| StoreError {
+        is_new.map_err(|error| StoreError {
             maybe_executed: true,
             ..error
         })
@@ -164,6 +174,7 @@ impl Postgres {
                 None => {
                     let state = table.read(key, None)?;
                     match state.until_us > state.now_us {
+                        true if self.subscribe_to_releases(limit)? => None,
                         true => Some(Reply::Refused(key_state(state, |_| false))),
                         false => fence_error(&state, floor),
                     }
@@ -172,7 +183,7 @@ impl Postgres {
             Action::Acquire {
                 attempt,
                 queue: Some(queue),
-            } => self.take_turn(command, attempt, queue, limit)?,
+            } => self.acquire_fair(command, attempt, queue, limit)?,
             Action::Swap { .. } if command.sharing.is_shared() => {
                 match self.renew_shared(&[command], limit)?.pop() {
                     Some((_, reply)) => Some(reply),
@@ -250,7 +261,7 @@ impl Postgres {
         })
     }
 
-    fn take_turn(
+    fn acquire_fair(
         &self,
         command: &Command<'_>,
         attempt: u32,
@@ -323,8 +334,8 @@ impl Engine for Postgres {
         replies
     }
 
-    fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
-        let states = self.table(DEFAULT_REPLY_TIMEOUT)?.inspect(keys)?;
+    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        let states = self.query(limit, |table| table.inspect(keys))?;
         let info = |(state, tokens): (KeyRow, Vec<Bytes>)| KeyInfo {
             remaining: state.remaining().filter(|_| !tokens.is_empty()),
             fence: (state.fence > 0).then(|| unsigned(state.fence)),
@@ -333,8 +344,8 @@ impl Engine for Postgres {
         Ok(states.into_iter().map(info).collect())
     }
 
-    fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-        self.table(DEFAULT_REPLY_TIMEOUT)?.list(start)
+    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError> {
+        self.query(limit, |table| table.list(start))
     }
 
     fn remove(
@@ -342,30 +353,32 @@ impl Engine for Postgres {
         key: &[u8],
         by: &str,
         only_token: Option<&[u8]>,
+        limit: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        let connection = self.table(DEFAULT_REPLY_TIMEOUT)?.connection;
-        shared::remove(connection, DEFAULT_REPLY_TIMEOUT, key, by, only_token)
+        self.query(limit, |table| {
+            shared::remove(table.connection, limit, key, by, only_token)
+        })
     }
 
-    fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let mut facts = self.table(DEFAULT_REPLY_TIMEOUT)?.facts()?;
+    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let mut facts = self.query(limit, |table| table.facts())?;
         let notifies: &[u8] = if self.is_pooled { b"no" } else { b"yes" };
         facts.push((b"notifications".as_slice().into(), notifies.into()));
         Ok(facts)
     }
 
-    fn changes(&mut self) -> Result<Option<Vec<Bytes>>, StoreError> {
-        let table = self.table(DEFAULT_REPLY_TIMEOUT)?;
+    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+        let table = self.table(limit)?;
         let mut changed = Vec::new();
         while let Some(key) = table.connection.next_change()? {
             changed.push(key);
         }
-        let awaited = &self.listener.awaited;
-        let keys = awaited.all();
+        let keys = self.listener.awaited.all();
         if keys.is_empty() {
-            table.set_release_subscription(false)?;
+            self.query(limit, |table| table.set_release_subscription(false))?;
         } else if self.is_pooled {
-            changed = table.freed(keys)?;
+            changed = self.query(limit, |table| table.freed(keys))?;
+            let awaited = &self.listener.awaited;
             changed.iter().for_each(|key| awaited.remove_all(key));
         }
         Ok((!changed.is_empty()).then_some(changed))

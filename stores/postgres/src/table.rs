@@ -8,12 +8,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::{Bytes, ServerClock, StoreError};
 use tenure_core::names::ALL_HOLDERS;
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
-use crate::clock::ServerClock;
 use crate::connection::{DatabaseConnection, Param};
 use crate::error;
 
@@ -41,8 +40,9 @@ do $$ begin
   end if;
 end $$;";
 
-/// Lets only one client create the tables at a time, because `create table if not exists` fails if it runs twice at once.
-const ONE_AT_A_TIME: &str = "select pg_advisory_xact_lock(7885632091244113779);";
+/// Lets only one client create the tables at a time, because `create table if not exists` fails if it runs twice at once. With
+/// `read committed`, the second client sees what the first one has created.
+const ONE_AT_A_TIME: &str = "set transaction isolation level read committed; select pg_advisory_xact_lock(7885632091244113779);";
 
 /// The oldest supported version. It is the first that has `as materialized`.
 const MIN_VERSION: i32 = 120_000;
@@ -184,7 +184,7 @@ const RELEASE: &str = concat!(
       on l.key = r.key and l.token = r.token order by l.key for update of l),
     u as (update tenure_locks l set token = case when o.stays then o.placeholder end, until_us = case when o.stays then c.us + o.rest else 0 end
       from o, c, s where l.key = o.key
-      returning case when l.until_us = 0 then pg_notify('tenure_released', encode(l.key, 'hex')) end)
+      returning pg_notify('tenure_released', encode(l.key, 'hex')))
     select o.key, o.is_hold, case when o.note_until_us > c.us then o.note end, c.us, (select count(*) from u) from c, o"
 );
 

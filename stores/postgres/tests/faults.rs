@@ -2,11 +2,12 @@
 
 mod common;
 
+use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{Database, LONG, Server, connect, wait_until};
-use tenure_blocking::{Cause, Config, Error, Locks};
+use tenure_blocking::{Cause, Config, Error, Locks, open_with};
 use tenure_client::engine::Engine as _;
 
 const LEASE: Duration = Duration::from_secs(6);
@@ -302,4 +303,67 @@ fn locks_work_with_the_serializable_isolation_level() {
             });
         }
     });
+}
+
+#[test]
+fn client_skips_a_host_that_never_replies() {
+    let database = Server::shared().database();
+    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    let first_host = format!("@{},", frozen.local_addr().unwrap());
+    let url = database.url().replace('@', &first_host);
+    let url = format!("{url}?target_session_attrs=read-write&connect_timeout=1s&{FAST_RECONNECT}");
+    let locks = open_with(&Config::from_url(&url).unwrap(), tenure_postgres::open).unwrap();
+    assert!(spawn_waiter(&locks, "a").join().unwrap().unwrap());
+}
+
+/// Connects a client whose waiters depend on notifications.
+fn connect_without_polling(database: &Database<'_>) -> Locks {
+    let config = Config::from_url(&database.url()).unwrap();
+    open_with(
+        &config.max_poll_interval(Duration::MAX),
+        tenure_postgres::open,
+    )
+    .unwrap()
+}
+
+/// Waits until the client has subscribed to releases and its next attempt was refused.
+fn wait_until_subscribed(server: &Server, locks: &Locks) {
+    wait_until("the client subscribes", || {
+        server.log().contains("listen tenure_released")
+    });
+    // The client executes this query after the attempt.
+    locks.inspect("a").unwrap();
+}
+
+#[test]
+fn s9_client_that_loses_the_race_for_a_free_lock_subscribes_to_releases() {
+    let server = Server::start(&["log_statement=all"]);
+    let database = server.database();
+    let (locks, winner) = (connect_without_polling(&database), database.session());
+    locks.acquire("a").unwrap().release().unwrap();
+    winner.run("begin; update tenure_locks set token = 'winner', until_us = 9e15");
+    let waiting = spawn_waiter(&locks, "a");
+    let blocked = "select count(*) from pg_locks where not granted";
+    wait_until("the attempt is blocked", || winner.number(blocked) > 0);
+    winner.run("commit");
+    let committed_at = Instant::now();
+    wait_until_subscribed(&server, &locks);
+    assert!(committed_at.elapsed() < LONG / 2);
+    locks.force_release("a").unwrap();
+    assert!(waiting.join().unwrap().unwrap());
+}
+
+#[test]
+fn s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
+    let server = Server::start(&["log_statement=all"]);
+    let database = server.database();
+    let (ours, theirs) = (database.connect(), connect_without_polling(&database));
+    let request = ours.lock("a").lease(10 * LONG);
+    let held = request.min_hold(Duration::from_secs(2)).acquire().unwrap();
+    let waiting = spawn_waiter(&theirs, "a");
+    wait_until_subscribed(&server, &theirs);
+    held.release().unwrap();
+    let released_at = Instant::now();
+    assert!(waiting.join().unwrap().unwrap());
+    assert!(released_at.elapsed() < LONG / 2);
 }

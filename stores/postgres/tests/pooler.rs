@@ -22,6 +22,10 @@ struct Pooler {
 
 impl Pooler {
     fn start(database: &Database<'_>) -> Pooler {
+        Pooler::start_with(database, |settings| settings)
+    }
+
+    fn start_with(database: &Database<'_>, change: impl FnOnce(String) -> String) -> Pooler {
         let folder = database.server.folder();
         // The port is used only in the name of the Unix socket.
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -34,7 +38,7 @@ impl Pooler {
         // With `auth_type = any`, all clients connect as this user.
         let settings = settings.replace("port=5432", "port=5432 user=tenure");
         let file = folder.join(format!("{port}.ini"));
-        fs::write(&file, settings).unwrap();
+        fs::write(&file, change(settings)).unwrap();
         let process = as_nobody(Command::new("/usr/sbin/pgbouncer"))
             .arg(&file)
             .stderr(Stdio::null())
@@ -157,4 +161,19 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
         .unwrap();
     assert!(theirs.force_release("b").unwrap().is_some());
     assert_eq!(held.lost_timeout(LONG).unwrap().cause, Cause::Forced);
+}
+
+#[test]
+fn s10_wrong_password_or_database_is_a_permanent_error() {
+    let database = Server::shared().database();
+    let pooler = Pooler::start_with(&database, |settings| settings.replace("* =", "other ="));
+    let error = connect(&pooler.url, "").unwrap_err();
+    assert!(matches!(error, Error::Misconfigured(_)), "{error}");
+
+    let users = database.server.folder().join("users.txt");
+    fs::write(&users, "\"tenure\" \"right\"\n").unwrap();
+    let auth = format!("= md5\nauth_file = {}", users.display());
+    let pooler = Pooler::start_with(&database, |settings| settings.replace("= any", &auth));
+    let error = connect(&pooler.url.replace('@', ":wrong@"), "").unwrap_err();
+    assert!(matches!(error, Error::Denied(_)), "{error}");
 }

@@ -373,3 +373,15 @@ fn cancelled_acquire_leaves_no_session_lock_behind() {
     assert!(runtime.block_on(lock.release()).unwrap().confirmed);
     wait_until("nothing is locked", || count(&session) == 0);
 }
+
+#[test]
+fn prepared_transaction_is_shown_as_the_holder() {
+    let server = Server::start(&["max_prepared_transactions=1"]);
+    let database = server.database();
+    let (name, id) = NAMES[0];
+    let prepare = format!("begin; select pg_advisory_xact_lock({id}); prepare transaction 'x'");
+    database.session().run(&prepare);
+    let attempt = open(&database).try_acquire(name).unwrap();
+    let label = attempt.holder().unwrap().label.as_deref();
+    assert_eq!(label, Some("prepared-transaction"));
+}

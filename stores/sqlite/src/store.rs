@@ -7,7 +7,6 @@ use std::time::Duration;
 use rusqlite::Connection;
 use tenure_client::StoreFault;
 use tenure_client::engine::{Action, Bytes, Command, Engine, KeyInfo, Reply, StoreError};
-use tenure_core::config::DEFAULT_REPLY_TIMEOUT;
 use tenure_core::record::Record;
 
 use crate::clock::{self, Uptime};
@@ -248,8 +247,8 @@ impl Engine for Sqlite {
         commands.iter().map(execute).collect()
     }
 
-    fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
-        self.prepare(DEFAULT_REPLY_TIMEOUT)?;
+    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        self.prepare(limit)?;
         let inspect_key = |conn: &Connection, key: &Bytes, now: Now| {
             let record = self.table.load(conn, key, None)?;
             let places = record.current_holders(now.us);
@@ -268,8 +267,8 @@ impl Engine for Sqlite {
         })
     }
 
-    fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-        self.prepare(DEFAULT_REPLY_TIMEOUT)?;
+    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError> {
+        self.prepare(limit)?;
         self.read(|conn, now| self.table.list(conn, start, now))
     }
 
@@ -278,21 +277,22 @@ impl Engine for Sqlite {
         key: &[u8],
         by: &str,
         only_token: Option<&[u8]>,
+        limit: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        self.prepare(DEFAULT_REPLY_TIMEOUT)?;
+        self.prepare(limit)?;
         self.write(|conn, now| {
             let remove = |record: &mut Record| record.remove(now.us, by, only_token);
             self.table.update(conn, key, None, remove)
         })
     }
 
-    fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.prepare(DEFAULT_REPLY_TIMEOUT)?;
+    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.prepare(limit)?;
         Ok(facts(self.conn()?, &self.path, self.now()))
     }
 
-    fn changes(&mut self) -> Result<Option<Vec<Bytes>>, StoreError> {
-        self.prepare(DEFAULT_REPLY_TIMEOUT)?;
+    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+        self.prepare(limit)?;
         let version = self.read(|conn, _| version(conn))?;
         let was = match &mut self.open {
             Some(open) => std::mem::replace(&mut open.version, version),

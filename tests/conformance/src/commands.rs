@@ -130,13 +130,15 @@ fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String
             }
             Step::Remove { key, only_token } => {
                 let removed = reference.remove(key, only_token.as_deref());
-                let actual = engine.remove(key, generator::OPERATOR, only_token.as_deref());
+                let actual =
+                    engine.remove(key, generator::OPERATOR, only_token.as_deref(), TIMEOUT);
                 (Response::Removed(actual), Response::Removed(Ok(removed)))
             }
             Step::Inspect => {
                 let keys = generator::keys();
-                let actual = engine.inspect(&keys);
-                let actual = actual.and_then(|infos| Ok((infos, engine.list(generator::PREFIX)?)));
+                let actual = engine.inspect(&keys, TIMEOUT);
+                let actual =
+                    actual.and_then(|infos| Ok((infos, engine.list(generator::PREFIX, TIMEOUT)?)));
                 (
                     Response::Keys(actual),
                     Response::Keys(Ok(reference.inspect(&keys))),

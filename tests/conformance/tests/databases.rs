@@ -2,10 +2,12 @@
 
 use std::env;
 use std::process::{self, Command};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{Attempt, Cause, Config, Error, Locks, open_with};
+use tenure_blocking::{Attempt, Cause, Config, Error, Event, Locks, Observer, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_tests::{Cut, Proxy, Side, eventually};
 use tokio::runtime::Builder;
@@ -29,7 +31,11 @@ fn connect(database: &InDatabase) -> Locks {
 }
 
 fn connect_to(url: &str) -> Locks {
-    let config = Config::from_url(url).unwrap();
+    connect_with(url, |config| config)
+}
+
+fn connect_with(url: &str, configure: impl FnOnce(Config) -> Config) -> Locks {
+    let config = configure(Config::from_url(url).unwrap());
     let open = match url.starts_with("postgres") {
         true => tenure_postgres::open,
         false => tenure_mysql::open,
@@ -181,7 +187,11 @@ fn dropped_tables_end_their_locks_and_are_created_again() {
 
 #[test]
 fn clients_can_create_the_tables_at_the_same_time() {
-    on_each_database(|_, database| {
+    on_each_database(|kind, database| {
+        if kind == Database::PostgreSql {
+            let isolation = "alter role all set default_transaction_isolation = 'serializable'";
+            database.run(isolation).unwrap();
+        }
         let url = database.url();
         for _ in 0..3 {
             let tables = "tenure_locks, tenure_holders, tenure_queue, tenure_transactions";
@@ -197,24 +207,24 @@ fn clients_can_create_the_tables_at_the_same_time() {
 }
 
 /// Connects through a proxy. The client does not check its locks in the background, so it sends only the commands of the test.
-fn connect_through_proxy(kind: Database, database: &InDatabase) -> (Proxy, Locks) {
-    let url = database.url();
+fn connect_through_proxy(database: &InDatabase) -> (Proxy, Locks) {
+    let (proxy, url) = start_proxy(&database.url());
+    let locks = connect_with(&url, |config| config.polling_only().reply_timeout(LONG));
+    (proxy, locks)
+}
+
+/// Starts a proxy for the server at `url`. Returns it with its own URL.
+fn start_proxy(url: &str) -> (Proxy, String) {
     let address = url.rsplit(['@', '/']).nth(1).unwrap();
     let proxy = Proxy::start(address.parse().unwrap()).unwrap();
-    let config = Config::from_url(&url.replace(address, &proxy.addr().to_string())).unwrap();
-    let open = match kind {
-        Database::PostgreSql => tenure_postgres::open,
-        _ => tenure_mysql::open,
-    };
-    let locks = open_with(&config.polling_only().reply_timeout(LONG), open).unwrap();
-    locks.ready().unwrap();
-    (proxy, locks)
+    let url = url.replace(address, &proxy.addr().to_string());
+    (proxy, url)
 }
 
 #[test]
 fn acquire_renewal_and_release_take_one_round_trip_each() {
-    on_each_database(|kind, database| {
-        let (proxy, locks) = connect_through_proxy(kind, database);
+    on_each_database(|_, database| {
+        let (proxy, locks) = connect_through_proxy(database);
         let plain = || locks.lock("a").lease(10 * LONG);
         for request in [plain(), plain().fenced(), plain().fair(), plain().limit(2)] {
             let rounds = [(); 10].map(|()| {
@@ -239,7 +249,7 @@ fn acquire_renewal_and_release_take_one_round_trip_each() {
 #[test]
 fn s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
     let database = InDatabase::on_own_server(Database::MariaDb).unwrap();
-    let (proxy, locks) = connect_through_proxy(Database::MariaDb, &database);
+    let (proxy, locks) = connect_through_proxy(&database);
     let taken = "select 1 from tenure_locks where until_us > (unix_timestamp() + 60) * 1000000";
     let is_taken = || !database.run(taken).unwrap().is_empty();
     thread::sleep(IDLE);
@@ -253,4 +263,86 @@ fn s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
         attempt.join().unwrap().unwrap_err();
     });
     assert!(eventually(LONG, || !is_taken()), "the lock stays taken");
+}
+
+#[test]
+fn s7_lock_survives_if_a_connection_stops_replying() {
+    on_each_database(|_, database| {
+        let (url, lease) = (&database.url(), Duration::from_secs(10));
+        let survives = |name: &str, holders: u32, begin_outage: fn(&Proxy, &Locks)| {
+            let (proxy, url) = start_proxy(url);
+            let locks = connect_with(&url, |config| {
+                config.connect_timeout(LONG).reply_timeout(LONG)
+            });
+            let held = locks
+                .lock(name)
+                .lease(lease)
+                .limit(holders)
+                .acquire()
+                .unwrap();
+            proxy.black_hole(true);
+            begin_outage(&proxy, &locks);
+            assert_eq!(held.lost_timeout(lease / 4), None, "{name}");
+            // New connections work again. The bytes of the old ones are lost.
+            proxy.black_hole(false);
+            assert_eq!(held.lost_timeout(lease / 2), None, "{name}");
+        };
+        let list = |_: &Proxy, locks: &Locks| {
+            let locks = locks.clone();
+            thread::spawn(move || locks.list(""));
+        };
+        thread::scope(|scope| {
+            scope.spawn(|| survives("exclusive", 1, |_, _| ()));
+            scope.spawn(|| survives("shared", 2, |_, _| ()));
+            scope.spawn(|| survives("during a query", 1, list));
+            scope.spawn(|| survives("while connecting", 1, |proxy, _| proxy.cut(Cut::Reset)));
+        });
+    });
+}
+
+#[test]
+fn s10_locked_row_does_not_fail_the_other_renewals_of_its_batch() {
+    on_each_database(|kind, database| {
+        let locks = connect(database);
+        let held = ["a", "b", "c"].map(|name| locks.lock(name).lease(10 * LONG).acquire().unwrap());
+        let key = match kind {
+            Database::PostgreSql => "key",
+            _ => "name",
+        };
+        let lock = format!(
+            "begin; select 1 from tenure_locks where {key} in ('lock:a', 'lock:b') for update"
+        );
+        database.run(&lock).unwrap();
+        thread::scope(|scope| {
+            // While the renewal of `a` waits for its row, the other two are queued together.
+            scope.spawn(|| held[0].renew_now().unwrap_err());
+            assert_eq!(held[0].lost_timeout(Duration::from_millis(200)), None);
+            scope.spawn(|| held[1].renew_now().unwrap_err());
+            held[2].renew_now().unwrap();
+        });
+        database.run("commit").unwrap();
+    });
+}
+
+#[test]
+fn s12_first_lock_reports_no_clock_step() {
+    struct SawClockStep(AtomicBool);
+
+    impl Observer for SawClockStep {
+        fn event(&self, event: &Event<'_>) {
+            self.0
+                .fetch_or(matches!(event, Event::ClockStepped(_)), Ordering::Relaxed);
+        }
+    }
+
+    on_each_database(|_, database| {
+        let observer = Arc::new(SawClockStep(AtomicBool::new(false)));
+        let locks = connect_with(&database.url(), |config| {
+            config.observe(Arc::clone(&observer))
+        });
+        let held = locks.lock("a").lease(LONG).acquire().unwrap();
+        held.renew_now().unwrap();
+        held.release().unwrap();
+        assert!(!observer.0.load(Ordering::Relaxed));
+    });
 }

@@ -297,11 +297,11 @@ impl Engine for Redis {
         replies.collect()
     }
 
-    fn inspect(&mut self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
+    fn inspect(&mut self, keys: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         keys.iter().map(|key| self.inspect_one(key)).collect()
     }
 
-    fn list(&mut self, _: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
         let mut taken = generator::keys();
         let mut found = Vec::new();
         for key in taken.drain(..) {
@@ -317,6 +317,7 @@ impl Engine for Redis {
         key: &[u8],
         by: &str,
         only_token: Option<&[u8]>,
+        _: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         let note = self.names.helper_key(key, FORCED_RELEASE_SUFFIX);
         let mut arguments = vec![&b"EVAL"[..], REMOVE.text.as_bytes(), b"2", key, &note];

@@ -2,10 +2,12 @@
 
 use std::cell::Cell;
 
-use tenure_client::system::Clock;
+use crate::system::Clock;
 
-/// The server's clock, estimated between two replies.
-pub(crate) struct ServerClock {
+/// Estimates the clock of a database server, for [`Engine::unix_time_us`](super::Engine::unix_time_us). Pass in the first reading of the
+/// server's clock while you open the store.
+#[derive(Debug, Default)]
+pub struct ServerClock {
     /// The local clock, which also counts the time for which this machine was suspended.
     local: Clock,
     /// The time at which the last statement was sent, in microseconds.
@@ -25,28 +27,20 @@ struct ClockOffset {
 }
 
 impl ServerClock {
-    pub(crate) fn new() -> ServerClock {
-        ServerClock {
-            local: Clock::new(),
-            sent_us: Cell::default(),
-            offset: Cell::default(),
-        }
-    }
-
     /// Records that a statement is about to be sent.
-    pub(crate) fn handle_sent(&self) {
+    pub fn handle_sent(&self) {
         self.sent_us.set(self.local_us());
     }
 
     /// Records the server's time from the reply. The server read its clock at some time between the sending of the statement and now.
-    pub(crate) fn handle_reply(&self, server_us: i64) {
+    pub fn handle_reply(&self, server_us: i64) {
         let least = server_us - self.local_us();
         let most = server_us - self.sent_us.get();
         self.offset.set(self.offset.get().after((least, most)));
     }
 
     /// Returns Unix time in microseconds.
-    pub(crate) fn now_us(&self) -> i64 {
+    pub fn now_us(&self) -> i64 {
         self.offset.get().estimate + self.local_us()
     }
 
