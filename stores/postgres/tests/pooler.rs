@@ -166,14 +166,17 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
 #[test]
 fn s10_wrong_password_or_database_is_a_permanent_error() {
     let database = Server::shared().database();
-    let pooler = Pooler::start_with(&database, |settings| settings.replace("* =", "other ="));
-    let error = connect(&pooler.url, "").unwrap_err();
-    assert!(matches!(error, Error::Misconfigured(_)), "{error}");
-
     let users = database.server.folder().join("users.txt");
     fs::write(&users, "\"tenure\" \"right\"\n").unwrap();
     let auth = format!("= md5\nauth_file = {}", users.display());
-    let pooler = Pooler::start_with(&database, |settings| settings.replace("= any", &auth));
+    let pooler = Pooler::start_with(&database, |settings| {
+        settings
+            .replace("= any", &auth)
+            .replace("* =", &format!("{} =", database.name))
+    });
     let error = connect(&pooler.url.replace('@', ":wrong@"), "").unwrap_err();
     assert!(matches!(error, Error::Denied(_)), "{error}");
+    let unknown_database = pooler.url.replace('@', ":right@") + "_unknown";
+    let error = connect(&unknown_database, "").unwrap_err();
+    assert!(matches!(error, Error::Misconfigured(_)), "{error}");
 }

@@ -309,10 +309,12 @@ fn s10_locked_row_does_not_fail_the_other_renewals_of_its_batch() {
             Database::PostgreSql => "key",
             _ => "name",
         };
-        let lock = format!(
-            "begin; select 1 from tenure_locks where {key} in ('lock:a', 'lock:b') for update"
-        );
-        database.run(&lock).unwrap();
+        database.run("begin").unwrap();
+        for name in ["a", "b"] {
+            let lock =
+                format!("select '' from tenure_locks where {key} = 'lock:{name}' for update");
+            database.run(&lock).unwrap();
+        }
         thread::scope(|scope| {
             // While the renewal of `a` waits for its row, the other two are queued together.
             scope.spawn(|| held[0].renew_now().unwrap_err());
