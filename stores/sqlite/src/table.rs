@@ -148,7 +148,9 @@ impl Table {
         let before = self.load(conn, key, command)?;
         let mut after = before.clone();
         let done = change(&mut after);
-        self.save(conn, key, &before, &after)?;
+        if !is_early_heartbeat(&before, &after) {
+            self.save(conn, key, &before, &after)?;
+        }
         Ok(done)
     }
 
@@ -334,6 +336,28 @@ fn sharing(record: &Record) -> &[HolderEntry] {
         true => &record.holders,
         false => &[],
     }
+}
+
+/// Returns whether the only change is that a waiter keeps its place in the queue a little longer.
+///
+/// Such a change is not saved. Every write makes the waiters of other processes try again, so they would wake each other forever.
+fn is_early_heartbeat(before: &Record, after: &Record) -> bool {
+    // A waiter that has made an attempt is the last entry.
+    let Some(new) = after.queue.last() else {
+        return false;
+    };
+    let Some(old) = before.queue.iter().find(|old| old.token == new.token) else {
+        return false;
+    };
+    let extension = new.until.checked_sub(old.until).map(Duration::from_micros);
+    extension.is_some_and(|extension| extension < new.lease / 5)
+        && new.joined_at == old.joined_at
+        && before
+            .queue
+            .iter()
+            .filter(|entry| *entry != old)
+            .eq(&after.queue[..after.queue.len() - 1])
+        && (&before.holders, before.fence) == (&after.holders, after.fence)
 }
 
 /// Returns the token in the table of exclusive locks, and the end of its lease.

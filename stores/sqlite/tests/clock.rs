@@ -280,3 +280,25 @@ fn expired_rows_are_deleted_after_a_day() {
         assert_eq!(rows(&fixture), [0, 0]);
     });
 }
+
+#[test]
+fn queued_waiters_do_not_keep_waking_each_other() {
+    simulate(|fixture| async move {
+        let (locks, ..) = fixture.client().await;
+        let _held = locks.acquire("a").await.unwrap();
+        for _ in 0..2 {
+            let (waiter, ..) = fixture.client().await;
+            let waiting = waiter.lock("a").fair().acquire();
+            fixture.world.spawn(async move { drop(waiting.await) });
+        }
+        let file = rusqlite::Connection::open(fixture.folder.path().join("locks.db")).unwrap();
+        let mut versions: Vec<i64> = Vec::new();
+        for _ in 0..400 {
+            fixture.world.sleep(Duration::from_millis(25)).await;
+            let version = file.pragma_query_value(None, "data_version", |row| row.get(0));
+            versions.push(version.unwrap());
+        }
+        versions.dedup();
+        assert!(versions.len() < 60, "{} writes in 10 s", versions.len());
+    });
+}
