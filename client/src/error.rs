@@ -107,9 +107,11 @@ impl Error {
 
         // A permanent TLS error usually means a wrong certificate, so report it as `Error::Misconfigured`. The client still keeps trying to
         // connect, in case somebody replaces the certificate.
-        let is_tls_refused = text
-            .as_ref()
-            .is_some_and(|text| text.contains(PERMANENT_TLS_ERROR_PREFIX));
+        let text_contains = |words| text.as_ref().is_some_and(|text| text.contains(words));
+        let is_tls_refused = text_contains(PERMANENT_TLS_ERROR_PREFIX);
+        // If a script lacks a permission, the server replies with the general code `ERR`. The wording depends on the version.
+        let is_script_denied = text_contains("ACL failure in script")
+            || text_contains("user executing the script can");
         let reason = Reason::Failure { failure, text };
         match failure {
             Failure::Closed => Error::Closed,
@@ -127,6 +129,7 @@ impl Error {
             Failure::Connection(ConnectionFault::ConnectFailed) if is_tls_refused => {
                 Error::Misconfigured(reason)
             }
+            Failure::Server(ServerError::Other) if is_script_denied => Error::Denied(reason),
             Failure::TooManyUnanswered => Error::Unavailable(reason),
             _ if failure.is_temporary() => Error::Unavailable(reason),
             _ => Error::Misconfigured(reason),

@@ -37,7 +37,8 @@ pub struct Inspection {
     pub fence: Option<u64>,
     /// Whether the lock was already released, but stays taken until its [minimum hold time](crate::LockOptions::min_hold) ends.
     pub released_early: bool,
-    /// The labels of the other holders of a [shared](crate::LockOptions::shared) lock.
+    /// The labels of the other holders of a [shared](crate::LockOptions::shared) lock. On Redis and Valkey, the client reads at most 100
+    /// holders.
     pub others: Vec<Box<str>>,
     /// Problems with the key, for example that another program wrote it.
     pub warnings: Vec<Warning>,

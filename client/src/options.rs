@@ -302,9 +302,10 @@ impl LockOptions {
     /// For a read-write lock, set this option for readers but not for writers. A request without this option gets the lock only when nobody
     /// else holds it.
     ///
-    /// Waiting requests are served in order, so new readers do not overtake a waiting writer. Requests that hold the lock at the same time
-    /// have the same [fencing token](LockOptions::fenced). A shared lock has no [minimum hold time](LockOptions::min_hold). All other
-    /// options work as for an exclusive lock.
+    /// New readers do not overtake a writer that waits for readers. They can overtake a writer that waits for another writer, unless the
+    /// waiting writer uses [`fair`](LockOptions::fair). Requests that hold the lock at the same time have the same [fencing
+    /// token](LockOptions::fenced). A shared lock has no [minimum hold time](LockOptions::min_hold). All other options work as for an
+    /// exclusive lock.
     ///
     /// ```
     /// # use tenure_client as tenure;

@@ -37,10 +37,11 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use crate::decimal;
 use crate::error::{ConfigError, ConnectionFault, Failure};
 use crate::leases::ErrorReport;
 use crate::names::{Names, Token, escape_text};
-use crate::time::{Deadline, DeadlineReason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick, micros};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use progress::Progress;
 
@@ -143,6 +144,10 @@ struct ActiveQuery {
     progress: Progress,
     /// The information received so far about the current key.
     key_info: Option<LockInfo>,
+    /// The last fence of the current key.
+    last_fence: Option<u64>,
+    /// The argument of [`Queries::handle_shared_holders`] for the current key.
+    shared_holders: Vec<(Vec<u8>, u64)>,
     /// The time at which the query times out.
     deadline: Tick,
     /// Whether the current step is in flight: [`Queries::poll_step`] has returned it, but its reply has not arrived.
@@ -225,6 +230,8 @@ impl Queries {
         let pending = ActiveQuery {
             progress,
             key_info: None,
+            last_fence: None,
+            shared_holders: Vec::new(),
             deadline,
             is_sent: false,
             is_dropped: false,
@@ -276,9 +283,8 @@ impl Queries {
         }
     }
 
-    /// Like [`handle_token`](Queries::handle_token), but takes the tokens of all holders. Pass an empty iterator if the lock is free. For a
-    /// shared lock, you can also call this method after `handle_token`, to replace the token passed there. The query result lists the
-    /// holders in the order in which they requested the lock.
+    /// Like [`handle_token`](Queries::handle_token), but takes the tokens of all holders. Pass an empty iterator if the lock is free. The
+    /// query result lists the holders in the order in which they requested the lock.
     pub fn handle_tokens<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
         let mut tokens: Vec<&[u8]> = tokens.collect();
         tokens.sort_by_key(|token| Token::parse(token).and_then(|token| token.requested_at_ms));
@@ -291,24 +297,49 @@ impl Queries {
         }
     }
 
+    /// Handles the holders of a shared lock on Redis, including expired ones. Each is a token and its expiry time in milliseconds.
+    pub(crate) fn handle_shared_holders(&mut self, id: QueryId, holders: Vec<(Vec<u8>, u64)>) {
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.shared_holders = holders;
+        }
+    }
+
+    /// Adds the holders of a shared lock to the result, unless their leases have expired.
+    fn add_live_holders(&mut self, id: QueryId, ttl: Ttl) {
+        let pending = self.pending.get_mut(&id);
+        let holders = pending.map_or(Vec::new(), |pending| {
+            core::mem::take(&mut pending.shared_holders)
+        });
+        let Some(&(_, last_expiry)) = holders.iter().max_by_key(|(_, expiry)| expiry) else {
+            return;
+        };
+        // The key expires together with its last holder, so its TTL reveals the server's time.
+        let server_ms = match ttl {
+            Ttl::Remaining(left) => last_expiry.saturating_sub(micros(left) / 1_000),
+            _ => 0,
+        };
+        let live = holders.iter().filter(|(_, expiry)| *expiry >= server_ms);
+        self.handle_tokens(id, live.map(|(token, _)| &token[..]));
+    }
+
     /// Call this after [`handle_token`](Queries::handle_token), for the same key. `counter` is the last fence of the lock, as decimal
     /// digits, or `None` if there is no fence.
     pub fn handle_last_fence(&mut self, id: QueryId, counter: Option<&[u8]>) {
-        let pending = self.pending.get_mut(&id);
-        if let Some(key_info) = pending.and_then(|pending| pending.key_info.as_mut()) {
-            key_info.set_fence(counter);
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.last_fence = counter.and_then(decimal::parse);
         }
     }
 
     /// Handles the TTL of the current key. This must be the last call for each key.
     pub fn handle_ttl(&mut self, now: Tick, id: QueryId, ttl: Ttl) {
+        self.add_live_holders(id, ttl);
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
         };
         let key_info = pending
             .key_info
             .take()
-            .and_then(|key_info| key_info.with_ttl(ttl));
+            .and_then(|key_info| key_info.with_fence(pending.last_fence.take()).with_ttl(ttl));
         match &mut pending.progress {
             Progress::Inspect { .. } => self.finish(id, Ok(Answer::Inspected(key_info))),
             Progress::List(list) => {
@@ -339,10 +370,8 @@ impl Queries {
     }
 
     /// Handles the reply to a [`QueryStep::Remove`]. `removed` is `None` if there was nothing to remove.
-    pub fn handle_removed(&mut self, id: QueryId, mut removed: Option<LockInfo>) {
-        if let Some(removed) = &mut removed {
-            removed.set_fence(None);
-        }
+    pub fn handle_removed(&mut self, id: QueryId, removed: Option<LockInfo>) {
+        let removed = removed.map(|removed| removed.with_fence(None));
         self.finish(id, Ok(Answer::Removed(removed)));
     }
 

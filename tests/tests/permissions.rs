@@ -226,7 +226,7 @@ const FEATURES: [Feature; 9] = [
                 let request = tenure.locks().lock(NAME).lease(MINUTE).fenced();
                 match tenure.wait(request.try_acquire())? {
                     Ok(attempt) => drop(attempt),
-                    Err(Error::Denied(_) | Error::Misconfigured(_)) => return Ok(false),
+                    Err(Error::Denied(_)) => return Ok(false),
                     Err(error) => return Err(error.into()),
                 }
                 client.del(&key_of(NAME))?;
@@ -270,7 +270,7 @@ const FEATURES: [Feature; 9] = [
                 other.release(held)?;
                 let lock = match me.wait(waiting)?? {
                     Ok(lock) => lock,
-                    Err(Error::Denied(_) | Error::Misconfigured(_)) => return Ok(false),
+                    Err(Error::Denied(_)) => return Ok(false),
                     Err(error) => return Err(error.into()),
                 };
                 if !me
@@ -449,6 +449,25 @@ fn operations_page_lists_the_rights_for_each_extra_feature() -> Outcome {
         let commands = commands.join(" ").replace('|', "\\|");
         let line = format!("| {name} | `{commands}` |");
         assert!(page.contains(&line), "no line {line}");
+    }
+    Ok(())
+}
+
+#[test]
+fn documented_rights_are_sufficient_for_shared_locks() -> Outcome {
+    let fair = FEATURES.iter().find(|feature| feature.name == "`fair`");
+    let more = ["type", "zcard", "zremrangebyscore", "zrank"];
+    let commands = [fair.ok_or("no such feature")?.commands, &more].concat();
+    for kind in ServerVersion::selected() {
+        let (server, _proxy, url) = with_user(kind, &rights(&commands))?;
+        let tenure = TestClient::connect(&url, "me")?;
+        let acquire = || tenure.wait(tenure.locks().lock(NAME).limit(2).acquire());
+        let (first, second) = (acquire()??, acquire()??);
+        tenure.wait(first.renew_now())??;
+        tenure.release(first)?;
+        let token = second.token().ok_or("no token")?;
+        tenure.wait(tenure.locks().release_by_token(NAME, &token))??;
+        assert!(!server.client()?.exists(&key_of(NAME))?, "{kind}");
     }
     Ok(())
 }

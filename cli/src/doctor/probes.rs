@@ -120,7 +120,7 @@ impl<'a> Probe<'a> {
     }
 
     /// Checks the optional features. `docs/operations.md` lists the same features with the same permissions.
-    fn check_optional_features(&self) -> [Check; 6] {
+    fn check_optional_features(&self) -> [Check; 7] {
         let name = &self.name;
         [
             check_optional_feature("inspect", "+getrange +pttl", || {
@@ -136,6 +136,14 @@ impl<'a> Probe<'a> {
                 "fair",
                 "+eval +evalsha +get +set +del +time +pttl +zrange +zrangebyscore +zscore +zadd +zrem +pexpireat",
                 || release(self.request().fair().acquire()?),
+            ),
+            check_optional_feature(
+                "shared",
+                "+type +zcard +zremrangebyscore +zrank, and those of fair",
+                || {
+                    let request = self.locks.lock(format!("{name}:shared")).shared();
+                    release(request.lease(LEASE).wait(LEASE).acquire()?)
+                },
             ),
             check_optional_feature("at-least", "+eval +evalsha +get +set", || {
                 // Release the lock before its minimum hold time ends. A later release would not test all of these permissions.

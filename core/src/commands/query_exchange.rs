@@ -1,5 +1,6 @@
 //! Sends one step of a query to the server, and handles the replies.
 
+use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::info::{build_info_commands, handle_info_reply};
@@ -92,6 +93,7 @@ impl QueryExchange {
                         limit,
                         start,
                         holders,
+                        "WITHSCORES".into(),
                     ]);
                     on_command(&[
                         getrange,
@@ -198,13 +200,7 @@ impl QueryExchange {
             Some(QueryStep::Read { .. }) => match (reply.remaining_replies % 4, value) {
                 (3, _) if error == Some(ServerError::WrongType) => queries.handle_token(id, None),
                 (3, Value::Bulk(token)) => queries.handle_token(id, Some(token)),
-                (2, Value::Array(tokens)) if !tokens.is_empty() => {
-                    let tokens = tokens.iter().filter_map(|token| token.as_bytes());
-                    queries.handle_tokens(id, tokens);
-                }
-                // This reply contains no holders: the lock is not shared, nobody holds it, or the user has no permission for
-                // `ZRANGEBYSCORE`.
-                (2, _) => {}
+                (2, _) => queries.handle_shared_holders(id, members_with_scores(value)),
                 // If the counter cannot be read, the fence is unknown.
                 (1, _) => queries.handle_last_fence(id, value.as_bytes()),
                 (0, Value::Int(-2)) => queries.handle_ttl(now, id, Ttl::Gone),
@@ -250,4 +246,25 @@ impl QueryExchange {
             }
         }
     }
+}
+
+/// Parses the reply to `ZRANGEBYSCORE .. WITHSCORES`. After an error, such as a missing permission, the result is empty.
+fn members_with_scores(reply: &Value<'_>) -> Vec<(Vec<u8>, u64)> {
+    let Value::Array(items) = reply else {
+        return Vec::new();
+    };
+    let mut items = items.iter();
+    let next_member = || {
+        // RESP3 sends pairs. In RESP2, members and scores alternate.
+        let (member, score) = match items.next()? {
+            Value::Array(pair) => (pair.get(0)?, pair.get(1)?),
+            member => (member, items.next()?),
+        };
+        let score = match score {
+            Value::Double(score) => score as u64,
+            text => decimal::parse(text.as_bytes()?)?,
+        };
+        Some((member.as_bytes()?.to_vec(), score))
+    };
+    core::iter::from_fn(next_member).collect()
 }

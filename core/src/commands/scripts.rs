@@ -280,14 +280,14 @@ if other and redis.call('TYPE',KEYS[1]).ok=='zset' then \
 v=ARGV[2] or redis.call('ZRANGEBYSCORE',KEYS[1],'(0','+inf','LIMIT',0,1)[1] or '' \
 if ARGV[2] then if redis.call('ZREM',KEYS[1],v)==0 then return 0 end \
 else note='*' end \
-if note or redis.call('ZCOUNT',KEYS[1],'(0','+inf')==0 then redis.call('DEL',KEYS[1]) \
+if note or not redis.call('ZRANGEBYSCORE',KEYS[1],'(0','+inf','LIMIT',0,1)[1] then redis.call('DEL',KEYS[1]) \
 else redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2]) end \
 else if not v or ARGV[2] and v~=ARGV[2] then return 0 end \
 redis.call('DEL',KEYS[1]) if other then return 2 end end \
 if string.sub(v,1,4)~='tn1:' or string.len(v)>256 then return 1 end \
 ttl=math.min(math.max(ttl,60000),2592000000) \
 redis.pcall('SET',KEYS[2],ARGV[1]..'.'..(note or v),'PX',string.format('%d',ttl)) return v",
-    sha: "3d099be84761d2ed19eaebec740fd4c968f81e29",
+    sha: "a22918473762dbe88f8633394b2dd54087ee2667",
     cache_bit: 8,
 };
 

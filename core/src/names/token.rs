@@ -146,6 +146,11 @@ impl Token {
             .find(|known| [known.letter()] == kind.as_bytes())?;
         let (time, rest) = rest.split_once(':')?;
         let (rest, attempt) = rest.rsplit_once('.')?;
+        // On Redis, the token of a waiter for a shared lock is followed by a space and the limit.
+        let attempt = match attempt.split_once(' ') {
+            Some((attempt, _)) if kind == TokenKind::Reserved => attempt,
+            _ => attempt,
+        };
         let (label, secret) = rest.rsplit_once('.')?;
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         let is_hex = secret.len() == SECRET_DIGITS && secret.bytes().all(|b| b.is_ascii_hexdigit());

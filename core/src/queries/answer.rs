@@ -6,7 +6,6 @@ use core::fmt;
 use core::time::Duration;
 
 use super::Ttl;
-use crate::decimal;
 use crate::names::{Token, TokenKind, escape_text};
 
 /// The result of a successful query.
@@ -106,7 +105,7 @@ impl LockInfo {
             label: parsed.map(|parsed| parsed.label.into()),
             requested_at_ms: parsed.and_then(|parsed| parsed.requested_at_ms),
             remaining: None,
-            // A token shows whether the holder has a fence, but does not contain the number. Use 0 until `set_fence` fills it in.
+            // A token shows whether the holder has a fence, but does not contain the number. Use 0 until `with_fence` fills it in.
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
             released_early: kind == Some(TokenKind::Placeholder),
             other_holders: Vec::new(),
@@ -118,9 +117,10 @@ impl LockInfo {
         }
     }
 
-    /// Sets the fence if the holder has one. `counter` is the last fence of the lock, as decimal digits.
-    pub(super) fn set_fence(&mut self, counter: Option<&[u8]>) {
-        self.fence = self.fence.and(counter.and_then(decimal::parse));
+    /// Sets the fence to the last fence of the lock, if the holder has requested one.
+    pub(super) fn with_fence(mut self, last_fence: Option<u64>) -> LockInfo {
+        self.fence = self.fence.and(last_fence);
+        self
     }
 
     pub(super) fn with_ttl(mut self, ttl: Ttl) -> Option<LockInfo> {

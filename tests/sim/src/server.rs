@@ -229,8 +229,8 @@ impl Server {
             (b"EXISTS", keys) if !keys.is_empty() => self.keys.exists(keys),
             (b"TYPE", [key]) => self.keys.kind(key),
             (b"ZRANK", [key, member]) => self.keys.rank(key, member),
-            (b"ZRANGEBYSCORE", [key, from, to, limit, start, count])
-                if (from.as_slice(), to.as_slice(), limit.as_slice(), start.as_slice())
+            (b"ZRANGEBYSCORE", [key, from, to, limit, start, count, option])
+                if option == b"WITHSCORES" && (from.as_slice(), to.as_slice(), limit.as_slice(), start.as_slice())
                     == (b"(0", b"+inf", b"LIMIT", b"0") =>
             {
                 self.keys.holders(key, count)

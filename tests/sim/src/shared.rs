@@ -219,7 +219,7 @@ impl Keys {
         }
     }
 
-    /// `ZRANGEBYSCORE key (0 +inf LIMIT 0 count`
+    /// `ZRANGEBYSCORE key (0 +inf LIMIT 0 count WITHSCORES`. The reply always has the flat form of RESP2.
     pub(crate) fn holders(&mut self, key: &[u8], count: &[u8]) -> ServerReply {
         self.track_read(key);
         let count = parse_unsigned(count).and_then(|count| usize::try_from(count).ok());
@@ -232,6 +232,7 @@ impl Keys {
         ServerReply::Array(
             holders
                 .take(count.unwrap_or(usize::MAX))
+                .flat_map(|member| [member.clone(), scores[&member].to_string().into_bytes()])
                 .map(ServerReply::Bulk)
                 .collect(),
         )

@@ -88,6 +88,18 @@ impl Reply {
         Reply::Aggregate(kind, pairs.flatten().cloned().collect())
     }
 
+    /// Keeps only the members of a reply with scores, because the scores depend on the server's clock.
+    fn without_scores(self) -> Reply {
+        let Reply::Aggregate(kind, items) = self else {
+            return self;
+        };
+        let items = items.into_iter().flat_map(|item| match item {
+            Reply::Aggregate(_, pair) => pair,
+            item => vec![item],
+        });
+        Reply::Aggregate(kind, items.step_by(2).collect())
+    }
+
     /// Returns whether two replies are equal. TTLs and fences may differ by up to a second.
     fn agrees(&self, other: &Reply, ttl: bool) -> bool {
         match (self, other) {
@@ -196,6 +208,9 @@ impl ServerPair {
         let mut fake = Reply::read(&mut self.fake.execute(command).as_slice())?;
         if name == b"HELLO" {
             (real, fake) = (real.reduce_hello(), fake.reduce_hello());
+        }
+        if name == b"ZRANGEBYSCORE" {
+            (real, fake) = (real.without_scores(), fake.without_scores());
         }
         self.log
             .push(format!("{} -> {real:?}", command_text(command)));
@@ -512,7 +527,15 @@ impl Generator {
         let (script, rest) = match self.below(8) {
             0 => return vec![b"ZRANK".to_vec(), key, token],
             1 => {
-                let words = ["ZRANGEBYSCORE", "(0", "+inf", "LIMIT", "0", "100"];
+                let words = [
+                    "ZRANGEBYSCORE",
+                    "(0",
+                    "+inf",
+                    "LIMIT",
+                    "0",
+                    "100",
+                    "WITHSCORES",
+                ];
                 let mut command: Vec<_> = words.map(|word| word.as_bytes().to_vec()).into();
                 command.insert(1, key);
                 return command;

@@ -68,6 +68,13 @@ fn force_release(world: &mut World) -> Option<LockInfo> {
 }
 
 #[test]
+fn reservation_of_a_permit_shows_the_label_of_the_waiter() {
+    let token = Token::with_kind(TokenKind::Reserved, "them", 7, &[9; 16], 0);
+    let info = LockInfo::of(Some(&[token.as_bytes(), b" 3"].concat()));
+    assert_eq!(info.label.as_deref(), Some("them"));
+}
+
+#[test]
 fn force_release_reports_no_fence() {
     let mut world = connected_world(Server::redis());
     let token = Token::with_kind(TokenKind::Fenced, "them", 7, &[9; 16], 1);

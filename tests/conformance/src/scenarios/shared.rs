@@ -20,6 +20,7 @@ scenarios! {
     s20_shared_abandoned_permit_is_free_when_its_lease_ends: [];
     s20_shared_concurrent_readers_have_the_same_fence: [];
     s20_shared_inspect_and_force_release_include_every_holder: [];
+    s20_shared_inspect_omits_expired_holders: [];
     s20_shared_invalid_options_are_refused: [];
     s20_shared_lost_reply_does_not_take_a_second_permit: [Link];
     s20_shared_permits_are_free_after_the_server_loses_its_data: [Server];
@@ -214,6 +215,18 @@ async fn s20_shared_inspect_and_force_release_include_every_holder(test: TestCon
     }
     assert!(a.inspect(&name).await?.is_none());
     assert!(is_free(&b, &name, test.options()).await?);
+    Ok(())
+}
+
+async fn s20_shared_inspect_omits_expired_holders(test: TestContext) -> Outcome {
+    let (client, name) = (test.client("a").await?, test.name("n"));
+    let alive = client.acquire_free(&name, shared(&test).fenced()).await?;
+    let _expiring = client
+        .acquire_free(&name, test.options().shared().no_renew())
+        .await?;
+    test.sleep(LEASE * 3 / 2).await;
+    let found = client.inspect(&name).await?.ok_or("nobody has it")?;
+    assert_eq!((found.others.len(), found.fence), (0, alive.held().fence()));
     Ok(())
 }
 
