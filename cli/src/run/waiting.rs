@@ -41,6 +41,8 @@ const TEST_LOCK_SUFFIX: &[u8] = b":probe";
 const TEST_LOCK_LEASE: Duration = Duration::from_secs(5);
 /// How often to ask the store who holds the lock.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay before `--wait forever` repeats a request that failed because the store was unavailable.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Acquires all locks, one after the other. Every run uses the same order, so that two runs cannot deadlock.
 pub(super) fn acquire_all(
@@ -185,7 +187,17 @@ fn send_request(
     thread.spawn(move || {
         let result = match wait_limit {
             WaitLimit::NoWait => request.try_acquire(),
-            _ => request.acquire().map(Attempt::Acquired),
+            WaitLimit::For(_) => request.acquire().map(Attempt::Acquired),
+            WaitLimit::Forever => loop {
+                match request.clone().acquire() {
+                    // Even without a time limit, a request fails if too many of its attempts get no reply. Start a new request.
+                    Err(error @ Error::Unavailable(_)) => {
+                        let _ = sender.send(RunEvent::StoreProblem(Some(error.to_string())));
+                        thread::sleep(RETRY_DELAY);
+                    }
+                    result => break result.map(Attempt::Acquired),
+                }
+            },
         };
         // If the main thread no longer receives events, the event is dropped, which releases the lock.
         let _ = sender.send(RunEvent::RequestFinished(result));

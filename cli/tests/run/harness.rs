@@ -233,6 +233,21 @@ impl Tenure {
         Run::start_session(self.command)
     }
 
+    /// Starts the command, and writes its standard error to this file.
+    pub(crate) fn start_with_stderr(mut self, file: &Path) -> Run {
+        let stderr = fs::File::create(file).unwrap();
+        let child = self
+            .command
+            .stdout(Stdio::null())
+            .stderr(stderr)
+            .spawn()
+            .unwrap();
+        Run {
+            session: child.id(),
+            child,
+        }
+    }
+
     /// Runs the command until it ends. Checks that all of its processes have ended.
     pub(crate) fn output(mut self) -> Output {
         self.command.stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::process::Command;
 
-use crate::harness::{MarkerFiles, Run, TIMEOUT, Tenure, eventually, on_every_store};
+use crate::harness::{MarkerFiles, Redis, Run, TIMEOUT, Tenure, eventually, on_every_store};
 
 #[test]
 fn waiting_run_prints_why_it_waits_and_prints_again_when_that_changes() {
@@ -43,5 +43,32 @@ on_every_store! {
         let reported = markers.read("events");
         let reason = "no renewal was confirmed in time: the ";
         assert!(reported.contains(reason) && reported.contains(" is unavailable: "), "{reported}");
+    }
+}
+
+#[test]
+fn wait_without_limit_continues_after_too_many_unanswered_attempts() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let mut client = store.0.client().unwrap();
+    client.ok(&["CLIENT", "PAUSE", "100000", "WRITE"]).unwrap();
+    let url = format!(
+        "redis://{}/?reply_timeout=300ms&max_reconnect_delay=100ms",
+        store.0.addr()
+    );
+    let runs = [
+        &["lead", "a", "true"][..],
+        &["run", "b", "-w", "forever", "true"],
+    ]
+    .map(|arguments| {
+        let tenure = Tenure::without_store(arguments).env("TENURE_STORE", &url);
+        tenure.start_with_stderr(&markers.path(arguments[0]))
+    });
+    for file in ["lead", "run"] {
+        let is_reported = eventually(TIMEOUT, || markers.read(file).contains("too many attempts"));
+        assert!(is_reported, "{}", markers.read(file));
+    }
+    client.ok(&["CLIENT", "UNPAUSE"]).unwrap();
+    for run in runs {
+        assert_eq!(run.wait_for_all().code(), Some(0));
     }
 }
