@@ -16,8 +16,8 @@ mod waiting;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -60,8 +60,17 @@ enum RunEvent {
 struct CleanupResult {
     /// The result of the release. `None` if there was no release, or if the release did not finish in time.
     released: Option<Result<Released, Error>>,
-    /// The signal that made `tenure` stop waiting for the cleanup, if any.
-    interrupted_by: Option<i32>,
+    /// The first signal that asked `tenure` to exit during the cleanup.
+    signal: Option<i32>,
+    /// Whether the cleanup finished in time.
+    is_finished: bool,
+}
+
+impl CleanupResult {
+    /// Returns the signal that made `tenure` stop waiting for the cleanup, if any.
+    fn interrupted_by(&self) -> Option<i32> {
+        self.signal.filter(|_| !self.is_finished)
+    }
 }
 
 /// How a run ended. `reason` is reported in the `exit` event.
@@ -111,8 +120,10 @@ fn run_with_lock(
     messages: &Messages,
     event_log: &EventLog,
 ) -> Result<RunResult, ExitError> {
-    let (sender, inbox) = channel();
-    signals::start_receiving(sender.clone()).map_err(|error| process_start_error(&error))?;
+    let (mut sender, mut inbox) = channel();
+    let signal_sender = Arc::new(Mutex::new(sender.clone()));
+    signals::start_receiving(Arc::clone(&signal_sender))
+        .map_err(|error| process_start_error(&error))?;
     let store = SelectedStore::find(&args.store)?;
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
@@ -124,7 +135,24 @@ fn run_with_lock(
         }
         let name = readable(args.name.as_bytes());
         messages.print(&format!("waiting to lead `{name}` again"));
+        (sender, inbox) = replace_channel(&signal_sender, &inbox);
     }
+}
+
+/// Creates the channel for the next term of `tenure lead`, and moves pending signals to it. Threads of the previous term may still be
+/// running. They keep the old channel, so their events cannot affect the next term.
+fn replace_channel(
+    signal_sender: &Mutex<Sender<RunEvent>>,
+    old_inbox: &Receiver<RunEvent>,
+) -> (Sender<RunEvent>, Receiver<RunEvent>) {
+    let (sender, inbox) = channel();
+    *signal_sender.lock().unwrap_or_else(PoisonError::into_inner) = sender.clone();
+    for event in old_inbox.try_iter() {
+        if matches!(event, RunEvent::Signal(_)) {
+            let _ = sender.send(event);
+        }
+    }
+    (sender, inbox)
 }
 
 /// Acquires the lock, runs the command, and releases the lock.
@@ -173,7 +201,7 @@ fn run_once(
         WaitResult::Interrupted(signal) => (Ok(RunResult::from_signal(signal)), RELEASE_TIMEOUT),
     };
     let cleanup = run_cleanup(sender, inbox, timeout, move || locks.close());
-    match cleanup.interrupted_by {
+    match cleanup.interrupted_by() {
         Some(signal) => Ok(RunResult::from_signal(signal)),
         None => result,
     }
@@ -201,11 +229,11 @@ fn run_cleanup(
             Ok(RunEvent::Released(released)) => result.released = Some(released),
             Ok(RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP)) => {}
             Ok(RunEvent::Signal(signal)) => {
-                result.interrupted_by = result.interrupted_by.or(Some(signal));
+                result.signal = result.signal.or(Some(signal));
                 deadline = deadline.min(started_at + RELEASE_TIMEOUT_AFTER_SIGNAL);
             }
             Ok(RunEvent::CleanupDone) => {
-                result.interrupted_by = None;
+                result.is_finished = true;
                 break;
             }
             // Ignore all other events. If a late `RequestFinished` event contains a lock, dropping the event releases that lock.
@@ -267,5 +295,32 @@ impl From<ExitError> for RunResult {
             reason: failure.reason,
             should_lead_again: false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_signals_reach_the_next_term() {
+        let (old_sender, old_inbox) = channel();
+        let signal_sender = Mutex::new(old_sender.clone());
+        let send_events = |signal| {
+            old_sender.send(RunEvent::CleanupDone).unwrap();
+            signal_sender
+                .lock()
+                .unwrap()
+                .send(RunEvent::Signal(signal))
+                .unwrap();
+        };
+        send_events(1);
+        let (_, inbox) = replace_channel(&signal_sender, &old_inbox);
+        send_events(2);
+        let events: Vec<_> = inbox.try_iter().collect();
+        assert!(matches!(
+            events[..],
+            [RunEvent::Signal(1), RunEvent::Signal(2)]
+        ));
     }
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use nix::sys::signal::{SigSet, Signal as NixSignal};
@@ -20,7 +21,7 @@ const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, 
 ///
 /// On Linux, a forwarded signal that was ignored when `tenure` started stays ignored, both in `tenure` and in the command. `nohup` relies
 /// on this behaviour.
-pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
+pub(super) fn start_receiving(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED_SIGNALS
         .into_iter()
@@ -37,6 +38,7 @@ pub(super) fn start_receiving(sender: Sender<RunEvent>) -> io::Result<()> {
         .name("tenure-signals".to_owned())
         .spawn(move || {
             for signal in signals.forever() {
+                let sender = sender.lock().unwrap_or_else(PoisonError::into_inner);
                 if sender.send(RunEvent::Signal(signal)).is_err() {
                     return;
                 }

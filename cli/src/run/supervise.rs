@@ -45,7 +45,7 @@ pub(super) struct Supervisor<'a> {
 struct FinishedCommand {
     ending: Ending,
     lock_was_lost: bool,
-    /// Whether `tenure` received TERM or INT.
+    /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
 }
 
@@ -61,7 +61,7 @@ struct RunningCommand<'a> {
     /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
     command_ending: Option<Ending>,
     lock_was_lost: bool,
-    /// Whether `tenure` received TERM or INT.
+    /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
     /// Why the store cannot be reached, or why a renewal failed. `None` while the store works.
     store_problem: Option<String>,
@@ -202,7 +202,7 @@ impl Supervisor<'_> {
         } else {
             RELEASE_TIMEOUT
         };
-        let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
+        let mut cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
             match lock_was_lost {
                 true => drop((lock, extra_locks)),
                 false => {
@@ -219,7 +219,7 @@ impl Supervisor<'_> {
         });
         let name = readable(args.name.as_bytes());
         let mut late_loss = None;
-        match cleanup.released {
+        match cleanup.released.take() {
             _ if lock_was_lost => {}
             Some(Err(Error::Lost(lost))) => late_loss = Some(lost),
             Some(Ok(released)) => event_log.report("released", |object| {
@@ -247,7 +247,7 @@ impl Supervisor<'_> {
             ));
             event_log.report("lost", |object| object.text("cause", &describe_loss(lost)));
         }
-        if let Some(signal) = cleanup.interrupted_by {
+        if let Some(signal) = cleanup.interrupted_by() {
             return RunResult::from_signal(signal);
         }
         if lock_was_lost || late_loss.is_some() {
@@ -255,7 +255,7 @@ impl Supervisor<'_> {
                 ending: Ending::Status(args.lost_exit_code),
                 reason: "lost",
                 // A `late_loss` does not restart the command, because the command had already finished when `tenure` noticed the loss.
-                should_lead_again: lock_was_lost && !shutdown_requested,
+                should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
             };
         }
         RunResult {
@@ -358,6 +358,7 @@ impl RunningCommand<'_> {
                 ProcessChange::Ended(process, ending) if process == self.command => {
                     let ending = self.choose_how_to_exit(ending);
                     self.command_ending = Some(ending);
+                    self.shutdown_requested |= matches!(ending, Ending::KeyboardSignal(_));
                     // If the command was ended by `tenure` or from the keyboard (Ctrl-C), end the rest of its process group too. The other
                     // processes received the same signal, but may have ignored it.
                     let ended_on_request = match ending {

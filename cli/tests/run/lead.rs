@@ -51,6 +51,20 @@ on_every_store! {
         store.thaw();
     }
 
+    fn leader_exits_if_it_receives_sigterm_while_it_cleans_up_after_a_loss(store) {
+        let markers = MarkerFiles::new();
+        let leader = Tenure::lead(store, &["a", "--lease", "3s", "sh", "-c", &fence_script(&markers)]).start();
+        markers.wait_for("terms");
+        store.freeze();
+        // The cleanup begins when the command and the guard process have ended.
+        assert!(eventually(TIMEOUT, || leader.processes().len() == 1));
+        leader.signal(Signal::TERM);
+        store.thaw();
+        let status = leader.wait_for_all();
+        // On a busy machine, the cleanup can time out. Then `tenure` ends by the signal.
+        assert!(status.code() == Some(76) || ending_signal(status) == Some(15), "{status}");
+    }
+
     fn the_next_host_leads_when_the_command_ends(store) {
         let markers = MarkerFiles::new();
         let script = format!("{}; test -e {}", fence_script(&markers).replace("100", "0"), markers.path_string("works"));

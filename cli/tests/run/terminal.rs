@@ -130,6 +130,16 @@ impl Drop for TerminalProgram {
 const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
 
 on_every_store! {
+    fn ctrl_c_ends_a_leader_that_has_lost_its_lock(store) {
+        let arguments = [env!("CARGO_BIN_EXE_tenure"), "lead", "a", "--on-lost", "ignore", "sh", "-c", "echo ready; read line"];
+        let mut terminal = TerminalProgram::start(store, &arguments);
+        terminal.wait_for("ready");
+        store.delete("a");
+        terminal.wait_for("was lost");
+        terminal.press("\x03");
+        assert_eq!(terminal.wait_for_all().code(), Some(76));
+    }
+
     fn command_can_read_from_the_terminal(store) {
         let mut terminal = TerminalProgram::tenure(store, &["a", "--", "sh", "-c", "read x; echo got $x"]);
         terminal.press("hello\n");
