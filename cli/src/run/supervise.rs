@@ -1,8 +1,9 @@
 //! Supervises the command while the lock is held, and releases the lock afterwards.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
@@ -44,7 +45,8 @@ pub(super) struct Supervisor<'a> {
 /// How a command ended.
 struct FinishedCommand {
     ending: Ending,
-    lock_was_lost: bool,
+    /// The names of the locks whose loss was reported.
+    lost_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
 }
@@ -60,7 +62,8 @@ struct RunningCommand<'a> {
     sent_signals: Vec<i32>,
     /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
     command_ending: Option<Ending>,
-    lock_was_lost: bool,
+    /// The names of the locks whose loss was reported.
+    lost_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
     /// Why the store cannot be reached, or why a renewal failed. `None` while the store works.
@@ -137,7 +140,7 @@ impl Supervisor<'_> {
                 RunEvent::Signal(signal) => {
                     return Ok(FinishedCommand {
                         ending: Ending::Signal(signal),
-                        lock_was_lost: false,
+                        lost_names: Vec::new(),
                         shutdown_requested: true,
                     });
                 }
@@ -145,7 +148,7 @@ impl Supervisor<'_> {
                     self.report_loss(&name, &lost, None, "the command was not started");
                     return Ok(FinishedCommand {
                         ending: Ending::Status(self.args.lost_exit_code),
-                        lock_was_lost: true,
+                        lost_names: vec![name],
                         shutdown_requested: false,
                     });
                 }
@@ -167,7 +170,7 @@ impl Supervisor<'_> {
             group: command_group.map_or(Group::CommandOnly, Group::Whole),
             sent_signals: Vec::new(),
             command_ending: None,
-            lock_was_lost: false,
+            lost_names: Vec::new(),
             shutdown_requested: false,
             store_problem: None,
             is_suspended: false,
@@ -176,7 +179,7 @@ impl Supervisor<'_> {
         };
         Ok(FinishedCommand {
             ending: running.supervise(),
-            lock_was_lost: running.lock_was_lost,
+            lost_names: running.lost_names,
             shutdown_requested: running.shutdown_requested,
         })
     }
@@ -185,9 +188,10 @@ impl Supervisor<'_> {
     fn release_locks(self, finished: FinishedCommand) -> RunResult {
         let FinishedCommand {
             ending,
-            lock_was_lost,
+            lost_names,
             shutdown_requested,
         } = finished;
+        let lock_was_lost = !lost_names.is_empty();
         let Supervisor {
             args,
             messages,
@@ -275,17 +279,21 @@ impl Supervisor<'_> {
         store_problem: Option<&str>,
         consequence: &str,
     ) {
-        let name = readable(name.as_bytes());
+        let readable_name = readable(name.as_bytes());
         let window = self.lock.stop_window(lost);
         let cause = match (&lost.cause, store_problem) {
             (Cause::Expired { .. }, Some(why)) => format!("{}: {why}", describe_loss(lost)),
             _ => describe_loss(lost),
         };
-        self.messages
-            .print(&format!("`{name}` was lost: {cause}; {consequence}"));
+        self.messages.print(&format!(
+            "`{readable_name}` was lost: {cause}; {consequence}"
+        ));
         self.event_log.report("lost", |object| {
             let ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
-            object.text("cause", &cause).number("stop_window_ms", ms)
+            object
+                .text("cause", &cause)
+                .number("stop_window_ms", ms)
+                .text("lock", &name.to_string_lossy())
         });
     }
 }
@@ -479,10 +487,11 @@ impl RunningCommand<'_> {
     }
 
     fn handle_loss(&mut self, name: &OsStr, lost: &Lost) {
-        if self.lock_was_lost {
+        // Both `resume` and the callback of the lock can detect the same loss.
+        if self.lost_names.iter().any(|lost_name| lost_name == name) {
             return;
         }
-        self.lock_was_lost = true;
+        self.lost_names.push(name.to_owned());
         let window = self.supervisor.lock.stop_window(lost);
         let time_until_kill = window.saturating_sub(TIME_RESERVED_FOR_KILL.min(window / 4));
         let time_to_stop = match self.supervisor.args.on_lost {
@@ -490,6 +499,11 @@ impl RunningCommand<'_> {
             OnLost::Kill => Some(Duration::ZERO),
             OnLost::Ignore => None,
         };
+        // An earlier loss or a signal may already have set an earlier deadline.
+        let time_left = self.kill_at.map_or(Duration::MAX, |at| {
+            at.saturating_duration_since(Instant::now())
+        });
+        let time_to_stop = time_to_stop.map(|time| time.min(time_left));
         if let Some(time) = time_to_stop {
             self.terminate(time);
         }
@@ -559,6 +573,7 @@ impl RunningCommand<'_> {
     /// Handles CONT: resumes the command. A shell sends CONT when the user resumes `tenure` or brings `tenure` to the foreground.
     fn resume(&mut self) {
         // If a lease has expired while `tenure` was suspended, the command must not continue.
+        let mut losses = Vec::new();
         for lock in self
             .supervisor
             .extra_locks
@@ -566,8 +581,13 @@ impl RunningCommand<'_> {
             .chain([&self.supervisor.lock])
         {
             if let Err(Error::Lost(lost)) = lock.check() {
-                self.handle_loss(OsStr::from_bytes(lock.name()), &lost);
+                losses.push((OsStr::from_bytes(lock.name()), lost));
             }
+        }
+        // Handle the most urgent loss first, because a loss that leaves time to stop resumes the command.
+        losses.sort_by_cached_key(|(_, lost)| self.supervisor.lock.stop_window(lost));
+        for (name, lost) in losses {
+            self.handle_loss(name, &lost);
         }
         if self.killed_at.is_some() {
             return;

@@ -97,6 +97,17 @@ on_every_store! {
         assert_eq!(run.wait_for_all().code(), Some(76));
     }
 
+    fn every_lost_lock_is_reported_while_the_command_runs(store) {
+        let markers = MarkerFiles::new();
+        let options = ["--also", "b", "--on-lost", "ignore", "--events", &markers.path_string("events")];
+        let _run = start_script(store, &markers, &options, &script_that_ignores_term(&markers));
+        for (name, count) in [("a", 1), ("b", 2)] {
+            store.delete(name);
+            assert!(eventually(TIMEOUT, || markers.read("events").matches(r#""lost""#).count() == count), "{name}");
+        }
+        assert!(eventually(TIMEOUT, || markers.read("events").contains(r#""lock":"b""#)));
+    }
+
     fn command_can_shut_down_cleanly_within_the_stop_window(store) {
         let markers = MarkerFiles::new();
         let script = format!(
