@@ -14,6 +14,7 @@ mod supervise;
 mod terminal;
 mod waiting;
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -49,8 +50,8 @@ enum RunEvent {
     NotGranted(String),
     /// The lock with this name was lost.
     Lost(OsString, Lost),
-    /// The result of the release.
-    Released(Result<Released, Error>),
+    /// The result of the release of the lock with this name.
+    Released(OsString, Result<Released, Error>),
     /// The thread of [`run_cleanup`] has finished.
     CleanupDone,
 }
@@ -58,8 +59,8 @@ enum RunEvent {
 /// The result of [`run_cleanup`].
 #[derive(Default)]
 struct CleanupResult {
-    /// The result of the release. `None` if there was no release, or if the release did not finish in time.
-    released: Option<Result<Released, Error>>,
+    /// The results of the releases that finished in time, by lock name.
+    released: BTreeMap<OsString, Result<Released, Error>>,
     /// The first signal that asked `tenure` to exit during the cleanup.
     signal: Option<i32>,
     /// Whether the cleanup finished in time.
@@ -226,7 +227,9 @@ fn run_cleanup(
     let mut deadline = started_at + timeout;
     while spawned.is_ok() {
         match inbox.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-            Ok(RunEvent::Released(released)) => result.released = Some(released),
+            Ok(RunEvent::Released(name, released)) => {
+                result.released.insert(name, released);
+            }
             Ok(RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP)) => {}
             Ok(RunEvent::Signal(signal)) => {
                 result.signal = result.signal.or(Some(signal));

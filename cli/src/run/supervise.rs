@@ -21,7 +21,8 @@ use super::guard_process::GuardProcess;
 use super::messages::Messages;
 use super::terminal::{Terminal, can_be_resumed};
 use super::{
-    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_start_error, run_cleanup, signals,
+    CLOSE_TIMEOUT, CleanupResult, RELEASE_TIMEOUT, RunEvent, RunResult, process_start_error,
+    run_cleanup, signals,
 };
 use crate::args::{OnLost, RunArgs};
 use crate::exit::{Ending, ExitError};
@@ -206,59 +207,38 @@ impl Supervisor<'_> {
         } else {
             RELEASE_TIMEOUT
         };
-        let mut cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
-            match lock_was_lost {
-                true => drop((lock, extra_locks)),
-                false => {
-                    let extra_locks = extra_locks.into_iter().map(Lock::release);
-                    // Release all locks, even if releasing one of them fails. Then report the first error.
-                    let released = extra_locks.fold(lock.release(), |result, next| match result {
-                        Ok(released) => next.map(|_| released),
-                        Err(error) => Err(error),
-                    });
-                    let _ = sender.send(RunEvent::Released(released));
-                }
-            }
+        let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
+            release_all(lock, extra_locks, &sender);
             locks.close();
         });
-        let name = readable(args.name.as_bytes());
-        let mut late_loss = None;
-        match cleanup.released.take() {
-            _ if lock_was_lost => {}
-            Some(Err(Error::Lost(lost))) => late_loss = Some(lost),
-            Some(Ok(released)) => event_log.report("released", |object| {
-                object.boolean("confirmed", released.confirmed)
-            }),
-            // The release failed, so the lock stays taken until its lease expires.
-            failed_release => {
-                let why = match failed_release {
-                    Some(Err(error)) => error.to_string(),
-                    _ => "the store did not confirm the release".to_owned(),
-                };
-                let lease = format_duration(args.lease);
+        let mut has_late_loss = false;
+        for (name, result) in &cleanup.released {
+            if let Err(Error::Lost(lost)) = result
+                && !lost_names.contains(name)
+            {
+                has_late_loss = true;
+                let (readable_name, cause) = (readable(name.as_bytes()), describe_loss(lost));
                 messages.print(&format!(
-                    "`{name}` was not released and stays taken for up to {lease}: {why}"
+                    "`{readable_name}` was lost before the command ended: {cause}"
                 ));
-                event_log.report("released", |object| {
-                    object.boolean("confirmed", false).text("why", &why)
+                event_log.report("lost", |object| {
+                    object
+                        .text("cause", &cause)
+                        .text("lock", &name.to_string_lossy())
                 });
             }
         }
-        if let Some(lost) = &late_loss {
-            messages.print(&format!(
-                "`{name}` was lost before the command ended: {}",
-                describe_loss(lost)
-            ));
-            event_log.report("lost", |object| object.text("cause", &describe_loss(lost)));
+        if !lock_was_lost && !has_late_loss {
+            report_releases(args, &cleanup, messages, event_log);
         }
         if let Some(signal) = cleanup.interrupted_by() {
             return RunResult::from_signal(signal);
         }
-        if lock_was_lost || late_loss.is_some() {
+        if lock_was_lost || has_late_loss {
             return RunResult {
                 ending: Ending::Status(args.lost_exit_code),
                 reason: "lost",
-                // A `late_loss` does not restart the command, because the command had already finished when `tenure` noticed the loss.
+                // A late loss does not restart the command, because the command had already finished when `tenure` noticed the loss.
                 should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
             };
         }
@@ -296,6 +276,51 @@ impl Supervisor<'_> {
                 .text("lock", &name.to_string_lossy())
         });
     }
+}
+
+/// Releases all locks at the same time, so that no release waits for the reply to another one. Sends each result as an event.
+fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<RunEvent>) {
+    let release = |lock: Lock| {
+        let name = OsStr::from_bytes(lock.name()).to_owned();
+        let _ = sender.send(RunEvent::Released(name, lock.release()));
+    };
+    thread::scope(|scope| {
+        for lock in extra_locks {
+            let thread = thread::Builder::new().name("tenure-release".to_owned());
+            // If the thread cannot be started, the lock is dropped. That releases it without a confirmation.
+            let _ = thread.spawn_scoped(scope, move || release(lock));
+        }
+        release(lock);
+    });
+}
+
+/// Prints a message for each release that failed, and writes one `released` event for all locks.
+fn report_releases(
+    args: &RunArgs,
+    cleanup: &CleanupResult,
+    messages: &Messages,
+    event_log: &EventLog,
+) {
+    let (mut all_confirmed, mut first_failure) = (true, None);
+    for name in args.sorted_names() {
+        let why = match cleanup.released.get(name) {
+            Some(Ok(released)) => {
+                all_confirmed &= released.confirmed;
+                continue;
+            }
+            Some(Err(error)) => error.to_string(),
+            None => "the store did not confirm the release".to_owned(),
+        };
+        let (name, lease) = (readable(name.as_bytes()), format_duration(args.lease));
+        messages.print(&format!(
+            "`{name}` was not released and stays taken for up to {lease}: {why}"
+        ));
+        first_failure.get_or_insert(why);
+    }
+    event_log.report("released", |object| match first_failure {
+        None => object.boolean("confirmed", all_confirmed),
+        Some(why) => object.boolean("confirmed", false).text("why", &why),
+    });
 }
 
 /// Describes why a lock was lost. Includes the label of the new holder, if it is known.

@@ -172,7 +172,7 @@ fn acquire_one(
                 (reason_not_granted, last_holder) = (Some(why), None);
             }
             Ok(RunEvent::StoreProblem(_) | RunEvent::NotGranted(_)) => {}
-            Ok(RunEvent::Lost(..) | RunEvent::Released(_) | RunEvent::CleanupDone) => {}
+            Ok(RunEvent::Lost(..) | RunEvent::Released(..) | RunEvent::CleanupDone) => {}
         }
     }
 }

@@ -3,7 +3,12 @@
 use std::net::TcpListener;
 use std::process::Command;
 
-use crate::harness::{MarkerFiles, Redis, Run, TIMEOUT, Tenure, eventually, on_every_store};
+use rustix::process::Signal;
+use tenure_tests::{Proxy, Side};
+
+use crate::harness::{
+    MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually, on_every_store,
+};
 
 #[test]
 fn waiting_run_prints_why_it_waits_and_prints_again_when_that_changes() {
@@ -71,4 +76,56 @@ fn wait_without_limit_continues_after_too_many_unanswered_attempts() {
     for run in runs {
         assert_eq!(run.wait_for_all().code(), Some(0));
     }
+}
+
+/// Starts a run that holds the locks `a`, `b` and `c` through the proxy, and waits until its command runs.
+fn hold_three_locks(proxy: &Proxy, markers: &MarkerFiles) -> Run {
+    let script = format!("touch {}; exec sleep 100", markers.path_string("runs"));
+    let arguments = [
+        "a", "--also", "b", "--also", "c", "--lease", "10m", "sh", "-c", &script,
+    ];
+    let run = Tenure::with_url(&proxy.url(), &arguments).start_with_stderr(&markers.path("stderr"));
+    markers.wait_for("runs");
+    run
+}
+
+#[test]
+fn all_releases_are_sent_before_the_first_reply_arrives() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    let run = hold_three_locks(&proxy, &markers);
+    proxy.hold(Side::ToClient);
+    run.signal(Signal::TERM);
+    run.wait_for_all();
+    let text = markers.read("stderr");
+    for name in ["a", "b", "c"] {
+        assert!(
+            eventually(TIMEOUT, || store.remaining_lease(name).is_none()),
+            "{name}"
+        );
+        assert!(
+            text.contains(&format!("`{name}` was not released")),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn loss_that_the_release_detects_names_the_lost_lock() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    // Without notifications, only the release can detect the loss.
+    let mut client = store.0.client().unwrap();
+    client
+        .ok(&["ACL", "SETUSER", "default", "-client"])
+        .unwrap();
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    let run = hold_three_locks(&proxy, &markers);
+    store.delete("b");
+    run.signal(Signal::TERM);
+    assert_eq!(run.wait_for_all().code(), Some(76));
+    let text = markers.read("stderr");
+    assert!(
+        text.contains("`b` was lost before the command ended"),
+        "{text}"
+    );
 }
