@@ -239,7 +239,8 @@ fn run_cleanup(
                 result.is_finished = true;
                 break;
             }
-            // Ignore all other events. If a late `RequestFinished` event contains a lock, dropping the event releases that lock.
+            // The lock was granted just after a signal had ended the wait.
+            Ok(RunEvent::RequestFinished(Ok(Attempt::Acquired(lock)))) => lock.release_unused(),
             Ok(_) => {}
             Err(_) => break,
         }

@@ -94,9 +94,11 @@ impl Lock {
         &self.held.store
     }
 
-    /// Releases a lock that was acquired but never returned to the caller. No work was done under this lock, so the [minimum hold
-    /// time](crate::LockOptions::min_hold) does not apply.
-    pub(crate) fn release_unused(mut self) {
+    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold). Call this only if no work was done under the
+    /// lock, so that another client can do the work at once.
+    ///
+    /// In all other respects, this is the same as dropping the guard. It does not report whether the release succeeded.
+    pub fn release_unused(mut self) {
         self.has_ended = true;
         let _ = self
             .held

@@ -109,6 +109,14 @@ impl Lock {
         held.client.wait_for(guard.release())
     }
 
+    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold). Call this only if no work was done under the
+    /// lock, so that another client can do the work at once.
+    ///
+    /// In all other respects, this is the same as dropping the guard. It does not report whether the release succeeded.
+    pub fn release_unused(self) {
+        self.guard.release_unused();
+    }
+
     /// Releases after work: see [`Request::run`](crate::Request::run).
     pub(crate) fn finish<T>(self, result: T) -> Result<T, RunError<T>> {
         let Lock { guard, held, .. } = self;

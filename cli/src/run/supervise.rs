@@ -46,6 +46,8 @@ pub(super) struct Supervisor<'a> {
 /// How a command ended.
 struct FinishedCommand {
     ending: Ending,
+    /// `false` if a signal or a loss prevented the start of the command.
+    was_started: bool,
     /// The names of the locks whose loss was reported.
     lost_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
@@ -92,8 +94,19 @@ impl Supervisor<'_> {
     /// Runs the command, releases the locks and closes the client.
     ///
     /// # Errors
-    /// Fails if the command cannot be started. After an error, the locks are already dropped, but the caller must still close the client.
+    /// Fails if the command cannot be started. After an error, the locks are already released, but the caller must still close the client.
     pub(super) fn run(self, store: &SelectedStore) -> Result<RunResult, ExitError> {
+        match self.run_with_guard_process(store) {
+            Ok(finished) => Ok(self.release_locks(finished)),
+            Err(failure) => {
+                release_all_unused(self.lock, self.extra_locks);
+                Err(failure)
+            }
+        }
+    }
+
+    /// Reports that the locks were acquired, starts the guard process, and runs the command.
+    fn run_with_guard_process(&self, store: &SelectedStore) -> Result<FinishedCommand, ExitError> {
         self.event_log.report("acquired", |object| {
             let lease = u64::try_from(self.args.lease.as_millis()).unwrap_or(u64::MAX);
             let object = object.number("lease_ms", lease);
@@ -116,7 +129,7 @@ impl Supervisor<'_> {
             terminal.take_back();
         }
         guard_process.kill();
-        finished.map(|finished| self.release_locks(finished))
+        finished
     }
 
     /// Starts the command, and waits until it has ended.
@@ -140,6 +153,7 @@ impl Supervisor<'_> {
                 RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP) => {}
                 RunEvent::Signal(signal) => {
                     return Ok(FinishedCommand {
+                        was_started: false,
                         ending: Ending::Signal(signal),
                         lost_names: Vec::new(),
                         shutdown_requested: true,
@@ -148,6 +162,7 @@ impl Supervisor<'_> {
                 RunEvent::Lost(name, lost) => {
                     self.report_loss(&name, &lost, None, "the command was not started");
                     return Ok(FinishedCommand {
+                        was_started: false,
                         ending: Ending::Status(self.args.lost_exit_code),
                         lost_names: vec![name],
                         shutdown_requested: false,
@@ -180,6 +195,7 @@ impl Supervisor<'_> {
         };
         Ok(FinishedCommand {
             ending: running.supervise(),
+            was_started: true,
             lost_names: running.lost_names,
             shutdown_requested: running.shutdown_requested,
         })
@@ -189,6 +205,7 @@ impl Supervisor<'_> {
     fn release_locks(self, finished: FinishedCommand) -> RunResult {
         let FinishedCommand {
             ending,
+            was_started,
             lost_names,
             shutdown_requested,
         } = finished;
@@ -207,8 +224,13 @@ impl Supervisor<'_> {
         } else {
             RELEASE_TIMEOUT
         };
+        // Without `--at-least`, a normal release is better even for unused locks, because it has a result to report.
+        let skips_min_hold = !was_started && args.min_hold.is_some();
         let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
-            release_all(lock, extra_locks, &sender);
+            match skips_min_hold {
+                true => release_all_unused(lock, extra_locks),
+                false => release_all(lock, extra_locks, &sender),
+            }
             locks.close();
         });
         let mut has_late_loss = false;
@@ -228,7 +250,7 @@ impl Supervisor<'_> {
                 });
             }
         }
-        if !lock_was_lost && !has_late_loss {
+        if !lock_was_lost && !has_late_loss && !skips_min_hold {
             report_releases(args, &cleanup, messages, event_log);
         }
         if let Some(signal) = cleanup.interrupted_by() {
@@ -292,6 +314,12 @@ fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<RunEvent>) {
         }
         release(lock);
     });
+}
+
+/// Releases the locks of a command that was not started, ignoring `--at-least`.
+fn release_all_unused(lock: Lock, extra_locks: Vec<Lock>) {
+    lock.release_unused();
+    extra_locks.into_iter().for_each(Lock::release_unused);
 }
 
 /// Prints a message for each release that failed, and writes one `released` event for all locks.

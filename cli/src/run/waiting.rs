@@ -58,7 +58,7 @@ pub(super) fn acquire_all(
     };
     let names = args.sorted_names();
     loop {
-        let (mut main_lock, mut extra_locks) = (None, Vec::new());
+        let mut acquired = UnusedLocks(Vec::new());
         for name in &names {
             let mut options = lock_options(args);
             if let Some(deadline) = deadline {
@@ -69,18 +69,26 @@ pub(super) fn acquire_all(
             }
             let request = locks.lock(name.as_bytes()).options(options);
             match acquire_one(args, name, locks, request, sender, inbox, messages)? {
-                Ok(lock) if **name == *args.name => main_lock = Some(lock),
-                Ok(lock) => extra_locks.push(lock),
+                Ok(lock) => acquired.0.push(lock),
                 Err(wait_result) => return Ok(wait_result),
             }
         }
         // If a lock was lost while this process waited for the next one, start again with the first lock.
-        let is_held = |lock: &Lock| lock.is_held();
-        if let Some(lock) = main_lock.filter(is_held)
-            && extra_locks.iter().all(is_held)
+        if acquired.0.iter().all(|lock| lock.is_held())
+            && let Some(index) = names.iter().position(|name| **name == *args.name)
         {
-            return Ok(WaitResult::Granted(lock, extra_locks));
+            let lock = acquired.0.remove(index);
+            return Ok(WaitResult::Granted(lock, std::mem::take(&mut acquired.0)));
         }
+    }
+}
+
+/// Locks under which no command has run. Dropping this value releases them, ignoring `--at-least`.
+struct UnusedLocks(Vec<Lock>);
+
+impl Drop for UnusedLocks {
+    fn drop(&mut self) {
+        self.0.drain(..).for_each(Lock::release_unused);
     }
 }
 

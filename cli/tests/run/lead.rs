@@ -100,6 +100,31 @@ on_every_store! {
         assert_eq!((store.remaining_lease("a"), store.remaining_lease("b")), (None, None));
     }
 
+    fn minimum_hold_time_does_not_apply_if_the_wait_fails(store) {
+        let _holder = Tenure::run(store, &["b", "sleep", "100"]).start();
+        assert!(eventually(TIMEOUT, || store.remaining_lease("b").is_some()));
+        let run = |wait| Tenure::run(store, &["a", "--also", "b", "--at-least", "1h", "-v", "-w", wait, "true"]);
+        for wait in ["0", "1s"] {
+            assert_eq!(run(wait).code(), Some(75));
+            assert_eq!(store.remaining_lease("a"), None, "{wait}");
+        }
+        let markers = MarkerFiles::new();
+        let waiter = run("forever").start_with_stderr(&markers.path("stderr"));
+        assert!(eventually(TIMEOUT, || markers.read("stderr").contains("waiting for `b`")));
+        waiter.signal(Signal::TERM);
+        waiter.wait_for_all();
+        assert_eq!(store.remaining_lease("a"), None);
+    }
+
+    fn minimum_hold_time_applies_only_if_the_command_starts(store) {
+        for (command, status) in [("/no/such/command", 127), ("true", 0)] {
+            assert_eq!(Tenure::run(store, &["a", "--also", "b", "--at-least", "1h", command]).code(), Some(status));
+            for name in ["a", "b"] {
+                assert_eq!(store.remaining_lease(name).is_some(), status == 0, "{command} {name}");
+            }
+        }
+    }
+
     /// Each run acquires its locks in the order of their names. Otherwise each run could hold a lock for which the other run waits.
     fn runs_that_take_the_same_locks_in_different_order_do_not_deadlock(store) {
         let a_then_b = ["a", "--also", "b", "-w", "forever", "true"];
