@@ -351,6 +351,11 @@ impl RunArgs {
         }
     }
 
+    /// Returns how many holders this run allows for each lock, including itself.
+    pub(crate) fn holder_limit(&self) -> u32 {
+        self.limit.unwrap_or(if self.shared { u32::MAX } else { 1 })
+    }
+
     /// Returns the names of all locks of this run, sorted. Every run acquires its locks in this order, so that two runs cannot deadlock.
     pub(crate) fn sorted_names(&self) -> BTreeSet<&OsStr> {
         let names = self.also.iter().chain([&self.name]);

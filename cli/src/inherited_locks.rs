@@ -2,12 +2,15 @@
 //! environment variable, which the inner process inherits.
 
 use std::env;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use tenure::Inspection;
 use tenure::blocking::Lock;
 
 /// The environment variable that contains the list of locks. The list contains only hashes, so that it does not reveal names or tokens.
+///
+/// Each lock has two entries: `HASH`, and `HASH/LIMIT` with the number of holders that the run allows. Older versions of `tenure` write and
+/// read only the first entry.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
@@ -15,27 +18,60 @@ pub(crate) fn has_inherited_locks() -> bool {
     !inherited_list().is_empty()
 }
 
-/// Returns whether the lock is held by the `tenure run` that started this process, directly or indirectly.
-///
-/// Compares the lock name, the time of acquisition and the label. Does not compare the store, because one store can have many URLs. Returns
-/// `false` if the lock was lost or released after this process had started.
+/// Returns whether any holder of the lock is a `tenure run` that started this process, directly or indirectly.
 pub(crate) fn is_inherited(name: &[u8], inspection: &Inspection) -> bool {
-    let (Some(label), Some(since)) = (&inspection.label, inspection.since) else {
-        return false;
+    inherited_limits(name, inspection)
+        .iter()
+        .any(Option::is_some)
+}
+
+/// Returns whether the outer runs alone prevent a request that allows `limit` holders. The lowest of all their limits applies.
+pub(crate) fn would_wait_for_itself(name: &[u8], inspection: &Inspection, limit: u32) -> bool {
+    let limits = inherited_limits(name, inspection).into_iter().flatten();
+    let (count, lowest_limit) = limits.fold((0, limit), |(count, lowest), limit| {
+        (count + 1, lowest.min(limit))
+    });
+    count >= lowest_limit
+}
+
+/// Returns one item for each holder, in the order of the inspection. For an outer run, the item is the number of holders that the run
+/// allows. For any other holder, it is `None`.
+///
+/// Compares the lock name, the time of the request and the label. Does not compare the store, because one store can have many URLs.
+pub(crate) fn inherited_limits(name: &[u8], inspection: &Inspection) -> Vec<Option<u32>> {
+    let list = inherited_list();
+    // Older versions do not pass their limit. Assume that their lock is exclusive, unless it has several holders.
+    let default_limit = if inspection.others.is_empty() {
+        1
+    } else {
+        u32::MAX
     };
-    let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let public_part = format!("{}:{label}", since.as_millis());
-    !inspection.released_early
-        && inherited_list()
-            .split(' ')
-            .any(|entry| entry == fingerprint(name, &public_part))
+    let limit_of = |label: Option<&str>, since: Option<SystemTime>| {
+        let since = since?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let hash = fingerprint(name, &format!("{}:{}", since.as_millis(), label?));
+        if inspection.released_early || !list.split(' ').any(|entry| entry == hash) {
+            return None;
+        }
+        let parse_limit = |entry: &str| entry.strip_prefix(&hash)?.strip_prefix('/')?.parse().ok();
+        Some(
+            list.split(' ')
+                .find_map(parse_limit)
+                .unwrap_or(default_limit),
+        )
+    };
+    let mut limits = vec![limit_of(inspection.label.as_deref(), inspection.since)];
+    for (label, since) in inspection.others.iter().zip(&inspection.others_since) {
+        limits.push(limit_of(Some(label), *since));
+    }
+    limits
 }
 
 /// Returns the list that this process passes to its command: the inherited list, and the locks that this process has acquired.
-pub(crate) fn list_for_command<'a>(locks: impl Iterator<Item = &'a Lock>) -> String {
+pub(crate) fn list_for_command<'a>(locks: impl Iterator<Item = &'a Lock>, limit: u32) -> String {
     let entry = |lock: &Lock| {
         let token = lock.token()?;
-        Some(fingerprint(lock.name(), public_part_of(token.as_str())?))
+        let hash = fingerprint(lock.name(), public_part_of(token.as_str())?);
+        Some(format!("{hash} {hash}/{limit}"))
     };
     let new_entries = locks.filter_map(entry);
     let entries: Vec<String> = [inherited_list()].into_iter().chain(new_entries).collect();

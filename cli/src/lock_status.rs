@@ -49,11 +49,12 @@ impl LockStatus<'_> {
             add_line("State:", self.state().name());
             return text;
         };
-        let suffix = match self.is_inherited() {
-            true => " (this is you)",
-            false => "",
+        let inherited_limits = inherited_locks::inherited_limits(self.name, inspection);
+        let describe_holder = |index: usize, label| match inherited_limits[index] {
+            Some(_) => format!("{} (this is you)", readable_label(label)),
+            None => readable_label(label),
         };
-        let holder = format!("{}{suffix}", readable_label(inspection.label.as_deref()));
+        let holder = describe_holder(0, inspection.label.as_deref());
         match self.state() {
             Availability::ReleasedEarly => {
                 add_line(
@@ -67,8 +68,8 @@ impl LockStatus<'_> {
                 add_line("Holder:", &holder);
             }
         }
-        for other_label in &inspection.others {
-            add_line("", &readable_label(Some(other_label)));
+        for (index, other_label) in (1..).zip(&inspection.others) {
+            add_line("", &describe_holder(index, Some(other_label)));
         }
         if let Some(since) = inspection.since {
             let ago = format_duration(since.elapsed().unwrap_or_default());

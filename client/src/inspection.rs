@@ -40,6 +40,8 @@ pub struct Inspection {
     /// The labels of the other holders of a [shared](crate::LockOptions::shared) lock. On Redis and Valkey, the client reads at most 100
     /// holders.
     pub others: Vec<Box<str>>,
+    /// When each of the [`others`](Inspection::others) requested the lock, in the same order. See [`since`](Inspection::since).
+    pub others_since: Vec<Option<SystemTime>>,
     /// Problems with the key, for example that another program wrote it.
     pub warnings: Vec<Warning>,
 }
@@ -152,6 +154,11 @@ impl From<queries::LockInfo> for Inspection {
             fence: info.fence,
             released_early: info.released_early,
             others: info.other_holders,
+            others_since: info
+                .others_requested_at_ms
+                .into_iter()
+                .map(time_from_ms)
+                .collect(),
             warnings: info.warnings,
         }
     }
@@ -301,6 +308,7 @@ mod tests {
             fence: None,
             released_early: false,
             others: Vec::new(),
+            others_since: Vec::new(),
             warnings: Vec::new(),
         };
         let listed = Listed {
@@ -324,6 +332,7 @@ mod tests {
             fence: None,
             released_early: false,
             others: Vec::new(),
+            others_since: Vec::new(),
             warnings: vec![Warning::ForeignValue, Warning::NeverExpires],
         };
         let text = inspection.to_string();

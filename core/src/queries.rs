@@ -292,8 +292,10 @@ impl Queries {
         self.handle_token(id, Some(tokens.next().unwrap_or_default()));
         let pending = self.pending.get_mut(&id);
         if let Some(key_info) = pending.and_then(|pending| pending.key_info.as_mut()) {
-            let other_labels = tokens.filter_map(Token::label_of).map(Into::into);
-            key_info.other_holders = other_labels.collect();
+            (key_info.other_holders, key_info.others_requested_at_ms) = tokens
+                .filter_map(Token::parse)
+                .map(|token| (token.label.into(), token.requested_at_ms))
+                .unzip();
         }
     }
 

@@ -59,7 +59,11 @@ impl Refusal {
         };
         let reply = find_holder(name, locks);
         if let Some(Some(inspection)) = &reply
-            && inherited_locks::is_inherited(name.as_bytes(), inspection)
+            && inherited_locks::would_wait_for_itself(
+                name.as_bytes(),
+                inspection,
+                args.holder_limit(),
+            )
         {
             return Ok(report_nested_run(args, name, messages, event_log));
         }

@@ -135,7 +135,11 @@ fn acquire_one(
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
             }
             Ok(RunEvent::HolderFound(inspection))
-                if inherited_locks::is_inherited(name.as_bytes(), &inspection) =>
+                if inherited_locks::would_wait_for_itself(
+                    name.as_bytes(),
+                    &inspection,
+                    args.holder_limit(),
+                ) =>
             {
                 return Ok(Err(WaitResult::Nested(name.to_owned())));
             }

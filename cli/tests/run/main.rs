@@ -8,6 +8,7 @@ mod lead;
 mod loss;
 mod machine_settings;
 mod many_runs;
+mod nested;
 mod outages;
 mod secrets;
 mod signals;

@@ -38,6 +38,8 @@ pub struct LockInfo {
     pub released_early: bool,
     /// For a shared lock, the labels of all holders except the one in `label`.
     pub other_holders: Vec<Box<str>>,
+    /// When each of the `other_holders` requested the lock, in the same order. See `requested_at_ms`.
+    pub others_requested_at_ms: Vec<Option<u64>>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
 }
@@ -109,6 +111,7 @@ impl LockInfo {
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
             released_early: kind == Some(TokenKind::Placeholder),
             other_holders: Vec::new(),
+            others_requested_at_ms: Vec::new(),
             warnings: match (token, kind) {
                 (Some(_), Some(_)) => Vec::new(),
                 (Some(_), None) => [Warning::ForeignValue].into(),

@@ -1,0 +1,58 @@
+//! Tests of nested runs under a lock that has several holders.
+
+use rustix::process::Signal;
+
+use crate::harness::{MarkerFiles, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
+
+/// Starts a run that holds the lock `a`. Returns the run, and the `TENURE_HELD` of its command.
+fn hold(store: &dyn Store, option: &str) -> (Run, String) {
+    let markers = MarkerFiles::new();
+    let script = format!(
+        "echo $TENURE_HELD >{}; exec sleep 100",
+        markers.path_string("held")
+    );
+    let run = Tenure::run(store, &["a", option, "sh", "-c", &script]).start();
+    assert!(eventually(TIMEOUT, || markers.read("held").ends_with('\n')));
+    (run, markers.read("held").trim().to_owned())
+}
+
+fn assert_refused_as_nested(store: &dyn Store, option: &str, held: &str) {
+    for wait in ["0", "10s"] {
+        let run = Tenure::run(store, &["a", option, "-w", wait, "true"]);
+        let text = String::from_utf8(run.env("TENURE_HELD", held).output().stderr).unwrap();
+        assert!(text.contains("already runs under `a`"), "{text}");
+    }
+}
+
+on_every_store! {
+    fn inner_run_waits_for_the_permit_of_another_process(store) {
+        let (_outer, held) = hold(store, "--limit=2");
+        let (other, _) = hold(store, "--limit=2");
+        let markers = MarkerFiles::new();
+        let inner = Tenure::run(store, &["a", "--limit=2", "-v", "-w", "forever", "true"]);
+        let inner = inner.env("TENURE_HELD", held).start_with_stderr(&markers.path("stderr"));
+        assert!(eventually(TIMEOUT, || markers.read("stderr").contains("is held by")), "{}", markers.read("stderr"));
+        other.signal(Signal::TERM);
+        assert_eq!(inner.wait_for_all().code(), Some(0));
+    }
+
+    fn inner_run_is_refused_if_outer_runs_hold_all_permits(store) {
+        let (_first, first_held) = hold(store, "--limit=2");
+        let (_second, second_held) = hold(store, "--limit=2");
+        for option in ["--limit=2", "--shared"] {
+            assert_refused_as_nested(store, option, &format!("{first_held} {second_held}"));
+        }
+    }
+
+    fn outer_run_is_recognized_behind_an_older_reader(store) {
+        let _older = hold(store, "--shared");
+        let (_outer, held) = hold(store, "--shared");
+        let held_of_older_version = held.split(' ').next().unwrap();
+        for held in [&held, held_of_older_version] {
+            assert_refused_as_nested(store, "--limit=1", held);
+            let status = Tenure::without_store(&["status", "a", "--json", "--store", &store.url()]);
+            let json = String::from_utf8(status.env("TENURE_HELD", held).output().stdout).unwrap();
+            assert!(json.contains(r#""you":true"#), "{json}");
+        }
+    }
+}
