@@ -8,6 +8,7 @@ mod group;
 pub(crate) mod guard_process;
 mod messages;
 mod refusal;
+mod release;
 mod signals;
 mod store_observer;
 mod supervise;

@@ -112,7 +112,7 @@ impl Lock {
     /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold). Call this only if no work was done under the
     /// lock, so that another client can do the work at once.
     ///
-    /// In all other respects, this is the same as dropping the guard. It does not report whether the release succeeded.
+    /// This method does not report whether the release succeeded. Close the client before the process exits, to complete the release.
     pub fn release_unused(self) {
         self.guard.release_unused();
     }

@@ -3,7 +3,6 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
@@ -19,10 +18,10 @@ use super::events::EventLog;
 use super::group::Group;
 use super::guard_process::GuardProcess;
 use super::messages::Messages;
+use super::release::{release_all, release_all_unused, report_releases};
 use super::terminal::{Terminal, can_be_resumed};
 use super::{
-    CLOSE_TIMEOUT, CleanupResult, RELEASE_TIMEOUT, RunEvent, RunResult, process_start_error,
-    run_cleanup, signals,
+    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_start_error, run_cleanup, signals,
 };
 use crate::args::{OnLost, RunArgs};
 use crate::exit::{Ending, ExitError};
@@ -298,57 +297,6 @@ impl Supervisor<'_> {
                 .text("lock", &name.to_string_lossy())
         });
     }
-}
-
-/// Releases all locks at the same time, so that no release waits for the reply to another one. Sends each result as an event.
-fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<RunEvent>) {
-    let release = |lock: Lock| {
-        let name = OsStr::from_bytes(lock.name()).to_owned();
-        let _ = sender.send(RunEvent::Released(name, lock.release()));
-    };
-    thread::scope(|scope| {
-        for lock in extra_locks {
-            let thread = thread::Builder::new().name("tenure-release".to_owned());
-            // If the thread cannot be started, the lock is dropped. That releases it without a confirmation.
-            let _ = thread.spawn_scoped(scope, move || release(lock));
-        }
-        release(lock);
-    });
-}
-
-/// Releases the locks of a command that was not started, ignoring `--at-least`.
-fn release_all_unused(lock: Lock, extra_locks: Vec<Lock>) {
-    lock.release_unused();
-    extra_locks.into_iter().for_each(Lock::release_unused);
-}
-
-/// Prints a message for each release that failed, and writes one `released` event for all locks.
-fn report_releases(
-    args: &RunArgs,
-    cleanup: &CleanupResult,
-    messages: &Messages,
-    event_log: &EventLog,
-) {
-    let (mut all_confirmed, mut first_failure) = (true, None);
-    for name in args.sorted_names() {
-        let why = match cleanup.released.get(name) {
-            Some(Ok(released)) => {
-                all_confirmed &= released.confirmed;
-                continue;
-            }
-            Some(Err(error)) => error.to_string(),
-            None => "the store did not confirm the release".to_owned(),
-        };
-        let (name, lease) = (readable(name.as_bytes()), format_duration(args.lease));
-        messages.print(&format!(
-            "`{name}` was not released and stays taken for up to {lease}: {why}"
-        ));
-        first_failure.get_or_insert(why);
-    }
-    event_log.report("released", |object| match first_failure {
-        None => object.boolean("confirmed", all_confirmed),
-        Some(why) => object.boolean("confirmed", false).text("why", &why),
-    });
 }
 
 /// Describes why a lock was lost. Includes the label of the new holder, if it is known.

@@ -1,0 +1,66 @@
+//! Releases the locks of a run, and reports releases that failed.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::sync::mpsc::Sender;
+use std::thread;
+
+use tenure::blocking::Lock;
+
+use super::events::EventLog;
+use super::messages::Messages;
+use super::{CleanupResult, RunEvent};
+use crate::args::RunArgs;
+use crate::output::format_duration;
+use crate::text::readable;
+
+/// Releases all locks at the same time, so that no release waits for the reply to another one. Sends each result as an event.
+pub(super) fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<RunEvent>) {
+    let release = |lock: Lock| {
+        let name = OsStr::from_bytes(lock.name()).to_owned();
+        let _ = sender.send(RunEvent::Released(name, lock.release()));
+    };
+    thread::scope(|scope| {
+        for lock in extra_locks {
+            let thread = thread::Builder::new().name("tenure-release".to_owned());
+            // If the thread cannot be started, the lock is dropped. That releases it without a confirmation.
+            let _ = thread.spawn_scoped(scope, move || release(lock));
+        }
+        release(lock);
+    });
+}
+
+/// Releases the locks of a command that was not started, ignoring `--at-least`.
+pub(super) fn release_all_unused(lock: Lock, extra_locks: Vec<Lock>) {
+    lock.release_unused();
+    extra_locks.into_iter().for_each(Lock::release_unused);
+}
+
+/// Prints a message for each release that failed, and writes one `released` event for all locks.
+pub(super) fn report_releases(
+    args: &RunArgs,
+    cleanup: &CleanupResult,
+    messages: &Messages,
+    event_log: &EventLog,
+) {
+    let (mut all_confirmed, mut first_failure) = (true, None);
+    for name in args.sorted_names() {
+        let why = match cleanup.released.get(name) {
+            Some(Ok(released)) => {
+                all_confirmed &= released.confirmed;
+                continue;
+            }
+            Some(Err(error)) => error.to_string(),
+            None => "the store did not confirm the release".to_owned(),
+        };
+        let (name, lease) = (readable(name.as_bytes()), format_duration(args.lease));
+        messages.print(&format!(
+            "`{name}` was not released and stays taken for up to {lease}: {why}"
+        ));
+        first_failure.get_or_insert(why);
+    }
+    event_log.report("released", |object| match first_failure {
+        None => object.boolean("confirmed", all_confirmed),
+        Some(why) => object.boolean("confirmed", false).text("why", &why),
+    });
+}
