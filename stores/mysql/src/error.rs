@@ -51,7 +51,7 @@ fn of_server(error: &ServerError) -> StoreError {
         ),
         1142 | 1143 => (
             StoreFault::Denied,
-            "grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue, and create if they are missing",
+            "grant this user select, insert, update and delete on tenure_locks, tenure_holders, tenure_queue and tenure_transactions, and create if they are missing",
         ),
         3159 => (StoreFault::Unusable, "add `require_ssl=true` to the URL"),
         1046 | 1049 => (

@@ -184,11 +184,7 @@ impl MySql {
             0 | 1 => Ok(HashSet::new()),
             _ => self.renew(group, limit),
         };
-        // One locked row makes the whole statement fail. Then renew the locks one by one.
-        match renewed.or_else(|error| match error.fault == StoreFault::Busy {
-            true => Ok(HashSet::new()),
-            false => Err(error),
-        }) {
+        match renewed {
             Ok(renewed) => replies.extend(group.iter().map(|command| {
                 if !renewed.contains(&new_token(command)) {
                     // Execute this renewal alone. Its reply says why the lock is no longer held.
@@ -198,6 +194,17 @@ impl MySql {
                 self.watch.handle_reply(command, &reply);
                 Ok(reply)
             })),
+            // One locked row makes the whole statement fail. Renew the other locks one by one, without waiting for the locked rows again.
+            Err(error) if error.fault == StoreFault::Busy => {
+                let keys: Vec<&[u8]> = group.iter().map(|command| command.key).collect();
+                let unlocked = self.query(limit, true, |table| table.unlocked_rows(&keys));
+                // After a deadlock, rows are locked only for a moment.
+                let unlocked = unlocked.ok().filter(|_| !error::is_undone(&error));
+                replies.extend(group.iter().map(|command| match &unlocked {
+                    Some(unlocked) if !unlocked.contains(command.key) => Err(error.clone()),
+                    _ => self.execute_one(command, limit),
+                }));
+            }
             Err(error) => replies.extend(group.iter().map(|_| Err(error.clone()))),
         }
     }

@@ -59,9 +59,12 @@ pub(crate) const DAY: u64 = 86_400_000_000;
 ///
 /// With another `completion_type`, `commit` could start a new transaction. Later renewals would then succeed without being committed.
 const SETTINGS: &str = "set session transaction isolation level read committed;
-set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483;
-select cast(@@global.read_only as char), (select count(*) from information_schema.tables
-  where table_schema = database() and table_name in ('tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_transactions'))";
+set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483,
+  sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
+
+/// Selects the tables of Tenure that this user can see.
+const FROM_TABLES: &str = "from information_schema.tables
+  where table_schema = database() and table_name in ('tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_transactions')";
 
 /// The state of a key, as its row describes it.
 #[derive(Debug, Default)]
@@ -116,23 +119,39 @@ pub(crate) struct Table<'a> {
 impl Table<'_> {
     /// Sets up the session, and creates the tables if they are missing.
     pub(crate) fn prepare(&mut self) -> Result<(), StoreError> {
-        let mut rows = self.query(format!("{SETTINGS}, {NOW}"))?;
-        let Some(row) = rows.first_mut() else {
-            return Err(error::closed());
-        };
+        if !self.set_up_session()? {
+            // Another client may be creating them now, which can take a while.
+            self.query(format!(
+                "set session innodb_lock_wait_timeout = 50;{CREATE_TABLES}"
+            ))?;
+            self.set_up_session()?;
+        }
+        Ok(())
+    }
+
+    /// Applies the settings, and checks the server and the existing tables. Returns whether all tables exist.
+    fn set_up_session(&mut self) -> Result<bool, StoreError> {
+        let mut rows = self.query(format!(
+            "{SETTINGS}select cast(@@global.read_only as char), {NOW}, count(*), count(nullif(engine, 'InnoDB')) {FROM_TABLES}"
+        ))?;
+        let row = rows.first_mut().ok_or_else(error::closed)?;
         if error::is_set(value(row, 0)) {
             return Err(error::read_only());
         }
-        self.clock.handle_reply(number(row, 2));
-        match number(row, 1) {
-            4 => Ok(()),
-            // Another client may be creating them now, which can take a while.
-            _ => {
-                let limit = "set session innodb_lock_wait_timeout";
-                let create = format!("{limit} = 50;{CREATE_TABLES}{limit} = 1");
-                self.query(create).map(drop)
-            }
+        self.clock.handle_reply(number(row, 1));
+        if number(row, 3) > 0 {
+            let text = "use the storage engine InnoDB for the tables of Tenure; other engines may not lock rows";
+            return Err(StoreError::new(StoreFault::Unusable, text));
         }
+        Ok(number(row, 2) == 4)
+    }
+
+    /// Returns the keys whose rows exist and are not locked by another transaction. Needs MySQL 8 or MariaDB 10.6.
+    pub(crate) fn unlocked_rows(&mut self, keys: &[&[u8]]) -> Result<HashSet<Bytes>, StoreError> {
+        let keys = list(keys.iter().copied());
+        let sql =
+            format!("select name from tenure_locks where name in ({keys}) for update skip locked");
+        Ok(column(self.query(sql)?).collect())
     }
 
     pub(crate) fn read(&mut self, key: &[u8]) -> Result<KeyRow, StoreError> {

@@ -17,7 +17,8 @@
 //! [session locks](crate#session-locks) or locks of the .NET library DistributedLock.
 //!
 //! The table has 16,384 rows, and each name belongs to one of them. Two different names share a row with a probability of 1 in 16,384. Then
-//! one of them waits for the other. In return, no transaction has to create a row, which could cause a deadlock.
+//! one of them waits for the other. In return, no transaction has to create a row, which could cause a deadlock. If the rows
+//! were deleted, [`try_lock`] refuses free names. Execute `CREATE_TABLES` again to restore the rows.
 //!
 //! Lock first, then read. With the default isolation level `repeatable read`, a transaction sees the data as it was at its first `select`.
 //!
@@ -30,19 +31,19 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Error, Transaction};
 use sha2::{Digest as _, Sha256};
 
-/// Locks the row of a slot. All rows exist, so this never inserts one.
-const LOCK: &str =
-    "insert into tenure_transactions (slot) values (?) on duplicate key update slot = slot";
-const TRY_LOCK: &str = "select slot from tenure_transactions where slot = ? for update skip locked";
+/// Fails outside a transaction. After a deadlock, the server has ended the transaction, and a row lock would end with its own statement.
+const CHECK_TRANSACTION: &str =
+    "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
 /// The number of rows in the table.
 const SLOTS: u16 = 16_384;
 
 /// Locks a name until the transaction ends. Waits while another transaction has locked it.
 ///
 /// # Errors
-/// The error of the statement, such as a deadlock or a timeout.
+/// The error of the statement, such as a deadlock or a timeout. After a deadlock, the server has rolled back the whole transaction and
+/// released its locks. Further calls fail with error 1305, so start a new transaction.
 pub async fn lock(transaction: &mut Transaction<'_>, name: impl AsRef<[u8]>) -> Result<(), Error> {
-    transaction.exec_drop(LOCK, (slot(name),)).await
+    transaction.query_drop(lock_sql(name)).await
 }
 
 /// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now. Needs MySQL 8 or MariaDB 10.6.
@@ -53,8 +54,23 @@ pub async fn try_lock(
     transaction: &mut Transaction<'_>,
     name: impl AsRef<[u8]>,
 ) -> Result<bool, Error> {
-    let row: Option<u16> = transaction.exec_first(TRY_LOCK, (slot(name),)).await?;
+    let row: Option<u16> = transaction.query_first(try_lock_sql(name)).await?;
     Ok(row.is_some())
+}
+
+/// Returns the statements that lock the row of a name. All rows exist, so they never insert one.
+fn lock_sql(name: impl AsRef<[u8]>) -> String {
+    let slot = slot(name);
+    format!(
+        "insert into tenure_transactions (slot) values ({slot}) on duplicate key update slot = slot; {CHECK_TRANSACTION}"
+    )
+}
+
+fn try_lock_sql(name: impl AsRef<[u8]>) -> String {
+    let slot = slot(name);
+    format!(
+        "select slot from tenure_transactions where slot = {slot} for update skip locked; {CHECK_TRANSACTION}"
+    )
 }
 
 /// Returns the row of a name.
@@ -77,9 +93,9 @@ fn slot(name: impl AsRef<[u8]>) -> u16 {
 /// ```
 #[cfg(feature = "sqlx")]
 pub mod sqlx {
-    use ::sqlx::{Error, MySql, Transaction, query};
+    use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, Transaction};
 
-    use super::{LOCK, TRY_LOCK, slot};
+    use super::{lock_sql, try_lock_sql};
 
     /// Locks a name until the transaction ends: see [`lock`](super::lock).
     ///
@@ -89,7 +105,7 @@ pub mod sqlx {
         transaction: &mut Transaction<'_, MySql>,
         name: impl AsRef<[u8]>,
     ) -> Result<(), Error> {
-        let locked = query(LOCK).bind(slot(name)).execute(&mut **transaction);
+        let locked = transaction.execute(AssertSqlSafe(lock_sql(name)));
         locked.await.map(drop)
     }
 
@@ -101,9 +117,7 @@ pub mod sqlx {
         transaction: &mut Transaction<'_, MySql>,
         name: impl AsRef<[u8]>,
     ) -> Result<bool, Error> {
-        let row = query(TRY_LOCK)
-            .bind(slot(name))
-            .fetch_optional(&mut **transaction);
-        Ok(row.await?.is_some())
+        let rows = transaction.fetch_all(AssertSqlSafe(try_lock_sql(name)));
+        Ok(!rows.await?.is_empty())
     }
 }

@@ -190,3 +190,23 @@ fn locks_are_committed_even_if_the_server_chains_transactions() {
         assert!(theirs.inspect("a").unwrap().is_some());
     });
 }
+
+#[test]
+fn list_ignores_the_row_limit_of_the_server() {
+    on_both(|server| {
+        server.sql("set global sql_select_limit = 1");
+        let locks = server.connect();
+        let _held = locks.acquire_all(["a", "b"]).unwrap();
+        assert_eq!(locks.list("").unwrap().names.len(), 2);
+    });
+}
+
+#[test]
+fn tables_without_row_locks_are_refused() {
+    on_both(|server| {
+        server.sql(tenure_mysql::CREATE_TABLES);
+        server.sql("alter table tenure_transactions engine = myisam");
+        let error = server.connect_by(&server.url()).ready().unwrap_err();
+        assert_contains(&error, "InnoDB");
+    });
+}

@@ -142,6 +142,37 @@ fn sqlx_transactions_use_the_same_locks() {
             let (locked, ended) = tokio::join!(waiting, first.commit());
             ended.and(locked).unwrap();
             assert!(!transaction::try_lock(&mut third, "a").await.unwrap());
+            // A deadlock ends the transaction in the same way, without the knowledge of the driver.
+            sqlx::Executor::execute(&mut *second, "rollback")
+                .await
+                .unwrap();
+            assert!(transaction::sqlx::lock(&mut second, "a").await.is_err());
+            assert!(transaction::sqlx::try_lock(&mut second, "a").await.is_err());
         });
+    });
+}
+
+#[test]
+fn transaction_that_the_server_has_rolled_back_gets_no_lock() {
+    on_both(|server| {
+        prepare(server);
+        let runtime = Runtime::new().unwrap();
+        let mut conn = runtime.block_on(connect(server));
+        let test = runtime.spawn(async move {
+            let mut ended = conn.start_transaction(TxOpts::default()).await.unwrap();
+            ended.query_drop("rollback").await.unwrap();
+            assert!(transaction::lock(&mut ended, "a").await.is_err());
+            assert!(transaction::try_lock(&mut ended, "a").await.is_err());
+        });
+        runtime.block_on(test).unwrap();
+    });
+}
+
+/// Compiles only if the futures can be spawned.
+#[cfg(feature = "sqlx")]
+fn _sqlx_futures_are_send(mut transaction: sqlx::Transaction<'static, sqlx::MySql>) {
+    tokio::spawn(async move {
+        transaction::sqlx::lock(&mut transaction, "a").await?;
+        transaction::sqlx::try_lock(&mut transaction, "b").await
     });
 }
