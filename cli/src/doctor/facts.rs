@@ -71,6 +71,15 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
             "grant this user delete on tenure_locks, tenure_holders and tenure_queue",
         ));
     }
+    if let Some(schemas) = info.fact("other_schemas") {
+        checks.push(Check::warn(
+            "schema",
+            format!(
+                "clients that use the tables in another schema do not see these locks: {schemas}"
+            ),
+            "give all clients that share locks the same search_path",
+        ));
+    }
     if info.fact("notifications") == Some("no") {
         checks.push(Check::warn(
             "notifications",

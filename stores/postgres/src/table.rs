@@ -223,6 +223,8 @@ const FREED: &str = concat!(
 const FACTS: &str = "select name, setting from pg_settings where name in ('server_version', 'synchronous_commit', 'fsync',
       'full_page_writes', 'synchronous_standby_names', 'statement_timeout', 'max_connections')
     union all select 'table_bytes', pg_total_relation_size('tenure_locks')::text
+    union all select 'other_schemas', string_agg(relnamespace::regnamespace::text, ', ') from pg_class
+      where relname = 'tenure_locks' and oid <> 'tenure_locks'::regclass having count(*) > 0
     union all select 'may_delete', case when bool_and(has_table_privilege(to_regclass(name), 'delete')) then 'yes' else 'no' end
       from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue']) name";
 

@@ -367,3 +367,17 @@ fn s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
     assert!(waiting.join().unwrap().unwrap());
     assert!(released_at.elapsed() < LONG / 2);
 }
+
+#[test]
+fn store_info_names_other_schemas_with_locks() {
+    let database = Server::shared().database();
+    let locks = database.connect();
+    assert_eq!(locks.store_info().unwrap().fact("other_schemas"), None);
+    database
+        .session()
+        .run("create schema bob; create table bob.tenure_locks ()");
+    assert_eq!(
+        locks.store_info().unwrap().fact("other_schemas"),
+        Some("bob")
+    );
+}
