@@ -183,7 +183,7 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
     }
 
     /// Executes the instructions of the protocol state machine: sends data, connects and disconnects. Returns the next event or result.
-    fn process_output(&mut self, now: Tick) -> Option<MachineEvent> {
+    fn run_until_event(&mut self, now: Tick) -> Option<MachineEvent> {
         self.has_unsent_data = false;
         loop {
             match self.redis.poll_output(now) {
@@ -285,7 +285,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
     }
 
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
-        self.process_output(now)
+        self.run_until_event(now)
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {

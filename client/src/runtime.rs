@@ -92,9 +92,9 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns an error if the system cannot provide random bytes. Requests for locks then fail.
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()>;
 
-    /// Returns whether the process can exit without waiting for the driver, for example because the driver runs on a detached thread. If
-    /// `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) waits until exiting cannot lose a release. Default:
-    /// `false`.
+    /// Returns whether the process might exit while the driver still has releases to send, for example because the driver runs on a
+    /// detached thread. If `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) waits until exiting cannot lose a
+    /// release. Default: `false`.
     fn driver_is_detached(&self) -> bool {
         false
     }

@@ -97,7 +97,7 @@ pub(crate) struct Connector {
     name: ServerName<'static>,
     provider: Arc<CryptoProvider>,
     /// The certificate authorities of the system. The client reads these certificates only once, because reading them is slow. If the
-    /// settings contain a `ca` file, the client reads that file for each connection instead.
+    /// settings contain a `ca` file, these certificates are not used.
     system_authorities: Arc<RootCertStore>,
 }
 

@@ -26,6 +26,8 @@ struct StoreState {
     is_blocked: bool,
     /// How many times the client has opened the store.
     open_count: u32,
+    /// The time limit of the last call of `open`.
+    open_limit: Duration,
     /// The number of commands in the largest batch.
     largest_batch: usize,
     next_error: Option<StoreError>,
@@ -157,7 +159,8 @@ impl TestStore {
 }
 
 impl Engine for TestStore {
-    fn open(&mut self, _: Duration) -> Result<(), StoreError> {
+    fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
+        self.state().open_limit = limit;
         self.state().open_count += 1;
         Ok(())
     }
@@ -420,5 +423,24 @@ async fn s11_sqlite_url_without_the_sqlite_feature_names_the_missing_feature() -
     let refused = tenure_client::runtime::connect_with(TokioRuntime::new(), &config);
     let text = refused.unwrap_err().to_string();
     assert!(text.contains("feature `sqlite`"), "{text}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> Result<(), Error> {
+    let store = TestStore::default();
+    let locks = store
+        .connect_with(Config::in_memory().connect_timeout(Duration::from_secs(300)))
+        .await?;
+    // The next renewal is due in 120 s, and the lock would be lost in 400 s.
+    let _held = locks
+        .lock("a")
+        .lease(Duration::from_secs(600))
+        .acquire()
+        .await?;
+    store.fail_next(StoreFault::Io, true);
+    let _other = locks.acquire("b").await?;
+    let limit = store.state().open_limit;
+    assert!((130..=200).contains(&limit.as_secs()), "{limit:?}");
     Ok(())
 }

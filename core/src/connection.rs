@@ -542,8 +542,8 @@ fn incoming_reply<T>(
     }))
 }
 
-/// If `bytes` starts with a string that is longer than `limit`, returns the length of the whole frame. Otherwise returns 0. Also returns 0
-/// if the string exceeds `MAX_STRING_LENGTH`, so that the caller reports a protocol error.
+/// If `bytes` starts with a string that is longer than `limit`, returns the length of the whole frame. Otherwise returns 0. A string
+/// above `MAX_STRING_LENGTH` is not skipped, so the result is 0 for it too.
 fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     let Some(after_type) = bytes.strip_prefix(b"$") else {
         return 0;

@@ -172,7 +172,7 @@ fn lock_of_an_older_system_excludes_tenure() -> Outcome {
         assert!(remaining > Duration::from_secs(25) && remaining <= Duration::from_secs(30));
         assert_hides_token(&format!("{attempt:?} {holder}"));
 
-        let wait = Wait::For(Duration::from_millis(60));
+        let wait = Wait::For(Duration::from_millis(500));
         let waited = tenure.wait(tenure.locks().lock(NAME).wait(wait).acquire())?;
         let error = waited.err().ok_or("granted a second time")?;
         assert!(matches!(&error, Error::TimedOut { holder } if holder.label.is_none()));

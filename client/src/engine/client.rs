@@ -121,7 +121,7 @@ impl<E: Engine> EngineClient<E> {
             EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
                 self.connection = EngineState::Opening;
                 // This job may run on the thread of a caller that waits for a lock, so it must not block past that caller's deadline.
-                let due = self.leases.timer().at(now);
+                let due = self.leases.earliest_caller_deadline().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
                 // If this attempt hangs, there must be time for another one before a held lock is lost.
                 let time_left = time_left.min(self.leases.max_connect_time(now));

@@ -14,8 +14,8 @@ pub(super) struct Hold {
     pub(super) validity_start: Tick,
     /// The time at which the grant was reported. `None` if the caller never got the lock.
     pub(super) granted_at: Option<Tick>,
-    /// Whether the key was deleted or overwritten, or `None` if neither is known. [`Lease::handle_key_loss`] can set this field before the
-    /// operation is complete.
+    /// Whether the key was deleted or overwritten, or `None` if neither is known. [`Lease::handle_key_loss`] sets this field as soon as
+    /// the first part of a reply shows the loss.
     pub(super) key_loss: Option<KeyLoss>,
     /// When the lock is released or lost, the lease waits for a reply from the server before it reports the event. This is the deadline for
     /// that reply. After the deadline, the lease reports the event anyway.

@@ -488,8 +488,7 @@ impl Lease {
     /// Handles the loss of the connection. For operations that were sent, also call [`handle_outcome`](Lease::handle_outcome).
     pub fn handle_connection_down(&mut self, now: Tick) {
         let (lease, validity) = (self.timing().lease(), self.timing().validity());
-        // The token of a fair waiter can stay in the queue for one `waiter_lease`. If the lock is then handed over to the waiter, the token
-        // stays in the key for another `waiter_lease`.
+        // A fair waiter's token can stay on the server for twice its waiter lease: first in the queue, then in the lock's key.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
         // The margin is added because the client's clock may run faster than the server's. The millisecond is added because the server

@@ -83,9 +83,11 @@ impl LeaseTable {
     /// regular attempt.
     pub fn handle_changed(&mut self, now: Tick, key: &[u8]) {
         let now = self.advance_clock(now);
-        if let Some(front_index) = self.queues.front_index(&self.slots, key) {
-            self.slots[front_index as usize].lease.handle_changed(now);
-            self.update_table(now, front_index);
+        if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
+            self.slots[first_in_queue as usize]
+                .lease
+                .handle_changed(now);
+            self.update_table(now, first_in_queue);
         }
     }
 

@@ -191,8 +191,8 @@ impl LeaseTable {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_forced_release(op.id, force_release_note);
         }
-        // For a shared lock, the store reports only that the expected token is missing, not which tokens exist. An unanswered rotation may
-        // have replaced the token, so try the token of that rotation next.
+        // For a shared lock, the store reports only that the expected token is missing, not which tokens exist. If a rotation got no reply,
+        // the server may already have the new token. So try the new token next.
         let unconfirmed_attempt = self
             .lease(op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -273,8 +273,8 @@ impl LeaseTable {
 
     /// Returns the request at the front of the local queue. Returns `None` if that request is `slot` itself or is not waiting.
     fn next_waiter(&self, slot: &Slot) -> Option<&Slot> {
-        let front_index = self.queues.front_index(&self.slots, &slot.key)?;
-        let first_request = &self.slots[front_index as usize];
+        let first_in_queue = self.queues.first_in_queue(&self.slots, &slot.key)?;
+        let first_request = &self.slots[first_in_queue as usize];
         (first_request.lease.is_waiting() && !core::ptr::eq(first_request, slot))
             .then_some(first_request)
     }

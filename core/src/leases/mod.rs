@@ -297,6 +297,13 @@ impl LeaseTable {
         self.shortest_among_held_locks(|lease| lease.timing().lease() - lease.timing().validity())
     }
 
+    /// Returns the earliest deadline of the leases that are being acquired or released. A caller may be waiting for it.
+    pub fn earliest_caller_deadline(&self) -> Deadline {
+        let not_held = self.slots.iter().filter(|slot| !slot.state.is_held());
+        let deadlines = not_held.map(|slot| slot.lease.deadline());
+        deadlines.fold(Deadline::Never, Deadline::or_earlier)
+    }
+
     /// Returns the shortest result of `time_of` for all held locks, or `Duration::MAX` if no lock is held.
     fn shortest_among_held_locks(&self, time_of: impl Fn(&Lease) -> Duration) -> Duration {
         let held = self.slots.iter().filter(|slot| slot.state.is_held());
@@ -397,9 +404,11 @@ impl LeaseTable {
 
     /// Returns the request at the front of the local queue. Returns `None` if that request is `id` itself or is not waiting.
     fn other_waiter(&self, id: LeaseId) -> Option<u32> {
-        let front_index = self.queues.front_index(&self.slots, &self.slot(id)?.key)?;
-        let waits = self.slots[front_index as usize].lease.is_waiting();
-        (waits && front_index != id.index).then_some(front_index)
+        let first_in_queue = self
+            .queues
+            .first_in_queue(&self.slots, &self.slot(id)?.key)?;
+        let waits = self.slots[first_in_queue as usize].lease.is_waiting();
+        (waits && first_in_queue != id.index).then_some(first_in_queue)
     }
 
     /// Lets a waiter make its next attempt now.
@@ -472,8 +481,8 @@ impl LeaseTable {
                 // This request times out while it is still queued, so it does not know whether the lock is taken or the server is
                 // failing. Copy that information from the first request in the queue.
                 let key = &self.slots[index as usize].key;
-                if let Some(front_index) = self.queues.front_index(&self.slots, key) {
-                    self.copy_last_seen(now, front_index, index);
+                if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
+                    self.copy_last_seen(now, first_in_queue, index);
                 }
             }
             let lease = &mut *self.slots[index as usize].lease;

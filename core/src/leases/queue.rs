@@ -27,8 +27,10 @@ impl Default for QueuePlace {
 
 impl KeyIndex {
     /// Returns the first lease in the queue for this key.
-    pub(super) fn front_index(&self, slots: &[Slot], key: &[u8]) -> Option<u32> {
-        self.find(key, |front_index| slots[front_index as usize].key == key)
+    pub(super) fn first_in_queue(&self, slots: &[Slot], key: &[u8]) -> Option<u32> {
+        self.find(key, |first_in_queue| {
+            slots[first_in_queue as usize].key == key
+        })
     }
 
     /// Starts a queue with this lease. The lock must not have a queue yet.
@@ -43,9 +45,9 @@ impl KeyIndex {
     }
 
     /// Adds a lease to the end of a queue.
-    pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], front_index: u32, index: u32) {
+    pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], first_in_queue: u32, index: u32) {
         let last = core::mem::replace(
-            &mut slots[front_index as usize].place.last_or_previous,
+            &mut slots[first_in_queue as usize].place.last_or_previous,
             index,
         );
         slots[last as usize].place.next = index;
@@ -61,7 +63,7 @@ impl KeyIndex {
         if slots[index as usize].place.is_queued {
             self.remove_from_queue(slots, index);
         }
-        match self.front_index(slots, &slots[index as usize].key) {
+        match self.first_in_queue(slots, &slots[index as usize].key) {
             None => self.start_queue(slots, index),
             Some(old) => {
                 self.replace(old, index);
@@ -93,8 +95,9 @@ impl KeyIndex {
         } else {
             slots[place.last_or_previous as usize].place.next = place.next;
             if place.next == NO_LEASE {
-                if let Some(front_index) = self.front_index(slots, &slots[index as usize].key) {
-                    slots[front_index as usize].place.last_or_previous = place.last_or_previous;
+                if let Some(first_in_queue) = self.first_in_queue(slots, &slots[index as usize].key)
+                {
+                    slots[first_in_queue as usize].place.last_or_previous = place.last_or_previous;
                 }
             } else {
                 slots[place.next as usize].place.last_or_previous = place.last_or_previous;

@@ -68,26 +68,26 @@ impl LeaseTable {
             return Ok(id);
         }
         let is_single_try = request.wait.is_single_try();
-        let front_index = self
+        let first_in_queue = self
             .queues
-            .front_index(&self.slots, &self.slots[index as usize].key);
-        match front_index {
-            Some(front_index) if is_single_try && self.is_held(front_index) => {
-                self.refuse_locally(now, id, front_index);
+            .first_in_queue(&self.slots, &self.slots[index as usize].key);
+        match first_in_queue {
+            Some(first_in_queue) if is_single_try && self.is_held(first_in_queue) => {
+                self.refuse_locally(now, id, first_in_queue);
                 return Ok(id);
             }
-            Some(front_index)
+            Some(first_in_queue)
                 if !is_single_try
-                    && self.is_queue_full(front_index, request.options.max_waiters) =>
+                    && self.is_queue_full(first_in_queue, request.options.max_waiters) =>
             {
                 let failure = Failure::QueueFull;
                 self.slots[index as usize]
                     .lease
                     .handle_connection_failed(now, failure);
             }
-            Some(front_index) if !is_single_try => {
+            Some(first_in_queue) if !is_single_try => {
                 self.queues
-                    .add_to_queue(&mut self.slots, front_index, index)
+                    .add_to_queue(&mut self.slots, first_in_queue, index)
             }
             None if !is_single_try => {
                 self.queues.start_queue(&mut self.slots, index);
@@ -115,7 +115,8 @@ impl LeaseTable {
         // wakes the local waiter, and the waiter subscribes again. But if a renewal is under way now, the table will ignore its reply. So
         // wake the waiter here.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
-        let waiter = shared_slot.and_then(|slot| self.queues.front_index(&self.slots, &slot.key));
+        let waiter =
+            shared_slot.and_then(|slot| self.queues.first_in_queue(&self.slots, &slot.key));
         self.update_lease(now, id, Lease::abandon);
         if let Some(waiter) = waiter {
             self.update_lease(now, self.id(waiter), Lease::handle_unsubscribed);
@@ -142,14 +143,14 @@ impl LeaseTable {
     }
 
     /// Returns whether at least `max_waiters` requests of this process wait in the queue.
-    fn is_queue_full(&self, front_index: u32, max_waiters: Option<u32>) -> bool {
+    fn is_queue_full(&self, first_in_queue: u32, max_waiters: Option<u32>) -> bool {
         let Some(max_waiters) = max_waiters else {
             return false;
         };
         let next = |index: &u32| {
             Some(self.slots[*index as usize].place.next).filter(|next| *next != NO_LEASE)
         };
-        let queue = core::iter::successors(Some(front_index), next);
+        let queue = core::iter::successors(Some(first_in_queue), next);
         let is_waiting = |index: &u32| self.slots[*index as usize].lease.is_waiting();
         queue
             .filter(is_waiting)

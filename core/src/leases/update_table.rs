@@ -137,9 +137,12 @@ impl LeaseTable {
     /// Returns the last known holder, for the `TimedOut` event.
     fn last_known_holder(&self, now: Tick, index: u32) -> Holder {
         let key = &self.slots[index as usize].key;
-        let front_index = self.queues.front_index(&self.slots, key).unwrap_or(index);
-        if front_index != index && self.is_held(front_index) {
-            return self.local_holder(now, front_index);
+        let first_in_queue = self
+            .queues
+            .first_in_queue(&self.slots, key)
+            .unwrap_or(index);
+        if first_in_queue != index && self.is_held(first_in_queue) {
+            return self.local_holder(now, first_in_queue);
         }
         let last_seen = self.slots[index as usize].last_seen.as_deref();
         last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone())

@@ -185,7 +185,7 @@ impl<'a> ScriptRun<'a> {
         let ttl = self.server.keys.pttl(key, self.now_us / 1_000);
         if holders.is_some() && !full {
             let first = match self.server.keys.holders(key, b"1") {
-                ServerReply::Array(first) => first,
+                ServerReply::Array(with_score) => with_score.into_iter().take(1).collect(),
                 _ => Vec::new(),
             };
             return Ok(ServerReply::Array(

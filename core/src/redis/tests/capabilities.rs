@@ -100,7 +100,7 @@ fn missing_commands_are_detected_by_trying_them_once_per_connection() {
     assert_eq!(release, ["EVAL"]);
     // Until the connection closes, the client remembers which commands the server supports.
     let log_len = world.server.log.len();
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.client.renew_now(world.now, id);
     world.run(ms(5));
     world.release(id);
@@ -117,7 +117,7 @@ fn missing_commands_are_detected_by_trying_them_once_per_connection() {
     world.disconnect();
     world.run(ms(50));
     let log_len = world.server.log.len();
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.release(id);
     world.run(ms(5));
     assert_eq!(command_names(&world, log_len), ["SET NX GET", "DELEX"]);
@@ -164,8 +164,8 @@ fn concurrent_releases_each_fall_back_to_the_script() {
         ..Server::valkey()
     });
     let (a, b) = (
-        world.acquire_and_wait("a", timing(ms(30_000))),
-        world.acquire_and_wait("b", timing(ms(30_000))),
+        world.acquire_and_assert_held("a", timing(ms(30_000))),
+        world.acquire_and_assert_held("b", timing(ms(30_000))),
     );
     world.client.release(world.now, a);
     world.client.release(world.now, b);
@@ -198,7 +198,7 @@ fn client_omits_get_if_the_user_has_no_read_permission() {
     );
     // The client does not even try to read the holder's token.
     assert_eq!(command_names(&world, log_len), ["SET NX"]);
-    let id = world.acquire_and_wait("c", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("c", timing(ms(3_000)));
     world.server.put("lock:c", b"other", None);
     world.run(ms(700));
     assert!(
@@ -241,7 +241,7 @@ fn client_reads_holder_and_ttl_after_a_refused_attempt() {
 fn unanswered_attempt_is_adopted_with_a_script_on_old_servers() {
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
-    let earlier_lock = world.acquire_and_wait("warm", timing(ms(30_000)));
+    let earlier_lock = world.acquire_and_assert_held("warm", timing(ms(30_000)));
     world.release(earlier_lock);
     world.run(ms(30));
     world.loses_replies = true;
@@ -267,7 +267,7 @@ fn unanswered_attempt_is_adopted_with_a_script_on_old_servers() {
 fn s5_key_written_by_a_failed_script_is_deleted() {
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
-    let earlier_lock = world.acquire_and_wait("warm", timing(ms(30_000)));
+    let earlier_lock = world.acquire_and_assert_held("warm", timing(ms(30_000)));
     world.release(earlier_lock);
     world.run(ms(30));
     world.loses_replies = true;
@@ -305,7 +305,7 @@ fn key_of_another_type_is_never_changed() {
 
         // Another client replaces the key with a list while the lock is held. The next renewal detects the loss.
         let mut world = World::new(server.clone());
-        let id = world.acquire_and_wait("a", timing(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world
             .server
             .keys
@@ -317,7 +317,7 @@ fn key_of_another_type_is_never_changed() {
 
         // Another client replaces the key again, but this time the lock is released before the next renewal. The release detects the loss.
         let mut world = World::new(server);
-        let id = world.acquire_and_wait("a", timing(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world
             .server
             .keys
@@ -361,7 +361,7 @@ fn retry_after_noscript_survives_a_connection_failure() {
         supports_delex: false,
         ..Server::redis()
     });
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;
     world.client.renew_now(world.now, id);
     world.drive();
@@ -384,7 +384,7 @@ fn first_release_by_script_sends_the_full_script() {
     // exited before that retry, the lock would not be released.
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.client.drop_guard(world.now, id);
     world.run(ms(1));
     let release: Vec<_> = command_names(&world, 0)
@@ -401,7 +401,7 @@ fn first_release_by_script_sends_the_full_script() {
         "{release:?}"
     );
     // After the first successful reply, the client sends only the SHA of the script.
-    let id = world.acquire_and_wait("b", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("b", timing(ms(30_000)));
     let log_len = world.server.log.len();
     world.release(id);
     world.run(ms(5));

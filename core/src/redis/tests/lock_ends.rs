@@ -12,7 +12,7 @@ use crate::leases::{EventKind, Holder};
 #[test]
 fn s8_release_returns_at_the_reply_timeout_and_cleanup_continues() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;
     let requested_at = world.now;
     world.release(id);
@@ -33,7 +33,7 @@ fn s8_release_returns_at_the_reply_timeout_and_cleanup_continues() {
 #[test]
 fn s8_release_is_confirmed_after_a_reconnect_if_its_reply_was_lost() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_replies = true;
     world.release(id);
     world.run(ms(5));
@@ -50,7 +50,7 @@ fn s8_release_is_confirmed_after_a_reconnect_if_its_reply_was_lost() {
 #[test]
 fn s8_release_that_finds_no_key_reports_a_loss() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.server.keys.clear();
     world.release(id);
     world.run(ms(5));
@@ -89,7 +89,7 @@ fn s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
 #[test]
 fn s8_loss_event_names_the_new_holder() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let other_token = world.stored_token("a").unwrap().replace(":me.", ":you.");
     world.server.put("lock:a", other_token.as_bytes(), None);
     world.run(ms(700));
@@ -119,7 +119,7 @@ fn s8_loss_event_does_not_name_the_previous_holder() {
 #[test]
 fn s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.pause(ms(2_900));
     world.client.release(world.now, id);
     world.run(ms(50));
@@ -147,7 +147,7 @@ fn s13_names_with_special_bytes_get_distinct_keys() {
 fn s8_release_that_arrives_after_the_lease_is_reported_as_expired() {
     let mut world = World::new(Server::redis());
     let config = LeaseConfig::new(ms(3_000)).no_renew();
-    let id = world.acquire_and_wait("a", config.build().unwrap());
+    let id = world.acquire_and_assert_held("a", config.build().unwrap());
     world.run(ms(1_800));
     // The release reaches the server 1.5 s later, when the lease has already expired. The reply arrives quickly.
     world.latency = ms(1_500);
@@ -164,7 +164,7 @@ fn s8_release_that_arrives_after_the_lease_is_reported_as_expired() {
 #[test]
 fn s15_lock_held_by_the_same_process_is_refused_without_a_command() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let log_len = world.server.log.len();
     let second_request = world.acquire("a", timing(ms(30_000)), Wait::Now);
     let remaining = world

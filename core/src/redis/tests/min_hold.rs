@@ -46,7 +46,7 @@ fn last_event_kind(world: &World, id: LeaseId) -> EventKind {
 #[test]
 fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
     on_each_server(|mut world| {
-        let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.run(ms(9_970));
         world.release(id);
         world.run(ms(50));
@@ -69,12 +69,12 @@ fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
 #[test]
 fn s6_dropped_guard_leaves_a_placeholder_only_until_minimum_hold_time_ends() {
     on_each_server(|mut world| {
-        let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.drop_guard(id);
         world.run(ms(50));
         assert!(has_placeholder(&mut world));
         world.server.keys.clear();
-        let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.run(MIN_HOLD);
         world.drop_guard(id);
         world.run(ms(50));
@@ -85,7 +85,7 @@ fn s6_dropped_guard_leaves_a_placeholder_only_until_minimum_hold_time_ends() {
 #[test]
 fn s6_placeholder_is_shown_as_released_but_blocks_waiters_until_it_expires() {
     on_each_server(|mut world| {
-        let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.release(id);
         world.run(ms(50));
         let single_try = world.acquire("a", with_min_hold(ms(3_000)), Wait::Now);
@@ -112,7 +112,7 @@ fn s6_placeholder_is_shown_as_released_but_blocks_waiters_until_it_expires() {
 #[test]
 fn s6_dropping_the_guard_of_a_lost_lock_leaves_a_placeholder() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.loses_all_bytes = true;
     world.run(ms(2_300));
     assert!(matches!(
@@ -140,7 +140,7 @@ fn s6_cancelled_request_leaves_no_placeholder() {
 #[test]
 fn s6_grant_that_never_reached_the_caller_leaves_no_placeholder() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.client.cancel(world.now, id);
     world.run(ms(50));
     assert_eq!(world.stored_token("a"), None);
@@ -149,7 +149,7 @@ fn s6_grant_that_never_reached_the_caller_leaves_no_placeholder() {
 #[test]
 fn s3_release_does_not_replace_another_holders_key_with_a_placeholder() {
     on_each_server(|mut world| {
-        let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.server.put("lock:a", b"theirs", Some(1 << 40));
         world.release(id);
         world.run(ms(50));
@@ -164,7 +164,7 @@ fn s3_release_does_not_replace_another_holders_key_with_a_placeholder() {
 #[test]
 fn s6_minimum_hold_keeps_the_old_token_if_the_server_is_out_of_memory() {
     on_each_server(|mut world| {
-        let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.server.is_out_of_memory = true;
         world.release(id);
         world.run(ms(50));
@@ -179,7 +179,7 @@ fn s6_minimum_hold_keeps_the_old_token_if_the_server_is_out_of_memory() {
 #[test]
 fn s5_release_with_minimum_hold_is_retried_after_a_lost_reply() {
     on_each_server(|mut world| {
-        let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.loses_replies = true;
         world.release(id);
         world.run(ms(5));
@@ -225,7 +225,7 @@ fn s5_release_after_an_unanswered_token_rotation_leaves_a_placeholder() {
 fn s6_placeholder_script_missing_from_the_server_cache_is_sent_in_full() {
     on_each_server(|mut world| {
         for _ in 0..2 {
-            let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+            let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
             world.server.cached_scripts.clear();
             world.release(id);
             world.run(ms(50));
@@ -250,7 +250,7 @@ fn s11_minimum_hold_time_above_the_longest_lease_is_refused() {
 #[test]
 fn s6_abandoned_lock_expires_with_its_lease_and_leaves_no_placeholder() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", with_min_hold(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.client.abandon(world.now, id);
     world.run(ms(50));
     assert!(!has_placeholder(&mut world) && remaining_ttl(&world) <= ms(3_000));

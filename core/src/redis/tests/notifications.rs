@@ -41,7 +41,7 @@ fn world_with_waiter() -> (World, LeaseId) {
 
 /// Acquires the lock, and waits until the client has subscribed to its key.
 fn hold_and_subscribe(world: &mut World, timing: Timing) -> LeaseId {
-    let id = world.acquire_and_wait("a", timing);
+    let id = world.acquire_and_assert_held("a", timing);
     world.run(ms(100));
     assert!(world.server.subscribed_keys.contains(KEY.as_bytes()));
     id
@@ -104,7 +104,7 @@ fn s9_lock_freed_before_the_subscription_is_noticed_on_old_servers_too() {
             ..Server::redis()
         };
         let mut world = World::with_config(config, server, 1);
-        let first = world.acquire_and_wait("b", timing(LEASE));
+        let first = world.acquire_and_assert_held("b", timing(LEASE));
         world.release(first);
         world.run(ms(5));
         let expires_at = world.now + LEASE * 100;
@@ -342,7 +342,7 @@ fn missing_notifications_are_reported_once_and_replaced_by_polling() {
 #[test]
 fn polling_only_client_does_not_subscribe_to_notifications() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(LEASE));
+    let id = world.acquire_and_assert_held("a", timing(LEASE));
     world.run(ms(7_000));
     assert!(world.is_held(id) && reasons_for_polling(&world).is_empty());
     assert_eq!(
@@ -402,7 +402,7 @@ fn holder_learns_who_replaced_its_key() {
 #[test]
 fn holder_subscribes_again_shortly_after_its_last_renewal() {
     let mut world = World::with_notifications(Server::redis(), 1);
-    let id = world.acquire_and_wait("a", timing(LEASE));
+    let id = world.acquire_and_assert_held("a", timing(LEASE));
     for _ in 0..5 {
         world.client.renew_now(world.now, id);
         world.run(ms(10));
@@ -455,7 +455,8 @@ fn lock_is_lost_if_its_key_changes_type() {
 #[test]
 fn lock_without_renewals_is_checked_after_a_reconnect() {
     let mut world = World::with_notifications(Server::redis(), 1);
-    let id = world.acquire_and_wait("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
+    let id =
+        world.acquire_and_assert_held("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
     world.disconnect();
     world.run(ms(500));
     assert!(world.is_held(id));
@@ -515,7 +516,7 @@ fn renewals_and_releases_also_detect_a_force_release() {
     for is_release in [false, true] {
         for server in [Server::redis(), Server::older_version()] {
             let mut world = World::new(server);
-            let id = world.acquire_and_wait("a", timing(LEASE));
+            let id = world.acquire_and_assert_held("a", timing(LEASE));
             force_release(&mut world.server, "admin");
             let deadline = world.now + ms(7_000);
             if is_release {
@@ -553,7 +554,7 @@ fn earlier_force_release_is_not_blamed_for_a_later_loss() {
 #[test]
 fn loss_is_reported_even_if_its_cause_cannot_be_read() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(LEASE));
+    let id = world.acquire_and_assert_held("a", timing(LEASE));
     world.server.remove(KEY);
     world.client.renew_now(world.now, id);
     // Close the connection when the client knows that the key is gone, but has not yet found out why.
@@ -568,7 +569,7 @@ fn s7_no_lock_is_lost_while_the_server_is_briefly_a_replica() {
     let mut world = World::with_notifications(Server::redis(), 1);
     world.sends_replies_separately = true;
     let ids: Vec<_> = ["a", "b", "c"]
-        .map(|name| world.acquire_and_wait(name, timing(LEASE)))
+        .map(|name| world.acquire_and_assert_held(name, timing(LEASE)))
         .into();
     world.server.command_error = Some("READONLY You can't write against a read only replica.");
     world.client.renew_now(world.now, ids[0]);
@@ -593,7 +594,7 @@ fn s7_no_lock_is_lost_while_the_server_is_briefly_a_replica() {
 #[test]
 fn reply_to_an_unsent_command_does_not_extend_the_lease() {
     let mut world = World::with_notifications(Server::valkey(), 1);
-    let id = world.acquire_and_wait("a", timing(LEASE));
+    let id = world.acquire_and_assert_held("a", timing(LEASE));
     let valid_until = world.client.leases().lease(id).unwrap().valid_until();
     // Block the transport. The client queues two commands to read the key, but cannot send them.
     world.write_limit = 0;
@@ -614,7 +615,7 @@ fn reply_to_an_unsent_command_does_not_extend_the_lease() {
 fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
     let mut world = World::with_notifications(Server::valkey(), 1);
     let config = LeaseConfig::new(LEASE).max_hold(ms(40_000));
-    let id = world.acquire_and_wait("a", config.build().unwrap());
+    let id = world.acquire_and_assert_held("a", config.build().unwrap());
     world.run(ms(24_000));
     let renewal_count = world.server.count_commands("SET");
     world.server.change_keys(|server| {
@@ -639,7 +640,7 @@ fn s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
         (config.notifications, config.check_server_settings) = (notifications, check);
         let mut world = World::with_config(config, Server::valkey(), 1);
         // The request for "c" is fair, so each attempt sends both a write and a read. A replica refuses the write but answers the read.
-        world.acquire_and_wait("a", timing(LEASE));
+        world.acquire_and_assert_held("a", timing(LEASE));
         world.acquire("b", timing(LEASE), Wait::Forever);
         let fair_options = Options {
             fair_waiter_lease: Some(LEASE),
@@ -690,7 +691,8 @@ fn denied_get_for_one_lock_does_not_affect_other_requests() {
         denies_get: true,
         ..Server::redis()
     });
-    let id = world.acquire_and_wait("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
+    let id =
+        world.acquire_and_assert_held("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
     world.disconnect();
     world.run(ms(500));
     assert!(world.is_held(id));
@@ -709,7 +711,8 @@ fn denied_get_for_one_lock_does_not_affect_other_requests() {
 #[test]
 fn lock_missing_on_a_replica_is_still_deleted_on_the_primary() {
     let mut world = World::with_notifications(Server::redis(), 1);
-    let id = world.acquire_and_wait("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
+    let id =
+        world.acquire_and_assert_held("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
     world.disconnect();
     // The client reconnects to a replica that does not have the key yet.
     let keys = core::mem::take(&mut world.server.keys);
@@ -757,8 +760,8 @@ fn s9_client_polls_if_the_tracking_table_of_the_server_is_full() {
         world.server.max_subscriptions = 1;
         let log_len = world.server.log.len();
         if is_holder {
-            world.acquire_and_wait("a", timing(LEASE));
-            world.acquire_and_wait("b", timing(LEASE));
+            world.acquire_and_assert_held("a", timing(LEASE));
+            world.acquire_and_assert_held("b", timing(LEASE));
         } else {
             let expires_at = (world.now + LEASE * 100).as_micros();
             world.server.put("lock:a", &other_token(), Some(expires_at));
@@ -860,7 +863,8 @@ fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
 #[test]
 fn lock_is_lost_if_its_key_becomes_a_list_right_after_the_grant() {
     let mut world = World::with_notifications(Server::redis(), 1);
-    let id = world.acquire_and_wait("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
+    let id =
+        world.acquire_and_assert_held("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());
     world
         .server
         .keys
@@ -873,7 +877,7 @@ fn lock_is_lost_if_its_key_becomes_a_list_right_after_the_grant() {
 fn lock_stops_being_held_as_soon_as_the_client_finds_its_key_missing() {
     let mut world = World::with_notifications(Server::redis(), 1);
     world.sends_replies_separately = true;
-    let id = world.acquire_and_wait("a", timing(LEASE));
+    let id = world.acquire_and_assert_held("a", timing(LEASE));
     world.server.subscribed_keys.clear();
     world.server.remove(KEY);
     world.client.renew_now(world.now, id);
@@ -897,7 +901,7 @@ fn lock_stops_being_held_as_soon_as_the_client_finds_its_key_missing() {
 fn foreign_value_of_any_size_counts_as_another_holder() {
     for server in [Server::redis(), Server::older_version()] {
         let mut world = World::with_notifications(server, 1);
-        let held_lock = world.acquire_and_wait("a", timing(ms(6_000)));
+        let held_lock = world.acquire_and_assert_held("a", timing(ms(6_000)));
         world.server.put(KEY_C, &other_token(), None);
         world
             .server
@@ -913,7 +917,7 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
         assert!(world.is_held(held_lock) && world.events_of(waiter).is_empty());
         assert_eq!(world.connect_attempts, 1);
         // Another client replaces the token of a held lock with a long value.
-        let lost_lock = world.acquire_and_wait("d", timing(LEASE));
+        let lost_lock = world.acquire_and_assert_held("d", timing(LEASE));
         world
             .server
             .change_keys(|server| server.put("lock:d", &std::vec![b'x'; 300_000], None));

@@ -104,7 +104,7 @@ fn s7_lock_is_lost_if_an_outage_exceeds_two_thirds_of_the_lease() {
 #[test]
 fn s12_local_clock_going_back_does_not_affect_held_locks() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.run(ms(1_000));
     let valid_until = world.client.leases().lease(id).unwrap().valid_until();
     let now = world.now;
@@ -125,7 +125,7 @@ fn s12_clock_jump_past_expiry_is_reported_as_one_loss() {
     use crate::time::Tick;
     for jump in [Tick::from_micros(10_000_000_000_000), Tick::MAX] {
         let mut world = World::new(Server::redis());
-        let id = world.acquire_and_wait("a", timing(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world.now = jump;
         world.client.handle_timeout(jump);
         assert!(!world.is_held(id));

@@ -252,7 +252,7 @@ fn s8_force_release_notifies_the_local_holder_and_waiter() {
             true => World::with_notifications(Server::redis(), 1),
             false => World::new(Server::redis()),
         };
-        let id = world.acquire_and_wait("a", timing(LEASE));
+        let id = world.acquire_and_assert_held("a", timing(LEASE));
         let waiter = world.acquire("a", timing(LEASE), Wait::Forever);
         world.run(ms(5));
         let requested_at = world.now;
@@ -276,7 +276,7 @@ fn s8_holder_learns_who_force_released_its_lock_even_if_it_is_taken_again() {
             true => World::with_notifications(Server::redis(), 1),
             false => World::new(Server::redis()),
         };
-        let id = world.acquire_and_wait("a", timing(LEASE));
+        let id = world.acquire_and_assert_held("a", timing(LEASE));
         let expires_at = Some((world.now + LEASE * 9).as_micros());
         let now = world.now.as_micros();
         world.server.change_keys(|server| {

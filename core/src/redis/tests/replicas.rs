@@ -39,7 +39,7 @@ fn acquire(world: &mut World, wait: Wait) -> LeaseId {
     acquire_with_replicas(world, ONE_REPLICA, wait)
 }
 
-fn acquire_and_wait(world: &mut World) -> LeaseId {
+fn acquire_and_assert_held(world: &mut World) -> LeaseId {
     let id = acquire(world, Wait::Forever);
     world.run(ms(30));
     assert!(world.is_held(id), "{:?}", world.events_of(id));
@@ -172,7 +172,7 @@ fn s16_lock_is_lost_if_replicas_do_not_confirm_renewals() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let requested_at = world.now;
-    let id = acquire_and_wait(&mut world);
+    let id = acquire_and_assert_held(&mut world);
     let valid_until_now = |world: &World| world.client.leases().lease(id).unwrap().valid_until();
     let valid_until = valid_until_now(&world);
     // The first renewal is not due yet.
@@ -199,7 +199,7 @@ fn s16_lock_is_lost_if_replicas_do_not_confirm_renewals() {
 fn s16_lock_survives_if_replicas_recover_in_time() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
-    let id = acquire_and_wait(&mut world);
+    let id = acquire_and_assert_held(&mut world);
     world.server.replicas = 0;
     world.run(ms(15_000));
     world.server.replicas = 1;
@@ -240,7 +240,7 @@ fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
 fn s16_after_a_reconnect_only_a_new_write_can_extend_a_lock() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
-    let id = acquire_and_wait(&mut world);
+    let id = acquire_and_assert_held(&mut world);
     let valid_until_now = |world: &World| world.client.leases().lease(id).unwrap().valid_until();
     let valid_until = valid_until_now(&world);
     world.server.replicas = 0;
@@ -398,7 +398,7 @@ fn on_demand_client_connects_for_the_first_lock() {
     world.run(ms(60_000));
     assert_eq!(world.connect_attempts, 0);
     assert_eq!(world.client.deadline(), Deadline::Never);
-    let id = acquire_and_wait(&mut world);
+    let id = acquire_and_assert_held(&mut world);
     world.release(id);
     world.run(ms(60_000));
     assert_eq!(world.connect_attempts, 1);
@@ -406,7 +406,7 @@ fn on_demand_client_connects_for_the_first_lock() {
     world.disconnect();
     world.run(ms(60_000));
     assert_eq!(world.connect_attempts, 1);
-    acquire_and_wait(&mut world);
+    acquire_and_assert_held(&mut world);
     assert_eq!(world.connect_attempts, 2);
     world.client.close(world.now);
     assert!(!matches!(

@@ -58,7 +58,7 @@ fn s1_send_time_is_taken_just_before_the_first_byte_leaves() {
 #[test]
 fn s1_loss_is_reported_before_the_key_expires() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let sent_at = world
         .client
         .leases()
@@ -88,7 +88,7 @@ fn s1_loss_is_reported_before_the_key_expires() {
 #[test]
 fn s2_buffered_reply_does_not_revive_an_expired_lock() {
     let mut world = World::new(Server::valkey());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     // While the process is paused, the server executes a renewal. The pause is longer than the lease.
     world.run(ms(560));
     let renewal_count = world.server.count_commands("IFEQ");
@@ -107,7 +107,7 @@ fn s2_buffered_reply_does_not_revive_an_expired_lock() {
 #[test]
 fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
     let mut world = World::new(Server::valkey());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     // While the process is paused, a renewal reaches the server, but the lease has already expired. The reply arrives before the process
     // continues.
     world.latency = ms(4_000);
@@ -125,7 +125,7 @@ fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
 #[test]
 fn s2_buffered_replies_are_read_before_a_valid_lock_is_given_up() {
     let mut world = World::new(Server::valkey());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.run(ms(520));
     let renewal_count = world.server.count_commands("IFEQ");
     while world.server.count_commands("IFEQ") == renewal_count {
@@ -145,8 +145,8 @@ fn s3_missing_or_replaced_key_is_left_unchanged() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut world = World::new(server);
         let (gone, changed) = (
-            world.acquire_and_wait("gone", timing(ms(3_000))),
-            world.acquire_and_wait("changed", timing(ms(3_000))),
+            world.acquire_and_assert_held("gone", timing(ms(3_000))),
+            world.acquire_and_assert_held("changed", timing(ms(3_000))),
         );
         world.server.keys.remove(&b"lock:gone"[..]);
         world.server.put("lock:changed", b"foreign", None);
@@ -171,7 +171,7 @@ fn s3_missing_or_replaced_key_is_left_unchanged() {
 #[test]
 fn s4_release_cancels_an_unsent_renewal() {
     let mut world = World::new(Server::valkey());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.write_limit = 0;
     world.client.renew_now(world.now, id);
     world.drive();
@@ -195,7 +195,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
     // The lock is released, dropped or abandoned. Then the test polls the client directly, without the simulated driver.
     for ending in 0..3 {
         let mut world = World::new(Server::valkey());
-        let id = world.acquire_and_wait("a", timing(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world.write_limit = 0;
         world.client.renew_now(world.now, id);
         world.drive();
@@ -224,7 +224,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
 #[test]
 fn s4_renew_now_on_an_expired_lock_cancels_the_unsent_renewal() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.write_limit = 0;
     world.client.renew_now(world.now, id);
     world.drive();
@@ -249,7 +249,7 @@ fn s4_renew_now_on_an_expired_lock_cancels_the_unsent_renewal() {
 #[test]
 fn s4_partly_sent_renewal_is_completed_before_the_release() {
     let mut world = World::new(Server::valkey());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.write_limit = 1;
     world.client.renew_now(world.now, id);
     // The transport accepts only one byte.
@@ -272,7 +272,7 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
 #[test]
 fn s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.loses_replies = true;
     world.run(ms(2_050));
     assert!(matches!(world.last_event(id).1, EventKind::Lost { .. }));
@@ -341,7 +341,7 @@ fn s5_validity_of_an_adopted_attempt_starts_at_its_adoption() {
 #[test]
 fn s5_key_with_the_token_of_another_request_counts_as_held() {
     let mut world = World::new(Server::redis());
-    world.acquire_and_wait("a", timing(ms(30_000)));
+    world.acquire_and_assert_held("a", timing(ms(30_000)));
     // Copy the token of lock "a" to the key of lock "b". A request for "b" must not mistake this token for its own.
     let token = world.stored_token("a").unwrap();
     world.server.put("lock:b", token.as_bytes(), None);
@@ -357,7 +357,7 @@ fn s5_key_with_the_token_of_another_request_counts_as_held() {
 #[test]
 fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
     let mut world = World::new(Server::redis());
-    let first = world.acquire_and_wait("a", timing(ms(30_000)));
+    let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     // The client sends a release, and the connection closes. The release reaches the server four seconds later.
     world.late_delivery_delay = Some(ms(4_000));
     world.latency = ms(2);
@@ -369,7 +369,7 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
         Some(&&EventKind::Released { confirmed: true })
     );
     world.late_delivery_delay = None;
-    let second = world.acquire_and_wait("a", timing(ms(30_000)));
+    let second = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let token = world.stored_token("a");
     let deletion_count = world.server.count_commands("DELEX");
     world.run(ms(5_000));
@@ -382,7 +382,7 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
 fn s5_released_token_is_never_written_again() {
     let mut world = World::new(Server::redis());
     for _ in 0..5 {
-        let id = world.acquire_and_wait("a", timing(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world.run(ms(2_000));
         world.release(id);
         world.run(ms(10));
@@ -437,8 +437,8 @@ fn s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
 #[test]
 fn s5_lease_length_stays_the_same_while_a_lock_is_held() {
     let mut world = World::new(Server::valkey());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
-    world.acquire_and_wait("b", timing(ms(7_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
+    world.acquire_and_assert_held("b", timing(ms(7_000)));
     world.client.renew_now(world.now, id);
     world.run(ms(20_000));
     for (_, line) in world
@@ -459,7 +459,7 @@ fn s5_lease_length_stays_the_same_while_a_lock_is_held() {
 #[test]
 fn s5_connection_with_an_overdue_reply_is_closed() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_replies = true;
     world.run(ms(9_500));
     assert!(
@@ -517,7 +517,7 @@ fn s6_every_attempt_that_may_have_succeeded_is_cleaned_up() {
 #[test]
 fn s6_unanswered_cleanup_is_repeated() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(30_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;
     world.drop_guard(id);
     world.run(ms(10));
@@ -532,7 +532,7 @@ fn s6_unanswered_cleanup_is_repeated() {
 #[test]
 fn s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.connect_result = ConnectResult::Refused;
     world.disconnect();
     let disconnected_at = world.now;
@@ -554,7 +554,7 @@ fn s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
 #[test]
 fn s6_client_gives_up_cleanup_after_a_permanent_error() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_and_wait("a", timing(ms(3_000)));
+    let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.server.command_error = Some("NOPERM this user has no permissions");
     world.release(id);
     world.run(ms(3_500));
@@ -569,7 +569,7 @@ fn s6_client_gives_up_cleanup_after_a_permanent_error() {
 fn s7_every_lock_is_renewed_immediately_after_a_reconnect() {
     let mut world = World::new(Server::valkey());
     for name in ["a", "b", "c"] {
-        world.acquire_and_wait(name, timing(ms(30_000)));
+        world.acquire_and_assert_held(name, timing(ms(30_000)));
     }
     world.run(ms(500));
     let renewal_count = world.server.count_commands("IFEQ");
@@ -602,7 +602,7 @@ fn s7_client_leaves_a_replica_and_reconnects_at_a_limited_rate() {
 fn s7_locks_are_renewed_by_script_if_the_server_is_out_of_memory() {
     for server in [Server::redis(), Server::valkey()] {
         let mut world = World::new(server);
-        let id = world.acquire_and_wait("a", timing(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world.server.is_out_of_memory = true;
         world.run(ms(20_000));
         assert!(world.is_held(id));
@@ -629,7 +629,7 @@ fn s7_failed_renewals_do_not_end_a_lock_before_its_give_up_time() {
         "CLUSTERDOWN down",
     ] {
         let mut world = World::new(Server::redis());
-        let id = world.acquire_and_wait("a", timing(ms(3_000)));
+        let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world.server.command_error = Some(error);
         world.run(ms(1_900));
         assert!(world.is_held(id), "{error}");

@@ -67,7 +67,7 @@ fn locks_work_and_no_risk_is_reported_if_info_is_denied() {
     let mut world = world_with_checks(Server::redis(), false);
     (world.server.memory_info, world.server.persistence_info) =
         ("-NOPERM no", "-ERR unknown command");
-    world.acquire_and_wait("a", timing(ms(30_000)));
+    world.acquire_and_assert_held("a", timing(ms(30_000)));
     assert_eq!(world.server.count_commands("INFO"), 2);
     assert!(risks(&world).is_empty());
 }
@@ -124,7 +124,7 @@ fn strict_client_takes_no_lock_on_a_server_that_evicts_keys() {
         assert!(world.connect_attempts < 40, "{}", world.connect_attempts);
         world.server.memory_info = "maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n";
         world.run(ms(1_100));
-        world.acquire_and_wait("a", timing(ms(30_000)));
+        world.acquire_and_assert_held("a", timing(ms(30_000)));
     }
 }
 

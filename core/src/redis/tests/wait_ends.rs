@@ -44,7 +44,7 @@ fn s10_simultaneous_timeouts_all_report_the_holder() {
 #[test]
 fn s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
     let mut world = World::new(Server::redis());
-    let held_lock = world.acquire_and_wait("a", timing(ms(30_000)));
+    let held_lock = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let queued_request = acquire(&mut world, None, ms(100));
     world.run(Duration::from_micros(99_900));
     world.release(held_lock);
@@ -59,7 +59,7 @@ fn s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
 #[test]
 fn s10_unresponsive_server_is_reported_as_no_reply_and_not_as_a_holder() {
     let mut world = World::new(Server::redis());
-    let held_lock = world.acquire_and_wait("a", timing(ms(30_000)));
+    let held_lock = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let queued_request = acquire(&mut world, None, ms(1_000));
     world.run(ms(500));
     world.loses_replies = true;

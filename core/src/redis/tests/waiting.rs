@@ -159,7 +159,7 @@ fn s9_timeout_reports_an_unknown_holder_if_the_token_became_unreadable() {
 #[test]
 fn s9_waiter_behind_a_local_holder_times_out_without_sending_a_command() {
     let mut world = World::new(Server::redis());
-    let first = world.acquire_and_wait("a", timing(ms(30_000)));
+    let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let requested_at = world.now;
     let queued_request = world.acquire("a", timing(ms(3_000)), Wait::For(ms(250)));
     let log_len = world.server.log.len();
@@ -340,7 +340,7 @@ fn s9_waiter_gets_the_lock_as_soon_as_the_holders_lease_expires() {
 #[test]
 fn next_local_waiter_tries_right_after_the_release() {
     let mut world = World::new(Server::redis());
-    let first = world.acquire_and_wait("a", timing(ms(30_000)));
+    let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let second = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     let third = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.run(ms(500));
@@ -361,7 +361,7 @@ fn next_local_waiter_tries_right_after_the_release() {
 #[test]
 fn next_local_waiter_tries_right_after_a_loss() {
     let mut world = World::new(Server::redis());
-    let first = world.acquire_and_wait("a", timing(ms(3_000)));
+    let first = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let second = world.acquire("a", timing(ms(3_000)), Wait::Forever);
     world.server.keys.clear();
     world.run(ms(700));
@@ -373,7 +373,7 @@ fn next_local_waiter_tries_right_after_a_loss() {
 fn lock_acquired_after_a_loss_is_renewed_on_schedule() {
     let mut world = World::new(Server::redis());
     for is_outage in [true, false] {
-        let lost_lock = world.acquire_and_wait("a", timing(ms(3_000)));
+        let lost_lock = world.acquire_and_assert_held("a", timing(ms(3_000)));
         if is_outage {
             world.loses_replies = true;
             world.run(ms(2_500));
@@ -388,7 +388,7 @@ fn lock_acquired_after_a_loss_is_renewed_on_schedule() {
         ));
         world.drop_guard(lost_lock);
         world.run(ms(100));
-        let next_lock = world.acquire_and_wait("a", timing(ms(3_000)));
+        let next_lock = world.acquire_and_assert_held("a", timing(ms(3_000)));
         for _ in 0..100 {
             world.run(ms(100));
             let (_, expires_at) = &world.server.keys[&b"lock:a"[..]];
@@ -419,7 +419,7 @@ fn all_queued_waiters_time_out_at_their_deadline() {
 #[test]
 fn cancelling_a_local_waiter_sends_no_command_and_keeps_the_queue_order() {
     let mut world = World::new(Server::redis());
-    let first = world.acquire_and_wait("a", timing(ms(30_000)));
+    let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let ids: Vec<_> = (0..6)
         .map(|_| world.acquire("a", timing(ms(30_000)), Wait::Forever))
         .collect();
@@ -545,7 +545,7 @@ fn past_connection_error_is_not_reported_at_the_timeout() {
 fn dropped_request_receives_no_events() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
-    let held_lock = world.acquire_and_wait("a", timing(ms(3_000)));
+    let held_lock = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let dropped_request = world.client.acquire(
         world.now,
         &crate::leases::LeaseRequest {
@@ -611,9 +611,9 @@ fn max_hold_ends_the_lock_in_time() {
 #[test]
 fn close_ends_all_requests_and_locks_within_one_lease() {
     let mut world = World::new(Server::redis());
-    let held_lock = world.acquire_and_wait("a", timing(ms(3_000)));
+    let held_lock = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let queued_request = world.acquire("a", timing(ms(3_000)), Wait::Forever);
-    let releasing_lock = world.acquire_and_wait("b", timing(ms(3_000)));
+    let releasing_lock = world.acquire_and_assert_held("b", timing(ms(3_000)));
     world.server.put("lock:c", OTHER_TOKEN, None);
     let waiter = world.acquire("c", timing(ms(3_000)), Wait::Forever);
     world.run(ms(50));

@@ -254,7 +254,7 @@ impl World {
     }
 
     /// Requests a free lock, and waits until it is held.
-    pub(super) fn acquire_and_wait(&mut self, name: &str, timing: Timing) -> LeaseId {
+    pub(super) fn acquire_and_assert_held(&mut self, name: &str, timing: Timing) -> LeaseId {
         let id = self.acquire(name, timing, Wait::Forever);
         self.run(ms(30));
         assert!(self.is_held(id), "{:?}", self.events_of(id));
