@@ -28,6 +28,8 @@ struct StoreState {
     open_count: u32,
     /// The time limit of the last call of `open`.
     open_limit: Duration,
+    /// The time limit of each call of `execute`.
+    execute_limits: Vec<Duration>,
     /// The number of commands in the largest batch.
     largest_batch: usize,
     next_error: Option<StoreError>,
@@ -172,9 +174,10 @@ impl Engine for TestStore {
     fn execute(
         &mut self,
         commands: &[Command<'_>],
-        _: Duration,
+        limit: Duration,
     ) -> Vec<Result<Reply<'static>, StoreError>> {
         let mut state = self.state();
+        state.execute_limits.push(limit);
         state.largest_batch = state.largest_batch.max(commands.len());
         drop(state);
         commands
@@ -442,5 +445,18 @@ async fn s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> Result
     let _other = locks.acquire("b").await?;
     let limit = store.state().open_limit;
     assert!((130..=200).contains(&limit.as_secs()), "{limit:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<(), Error> {
+    let store = TestStore::default();
+    let locks = store.connect().await?;
+    // On a busy machine, the wait can end before the attempt has started.
+    while store.state().execute_limits.is_empty() {
+        let request = locks.lock("a").wait(Duration::from_millis(20));
+        drop(request.acquire().await);
+    }
+    assert_eq!(store.state().execute_limits[0], Duration::from_millis(100));
     Ok(())
 }

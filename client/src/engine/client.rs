@@ -15,7 +15,7 @@ use tenure_core::store::{Reply, ReplyPart};
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Bytes, Engine, KeyInfo, PollingSettings, StoreError};
-use super::queue::{FinishedJob, Job, JobQueue, JobResult, MIN_JOB_TIMEOUT, QueryJob};
+use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob, SHORT_LEASE_JOB_TIMEOUT};
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
 use crate::error::Error;
@@ -27,8 +27,8 @@ use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
-/// The minimum timeout for opening the store.
-const MIN_OPEN_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time that a job gets even if its caller is about to time out. With less time, a healthy store would look unavailable.
+const MIN_JOB_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before the first attempt to open the store again. The delay doubles after each failure, up to the maximum reconnect delay.
 const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
 
@@ -120,7 +120,7 @@ impl<E: Engine> EngineClient<E> {
         match self.connection {
             EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
                 self.connection = EngineState::Opening;
-                // This job may run on the thread of a caller that waits for a lock, so it must not block past that caller's deadline.
+                // This job may run on the thread of a caller that waits for a lock, so it must not block long past that caller's deadline.
                 let due = self.leases.earliest_caller_deadline().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
                 // If this attempt hangs, there must be time for another one before a held lock is lost.
@@ -128,7 +128,7 @@ impl<E: Engine> EngineClient<E> {
                 let limit = self
                     .settings
                     .connect_timeout
-                    .min(time_left.max(MIN_OPEN_TIMEOUT));
+                    .min(time_left.max(MIN_JOB_TIMEOUT));
                 self.jobs.push(Job::Open, limit);
             }
             EngineState::Open => {}
@@ -164,18 +164,20 @@ impl<E: Engine> EngineClient<E> {
     /// Returns the time limit for an operation.
     fn time_limit(&self, op: &Op, now: Tick) -> Duration {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
-            // The command may run on the caller's own thread, so it must not block past the caller's deadline.
+            // The command may run on the caller's own thread, so it must not block long past the caller's deadline.
             Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
-        let limit = time_left.min(self.leases.reply_timeout(op));
+        let limit = time_left
+            .max(MIN_JOB_TIMEOUT)
+            .min(self.leases.reply_timeout(op));
         limit.min(self.job_timeout())
     }
 
     /// Returns the longest time that any job may take. Jobs run one at a time, so a job that hangs delays all renewals.
     fn job_timeout(&self) -> Duration {
         let limit = match self.leases.holds_any() {
-            true => (self.shortest_give_up_after / 3).max(MIN_JOB_TIMEOUT),
+            true => (self.shortest_give_up_after / 3).max(SHORT_LEASE_JOB_TIMEOUT),
             false => Duration::MAX,
         };
         limit.min(self.settings.reply_timeout)

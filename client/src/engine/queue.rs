@@ -23,7 +23,7 @@ use crate::process::OwnerProcess;
 use crate::watchers;
 
 /// The time limit for jobs that could delay the renewal of a short lease. A lower limit would mistake a locked row for a broken connection.
-pub(super) const MIN_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
+pub(super) const SHORT_LEASE_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
@@ -302,7 +302,9 @@ fn create_change_notifier<E: Engine>(
     ChangeNotifier::new(move || {
         if !was_notified.swap(true, Ordering::AcqRel) {
             let mut state = lock(&state);
-            state.jobs.push_back((Job::CheckChanges, MIN_JOB_TIMEOUT));
+            state
+                .jobs
+                .push_back((Job::CheckChanges, SHORT_LEASE_JOB_TIMEOUT));
             let driver_waker = state.driver_waker.clone();
             drop(state);
             driver_waker.into_iter().for_each(Waker::wake);
