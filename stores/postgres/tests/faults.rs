@@ -381,3 +381,18 @@ fn store_info_names_other_schemas_with_locks() {
         Some("bob")
     );
 }
+
+#[test]
+fn search_path_in_the_url_selects_the_schema() {
+    let database = Server::shared().database();
+    let _held = database.connect().acquire("a").unwrap();
+    let own_schema = "create role alice superuser login; create schema authorization alice;
+        alter role alice set search_path = alice";
+    database.session().run(own_schema);
+    let sees_lock = |parameters| {
+        let locks = connect(&database.url_of("alice"), parameters).unwrap();
+        locks.inspect("a").unwrap().is_some()
+    };
+    assert!(!sees_lock(""));
+    assert!(sees_lock("options=-csearch_path%3Dpublic"));
+}
