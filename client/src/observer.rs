@@ -161,7 +161,7 @@ pub enum Event<'a> {
     /// The clock of the store has jumped, by more than the [safety margin](crate::LockOptions::margin) of a held lock. The client then
     /// renews all its locks immediately.
     ///
-    /// This event occurs only if the store uses the local system clock, as a file store does.
+    /// This event occurs only for leases in a file or a database.
     ClockStepped(&'a ClockStep),
     /// A lock was acquired.
     #[non_exhaustive]
