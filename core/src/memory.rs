@@ -3,11 +3,9 @@
 //! The documentation of [`store`](crate::store) has an example.
 
 use alloc::collections::BTreeMap;
-use alloc::string::ToString as _;
-use core::time::Duration;
 
 use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
-use crate::record::{Bytes, Record};
+use crate::record::{Bytes, KeyInfo, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
@@ -60,18 +58,9 @@ impl MemoryStore {
                 let keys = keys.to_vec();
                 for key in keys {
                     let record = self.records.get(&*key);
-                    let holders = record
-                        .into_iter()
-                        .flat_map(|record| record.current_holders(unix_us));
-                    queries.handle_tokens(id, holders.clone().map(|holder| &*holder.token));
-                    let counter = record
-                        .and_then(|record| record.fence)
-                        .map(|fence| fence.to_string());
-                    queries.handle_last_fence(id, counter.as_deref().map(str::as_bytes));
-                    let latest_end = holders.map(|holder| holder.until).max();
-                    let remaining =
-                        latest_end.map(|latest_end| Duration::from_micros(latest_end - unix_us));
-                    queries.handle_ttl(now, id, remaining.map_or(Ttl::Gone, Ttl::Remaining));
+                    let info =
+                        record.map_or_else(KeyInfo::default, |record| record.inspect(unix_us));
+                    queries.handle_key_info(now, id, &info, Ttl::NeverExpires);
                 }
             }
             QueryStep::Scan { start, .. } => {
@@ -188,7 +177,7 @@ mod tests {
         fn holder_count(&self, now: Tick) -> usize {
             let records = self.store.records.values();
             records
-                .map(|record| record.current_holders(now.as_micros()).count())
+                .map(|record| record.inspect(now.as_micros()).tokens.len())
                 .sum()
         }
 

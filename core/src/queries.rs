@@ -41,6 +41,7 @@ use crate::decimal;
 use crate::error::{ConfigError, ConnectionFault, Failure};
 use crate::leases::ErrorReport;
 use crate::names::{Names, Token, escape_text};
+use crate::record::KeyInfo;
 use crate::time::{Deadline, DeadlineReason, Tick, micros};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use progress::Progress;
@@ -143,7 +144,7 @@ pub enum Ttl {
 struct ActiveQuery {
     progress: Progress,
     /// The information received so far about the current key.
-    key_info: Option<LockInfo>,
+    lock_info: Option<LockInfo>,
     /// The last fence of the current key.
     last_fence: Option<u64>,
     /// The argument of [`Queries::handle_shared_holders`] for the current key.
@@ -229,7 +230,7 @@ impl Queries {
         let deadline = now + self.timeout;
         let pending = ActiveQuery {
             progress,
-            key_info: None,
+            lock_info: None,
             last_fence: None,
             shared_holders: Vec::new(),
             deadline,
@@ -279,20 +280,33 @@ impl Queries {
     /// value is not a string.
     pub fn handle_token(&mut self, id: QueryId, token: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.key_info = Some(LockInfo::of(token));
+            pending.lock_info = Some(LockInfo::of(token));
         }
     }
 
-    /// Like [`handle_token`](Queries::handle_token), but takes the tokens of all holders. Pass an empty iterator if the lock is free. The
-    /// query result lists the holders in the order in which they requested the lock.
-    pub fn handle_tokens<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
+    /// Handles all information about the next key of a [`QueryStep::Read`] at once. `default_ttl` is used if the key has holders but no
+    /// remaining time.
+    pub fn handle_key_info(&mut self, now: Tick, id: QueryId, info: &KeyInfo, default_ttl: Ttl) {
+        self.handle_tokens(id, info.tokens.iter().map(|token| &**token));
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.last_fence = info.fence;
+        }
+        let ttl = match info.tokens.is_empty() {
+            true => Ttl::Gone,
+            false => info.remaining.map_or(default_ttl, Ttl::Remaining),
+        };
+        self.handle_ttl(now, id, ttl);
+    }
+
+    /// Records the holders of the current key, in the order in which they requested the lock.
+    fn handle_tokens<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
         let mut tokens: Vec<&[u8]> = tokens.collect();
         tokens.sort_by_key(|token| Token::parse(token).and_then(|token| token.requested_at_ms));
         let mut tokens = tokens.into_iter();
         self.handle_token(id, Some(tokens.next().unwrap_or_default()));
         let pending = self.pending.get_mut(&id);
-        if let Some(key_info) = pending.and_then(|pending| pending.key_info.as_mut()) {
-            (key_info.other_holders, key_info.others_requested_at_ms) = tokens
+        if let Some(lock_info) = pending.and_then(|pending| pending.lock_info.as_mut()) {
+            (lock_info.other_holders, lock_info.others_requested_at_ms) = tokens
                 .filter_map(Token::parse)
                 .map(|token| (token.label.into(), token.requested_at_ms))
                 .unzip();
@@ -338,14 +352,15 @@ impl Queries {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
         };
-        let key_info = pending
-            .key_info
-            .take()
-            .and_then(|key_info| key_info.with_fence(pending.last_fence.take()).with_ttl(ttl));
+        let lock_info = pending.lock_info.take().and_then(|lock_info| {
+            lock_info
+                .with_fence(pending.last_fence.take())
+                .with_ttl(ttl)
+        });
         match &mut pending.progress {
-            Progress::Inspect { .. } => self.finish(id, Ok(Answer::Inspected(key_info))),
+            Progress::Inspect { .. } => self.finish(id, Ok(Answer::Inspected(lock_info))),
             Progress::List(list) => {
-                if list.handle_key_info(&self.names, key_info) {
+                if list.handle_lock_info(&self.names, lock_info) {
                     self.continue_list_query(now, id);
                 }
             }

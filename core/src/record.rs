@@ -70,6 +70,17 @@ pub struct QueueEntry {
     pub sharing: Sharing,
 }
 
+/// The information that a store returns when a lock is inspected.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyInfo {
+    /// The tokens of the current holders. Empty if the lock is free.
+    pub tokens: Vec<Bytes>,
+    /// The time until all tokens have expired. `None` if they do not expire, or if they are valid until the holder's session ends.
+    pub remaining: Option<Duration>,
+    /// The last fencing token that was issued for the key.
+    pub fence: Option<u64>,
+}
+
 impl Record {
     /// Executes a command. `now` is Unix time in microseconds, on the store's clock.
     pub fn execute(&mut self, now: u64, command: &Command<'_>) -> Reply<'static> {
@@ -156,8 +167,21 @@ impl Record {
     }
 
     /// Returns the holders whose leases have not ended.
-    pub fn current_holders(&self, now: u64) -> impl Iterator<Item = &HolderEntry> + Clone {
+    fn current_holders(&self, now: u64) -> impl Iterator<Item = &HolderEntry> + Clone {
         self.holders.iter().filter(move |holder| holder.until > now)
+    }
+
+    /// Returns the current holders, their remaining time and the last fence.
+    pub fn inspect(&self, now: u64) -> KeyInfo {
+        let holders = self.current_holders(now);
+        let latest_end = holders.clone().map(|holder| holder.until).max();
+        let expiry = latest_end.filter(|end| *end < u64::MAX);
+        KeyInfo {
+            tokens: holders.map(|holder| holder.token.clone()).collect(),
+            // Stores may round the expiry up to a millisecond. Round down here, so that the result never exceeds the lease.
+            remaining: expiry.map(|end| Duration::from_millis((end - now) / 1_000)),
+            fence: self.fence,
+        }
     }
 
     /// Whether the record can be deleted.

@@ -14,7 +14,7 @@ use tenure_core::redis::{ConnectionEvent, RedisConfig};
 use tenure_core::store::{Reply, ReplyPart};
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
-use super::engine_trait::{Bytes, Engine, KeyInfo, PollingSettings, StoreError};
+use super::engine_trait::{Bytes, Engine, PollingSettings, StoreError};
 use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob, SHORT_LEASE_JOB_TIMEOUT};
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
@@ -404,13 +404,13 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
             let keys: Vec<Bytes> = keys.iter().map(|key| key[..].into()).collect();
             Box::new(move |engine, limit| {
                 let key_infos = engine.inspect(&keys, limit)?;
-                let fallback_ttl = match engine.has_session_locks() {
+                let default_ttl = match engine.has_session_locks() {
                     true => Ttl::UntilSessionEnds,
                     false => Ttl::NeverExpires,
                 };
                 Ok(Box::new(move |now, queries, _| {
                     for info in &key_infos {
-                        report_key_info(now, queries, id, info, fallback_ttl);
+                        queries.handle_key_info(now, id, info, default_ttl);
                     }
                 }))
             })
@@ -457,29 +457,6 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
             }))
         }),
     })
-}
-
-/// Passes the state of a key to the query `id`. Uses `fallback_ttl` if the store reports no remaining time.
-fn report_key_info(
-    now: Tick,
-    queries: &mut Queries,
-    id: QueryId,
-    info: &KeyInfo,
-    fallback_ttl: Ttl,
-) {
-    let counter = info.fence.map(|fence| fence.to_string());
-    queries.handle_tokens(id, info.tokens.iter().map(|token| &**token));
-    queries.handle_last_fence(id, counter.as_deref().map(str::as_bytes));
-    let ttl = info.remaining.map_or(fallback_ttl, Ttl::Remaining);
-    queries.handle_ttl(
-        now,
-        id,
-        if info.tokens.is_empty() {
-            Ttl::Gone
-        } else {
-            ttl
-        },
-    );
 }
 
 impl<E: Engine> Machine for EngineClient<E> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tenure_core::error::StoreFault;
 use tenure_core::store::{Command, Reply};
 
-pub use tenure_core::record::Bytes;
+pub use tenure_core::record::{Bytes, KeyInfo};
 
 /// Stores the keys of locks.
 ///
@@ -173,17 +173,6 @@ impl fmt::Debug for ChangeNotifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChangeNotifier").finish_non_exhaustive()
     }
-}
-
-/// The state of a key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyInfo {
-    /// The tokens of the current holders. Empty if the lock is free.
-    pub tokens: Vec<Bytes>,
-    /// The time until all tokens have expired. `None` if they do not expire, or if they are valid until the holder's session ends.
-    pub remaining: Option<Duration>,
-    /// The last fencing token that was issued for the key.
-    pub fence: Option<u64>,
 }
 
 /// An error of a store.

@@ -177,10 +177,10 @@ impl ListProgress {
     }
 
     /// Records what the server reported about the next key in `batch`. Returns `true` if this was the last key in `batch`.
-    pub(super) fn handle_key_info(&mut self, names: &Names, key_info: Option<LockInfo>) -> bool {
+    pub(super) fn handle_lock_info(&mut self, names: &Names, lock_info: Option<LockInfo>) -> bool {
         let key = self.batch.get(self.next_key_index);
         if let Some(name) = key.and_then(|key| names.name_of(key)) {
-            self.found_locks.insert(name, key_info);
+            self.found_locks.insert(name, lock_info);
         }
         self.next_key_index += 1;
         if self.next_key_index < self.batch.len() {
@@ -197,9 +197,9 @@ impl ListProgress {
         }
         let found_locks = core::mem::take(&mut self.found_locks).into_iter();
         // The result omits locks that were released after the scan found them.
-        let names = found_locks.filter_map(|(name, key_info)| {
+        let names = found_locks.filter_map(|(name, lock_info)| {
             let name: Box<[u8]> = name.into_boxed_slice();
-            Some((name, key_info?))
+            Some((name, lock_info?))
         });
         Some(LockList {
             names: names.collect(),

@@ -250,15 +250,7 @@ impl Engine for Sqlite {
     fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         self.prepare(limit)?;
         let inspect_key = |conn: &Connection, key: &Bytes, now: Now| {
-            let record = self.table.load(conn, key, None)?;
-            let places = record.current_holders(now.us);
-            let last = places.clone().map(|place| place.until).max();
-            let last = last.filter(|last| *last < u64::MAX);
-            Ok(KeyInfo {
-                tokens: places.map(|place| place.token.clone()).collect(),
-                remaining: last.map(|last| Duration::from_micros(last - now.us)),
-                fence: record.fence,
-            })
+            Ok(self.table.load(conn, key, None)?.inspect(now.us))
         };
         self.read(|conn, now| {
             // The transaction makes all tables be read in the same state.

@@ -302,3 +302,15 @@ fn queued_waiters_do_not_keep_waking_each_other() {
         assert!(versions.len() < 60, "{} writes in 10 s", versions.len());
     });
 }
+
+#[test]
+fn remaining_time_never_exceeds_the_lease() {
+    simulate(|fixture| async move {
+        // The file stores whole milliseconds, so it rounds this expiry up.
+        fixture.wall.shift(1);
+        let (locks, ..) = fixture.client().await;
+        let _lock = locks.acquire("a").await.unwrap();
+        let inspection = locks.inspect("a").await.unwrap().unwrap();
+        assert_eq!(inspection.remaining, Some(LEASE));
+    });
+}

@@ -228,14 +228,9 @@ impl Reference {
         let passed = self.passed;
         let mut info = |key: &Bytes| {
             let (record, now) = self.record(key);
-            let last = record.current_holders(now).map(|holder| holder.until).max();
             KeyInfo {
-                tokens: record
-                    .current_holders(now)
-                    .map(|it| it.token.clone())
-                    .collect(),
-                remaining: last.map(|last| Duration::from_micros(last - now)),
                 fence: record.fence.map(|it| it.saturating_add_signed(-passed)),
+                ..record.inspect(now)
             }
         };
         let infos: Vec<KeyInfo> = keys.iter().map(&mut info).collect();
