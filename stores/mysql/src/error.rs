@@ -49,6 +49,12 @@ fn of_server(error: &ServerError) -> StoreError {
             StoreFault::Denied,
             "check the user, the password and the database in the URL",
         ),
+        3118 | 3955 | 4151 => (StoreFault::Denied, "unlock the account of this user"),
+        1820 | 1862 => (
+            StoreFault::Denied,
+            "set a new password: the old one has expired",
+        ),
+        3032 => (StoreFault::Io, "turn off offline_mode on the server"),
         1142 | 1143 => (
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders, tenure_queue and tenure_transactions, and create if they are missing",

@@ -19,7 +19,7 @@
 //! ```
 //!
 //! The store is tested with MariaDB 10.11 and MySQL 9.7. Each client has one connection. To acquire, renew or release a lock takes one
-//! round trip. Renewals that are due at the same time share one statement.
+//! round trip. Renewals that are due at the same time share one round trip and one commit.
 //!
 //! If the connection has been idle for a second, a release takes two round trips. The first one checks that the connection is still open.
 //! The store cannot simply repeat the release on a new connection, because a release that is executed twice reports a lost lock. This
@@ -88,7 +88,7 @@ mod table;
 pub mod transaction;
 mod watch;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use mysql_async::{Opts, OptsBuilder, UrlError};
 use tenure_client::engine::{Engine, SessionLocks, open_with};
@@ -182,6 +182,12 @@ fn server(url: &str) -> Result<Opts, UrlError> {
     for (name, value) in form_urlencoded::parse(ours.join("&").as_bytes()) {
         let value = value.into_owned();
         tls = match &*name {
+            "ca" if !Path::new(&value).is_file() => {
+                return Err(UrlError::InvalidParamValue {
+                    param: name.into(),
+                    value,
+                });
+            }
             "ca" => tls
                 .with_root_certs(vec![PathBuf::from(value).into()])
                 .with_disable_built_in_roots(true),

@@ -112,13 +112,20 @@ impl LockSession {
             format!(", {}", expression(&name))
         });
         let columns: String = columns.collect();
-        let sql =
-            format!("set session wait_timeout = {idle_limit}; select connection_id(){columns}");
+        let sql = format!(
+            "set session wait_timeout = {idle_limit}; select connection_id(){columns}, cast(@@global.read_only as char)"
+        );
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
-        connection
+        let mut row = connection
             .query(limit, sql)?
             .pop()
-            .ok_or_else(error::closed)
+            .ok_or_else(error::closed)?;
+        if error::is_set(value(&mut row, 1 + names.len())) {
+            // Another server may be the primary now. Its clients do not see the locks of this session.
+            self.close();
+            return Err(error::read_only());
+        }
+        Ok(row)
     }
 }
 

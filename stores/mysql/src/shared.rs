@@ -13,10 +13,10 @@ use std::time::Duration;
 use tenure_client::engine::{Bytes, StoreError};
 use tenure_core::store::Waiter;
 
-use crate::connection::BEGIN;
 use crate::fair::{AttemptOutcome, AttemptParameters, first, join, lock};
 use crate::table::{
-    DAY, Hex, KeyRow, NOW, Renewal, Table, bytes, clamp, column, columns, list, micros,
+    DAY, Hex, KeyRow, NOW, Renewal, Table, begin_renewal, bytes, clamp, column, columns, list,
+    micros,
 };
 
 /// Acquires a share of the lock if there is room and no earlier waiter, or if the request was already admitted. Otherwise the request can
@@ -207,9 +207,10 @@ pub(crate) fn renew(
         change(&place.key, tokens, place.ttl)
     });
     let renewals: String = renewals.collect();
+    let begin = begin_renewal(places.iter().map(|place| &*place.key));
     let rows = table.query(format!(
-        "{renewals}select h.token from tenure_locks l join tenure_holders h on h.name = l.name
-          where l.name in ({}) and left(l.token, 1) = '*' and h.token in ({})",
+        "{begin}{renewals}select h.token from tenure_locks l join tenure_holders h on h.name = l.name
+          where l.name in ({}) and left(l.token, 1) = '*' and h.token in ({});commit",
         list(places.iter().map(|place| &*place.key)),
         list(places.iter().map(|place| &*place.token)),
     ))?;
@@ -223,8 +224,8 @@ pub(crate) fn swap(
     tokens: [&[u8]; 2],
     ttl: Duration,
 ) -> Result<(KeyRow, bool), StoreError> {
-    let change = change(key, tokens, ttl);
-    let (state, [has_place]) = table.flags(change + &place(key, tokens[1]))?;
+    let change = begin_renewal([key].into_iter()) + &change(key, tokens, ttl);
+    let (state, [has_place]) = table.flags(change + &place(key, tokens[1]) + ";commit")?;
     Ok((state, has_place))
 }
 
@@ -238,15 +239,13 @@ pub(crate) fn read(
     Ok((state, has_place))
 }
 
-/// Returns statements that renew a share and replace its token.
+/// Returns statements that renew a share and replace its token. They must follow [`begin_renewal`].
 fn change(key: &[u8], [old, new]: [&[u8]; 2], ttl: Duration) -> String {
     let (name, old, new, ttl) = (Hex(key), Hex(old), Hex(new), micros(ttl));
     format!(
-        "{BEGIN}select name into @name from tenure_locks where name = {name} for update;
-        update tenure_holders set token = {new}, until_us = {NOW} + {ttl} where name = {name} and token = {old}
+        "update tenure_holders set token = {new}, until_us = {NOW} + {ttl} where name = {name} and token = {old}
           and (select left(token, 1) = '*' from tenure_locks where name = {name});
-        update tenure_locks set until_us = {last} where name = {name} and left(token, 1) = '*';
-        commit;",
+        update tenure_locks set until_us = {last} where name = {name} and left(token, 1) = '*';",
         last = last(key),
     )
 }

@@ -1,5 +1,4 @@
-//! The tables, and the statements for a single row. Each operation is one message with two statements: one changes the row, the other reads
-//! it.
+//! The tables, and the statements for a single row. Each operation is one message, which changes the row and then reads it.
 //!
 //! `tenure_locks` has a row for each recently used name. The row stays after the release because it contains the last fencing token. It is
 //! deleted after a day. Times are Unix time in microseconds by the server's clock, at the start of the statement.
@@ -46,7 +45,8 @@ create table if not exists tenure_holders (
   primary key (name, token), key (name, until_us)) engine=innodb;
 create table if not exists tenure_transactions (slot smallint unsigned not null, primary key (slot)) engine=innodb;
 insert ignore into tenure_transactions
-  with recursive n as (select 0 i union all select i + 1 from n where i < 127) select a.i * 128 + b.i from n a, n b;";
+  with recursive n as (select 0 i union all select i + 1 from n where i < 127) select a.i * 128 + b.i from n a join n b
+  left join tenure_transactions t on t.slot = a.i * 128 + b.i where t.slot is null;";
 
 /// The server's clock at the start of the statement. `sysdate` would read the clock for each use, so that the same lease could appear both
 /// valid and expired.
@@ -55,12 +55,12 @@ pub(crate) const NOW: &str = "timestampdiff(microsecond,'1970-01-01',utc_timesta
 /// By how much a fencing token may be ahead of the clock: a day, in microseconds.
 pub(crate) const DAY: u64 = 86_400_000_000;
 
-/// Session settings that the statements rely on. A statement waits up to 1 s for a row that another transaction has locked.
+/// Session settings that the statements rely on. A statement waits up to 1 s for a locked row, a locked table or a backup.
 ///
 /// With another `completion_type`, `commit` could start a new transaction. Later renewals would then succeed without being committed.
 const SETTINGS: &str = "set session transaction isolation level read committed;
 set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483,
-  sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
+  lock_wait_timeout = 1, sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
 
 /// Selects the tables of Tenure that this user can see.
 const FROM_TABLES: &str = "from information_schema.tables
@@ -122,9 +122,25 @@ impl Table<'_> {
         if !self.set_up_session()? {
             // Another client may be creating them now, which can take a while.
             self.query(format!(
-                "set session innodb_lock_wait_timeout = 50;{CREATE_TABLES}"
+                "set session innodb_lock_wait_timeout = 50, lock_wait_timeout = 50;{CREATE_TABLES}"
             ))?;
             self.set_up_session()?;
+        }
+        // Leases do not need these rows, so only a broken connection is an error.
+        match self.fill_transaction_table() {
+            Err(error) if error.fault == StoreFault::Io => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Inserts the rows for transaction locks if there are none. The client that created the table may have been interrupted.
+    fn fill_transaction_table(&mut self) -> Result<(), StoreError> {
+        if self
+            .query("select 1 from tenure_transactions limit 1".to_owned())?
+            .is_empty()
+        {
+            let last_statement = CREATE_TABLES.rsplit(";\n").next().unwrap_or_default();
+            self.query(last_statement.to_owned())?;
         }
         Ok(())
     }
@@ -167,19 +183,20 @@ impl Table<'_> {
         floor: Option<u64>,
     ) -> Result<KeyRow, StoreError> {
         let (name, new, ttl) = (Hex(key), Hex(token), micros(ttl));
-        // MySQL executes the assignments in order. The first one decides, and the others depend on its result.
+        // MySQL executes the assignments in order. The first one decides, and the others depend on its result. `greatest` keeps a
+        // delayed copy of this statement from shortening the lease.
         let insert = match floor.map(clamp) {
             None => format!(
                 "insert into tenure_locks (name, token, until_us) values ({name}, {new}, {NOW} + {ttl})
                 on duplicate key update token = if(until_us <= {NOW}, {new}, token),
-                  until_us = if(token = {new}, {NOW} + {ttl}, until_us)"
+                  until_us = if(token = {new}, greatest(until_us, {NOW} + {ttl}), until_us)"
             ),
             Some(floor) => format!(
                 "insert into tenure_locks (name, token, until_us, fence)
                 select {name}, {new}, {NOW} + {ttl}, greatest({NOW}, {floor} + 1) from dual where {floor} <= {NOW} + {DAY}
                 on duplicate key update token = if(until_us <= {NOW} and fence <= {NOW} + {DAY}, {new}, token),
                   fence = if(token = {new}, greatest(fence + 1, {NOW}, {floor} + 1), fence),
-                  until_us = if(token = {new}, {NOW} + {ttl}, until_us)"
+                  until_us = if(token = {new}, greatest(until_us, {NOW} + {ttl}), until_us)"
             ),
         };
         self.state(format!("{insert};{}", read(key)))
@@ -202,8 +219,9 @@ impl Table<'_> {
             ),
         };
         self.state(format!(
-            "update tenure_locks set token = {new}, until_us = {NOW} + {ttl}{fence}
-            where name = {name} and token = {old}{fence_ok};{}",
+            "{}update tenure_locks set token = {new}, until_us = {NOW} + {ttl}{fence}
+            where name = {name} and token = {old}{fence_ok};{};commit",
+            begin_renewal([key].into_iter()),
             read(key)
         ))
     }
@@ -217,9 +235,9 @@ impl Table<'_> {
             );
             format!("name in ({keys}) and token in ({tokens})")
         };
-        // Lock the rows in the order of their names, so that two clients cannot block each other.
+        let begin = begin_renewal(locks.iter().map(|lock| &*lock.key));
         let mut locks: Vec<&Renewal> = locks.iter().collect();
-        locks.sort_unstable_by(|one, other| (one.ttl, &one.key).cmp(&(other.ttl, &other.key)));
+        locks.sort_unstable_by_key(|lock| lock.ttl);
         let updates = locks.chunk_by(|one, other| one.ttl == other.ttl);
         let updates = updates.map(|same| {
             let (ttl, among) = (micros(same[0].ttl), among(same));
@@ -227,7 +245,7 @@ impl Table<'_> {
         });
         let updates: String = updates.collect();
         let rows = self.query(format!(
-            "{updates}select token from tenure_locks where {}",
+            "{begin}{updates}select token from tenure_locks where {};commit",
             among(&locks)
         ))?;
         Ok(column(rows).collect())
@@ -375,6 +393,17 @@ pub(crate) struct Renewal {
     pub(crate) key: Bytes,
     pub(crate) token: Bytes,
     pub(crate) ttl: Duration,
+}
+
+/// Returns statements that start a transaction and lock the rows of these keys, in the order of their names.
+///
+/// A renewal must read the clock after it has locked its row. Otherwise, a renewal that has stalled on an old connection could overwrite
+/// the expiry of a later renewal with an earlier time.
+pub(crate) fn begin_renewal<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String {
+    let keys = list(keys);
+    format!(
+        "{BEGIN}select count(*) into @locked from tenure_locks force index (primary) where name in ({keys}) for update;"
+    )
 }
 
 /// Returns the statement that reads a [`KeyRow`]. It returns a row even if the key has none.

@@ -210,3 +210,64 @@ fn tables_without_row_locks_are_refused() {
         assert_contains(&error, "InnoDB");
     });
 }
+
+#[test]
+fn s1_renewal_that_waited_for_its_row_does_not_shorten_the_lease() {
+    on_both(|server| {
+        let held = server
+            .connect()
+            .lock("a")
+            .lease(10 * LONG)
+            .acquire()
+            .unwrap();
+        let mut other = server.session();
+        other.sql("begin; select 1 from tenure_locks for update");
+        thread::scope(|scope| {
+            scope.spawn(|| while held.renew_now().is_err() && held.is_held() {});
+            while server.sql("show global status like 'Innodb_row_lock_current_waits'") == ["0"] {}
+            // This is what a later renewal on another connection writes.
+            other.sql("set @later = timestampdiff(microsecond, '1970-01-01', utc_timestamp(6)) + 600000000;
+                update tenure_locks set until_us = @later; commit");
+        });
+        assert_eq!(
+            other.sql("select until_us >= @later from tenure_locks"),
+            ["1"]
+        );
+    });
+}
+
+#[test]
+fn s6_attempt_does_not_keep_waiting_for_a_backup() {
+    on_both(|server| {
+        let locks = server.connect();
+        assert_can_lock(&locks);
+        let mut backup = server.session();
+        backup.sql("flush tables with read lock");
+        // The server itself has ended the statement.
+        assert_contains(&locks.try_acquire("a").unwrap_err(), "(1205)");
+        backup.sql("unlock tables");
+        assert!(locks.inspect("a").unwrap().is_none());
+    });
+}
+
+#[test]
+fn empty_table_for_transaction_locks_is_filled() {
+    on_both(|server| {
+        assert_can_lock(&server.connect());
+        server.sql("delete from tenure_transactions");
+        assert_can_lock(&server.connect());
+        assert_eq!(
+            server.sql("select count(*) from tenure_transactions"),
+            ["16384"]
+        );
+    });
+}
+
+#[test]
+fn locked_account_is_denied() {
+    on_both(|server| {
+        server.sql("create user app account lock");
+        let locks = server.connect_by(&server.url_of("app", "tenure"));
+        assert!(matches!(locks.ready(), Err(Error::Denied(_))));
+    });
+}

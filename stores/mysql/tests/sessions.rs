@@ -239,3 +239,11 @@ fn pooler_is_refused_for_session_locks_but_not_for_leases() {
         );
     });
 }
+#[test]
+fn locks_are_lost_when_the_server_becomes_read_only() {
+    on_both(|server| {
+        let held = connect(server).acquire("a").unwrap();
+        server.sql("set global read_only = 1");
+        assert_eq!(held.lost_timeout(LONG).unwrap().cause, Cause::Gone);
+    });
+}
