@@ -260,6 +260,8 @@ impl Config {
     ///
     /// The schemes `rediss://` and `valkeys://` enable TLS without this method, and take the settings from the parameters of the URL.
     ///
+    /// These settings are only for Redis and Valkey. A client for a database refuses them, because it takes its TLS settings from the URL.
+    ///
     /// ```
     /// # use tenure_client as tenure;
     /// use tenure::{Config, Tls};

@@ -105,10 +105,7 @@ impl Error {
     pub(crate) fn from_failure(failure: Failure, text: Option<Box<str>>) -> Error {
         use ServerError::{Denied, NoAuth, NoPerm, WrongPass};
 
-        // A permanent TLS error usually means a wrong certificate, so report it as `Error::Misconfigured`. The client still keeps trying to
-        // connect, in case somebody replaces the certificate.
         let text_contains = |words| text.as_ref().is_some_and(|text| text.contains(words));
-        let is_tls_refused = text_contains(PERMANENT_TLS_ERROR_PREFIX);
         // If a script lacks a permission, the server replies with the general code `ERR`. The wording depends on the version.
         let is_script_denied = text_contains("ACL failure in script")
             || text_contains("user executing the script can");
@@ -126,9 +123,6 @@ impl Error {
             ))
             | Failure::Connection(ConnectionFault::Store(StoreFault::Denied))
             | Failure::Replicas(ReplicasFault::NotPermitted) => Error::Denied(reason),
-            Failure::Connection(ConnectionFault::ConnectFailed) if is_tls_refused => {
-                Error::Misconfigured(reason)
-            }
             Failure::Server(ServerError::Other) if is_script_denied => Error::Denied(reason),
             Failure::TooManyUnanswered => Error::Unavailable(reason),
             _ if failure.is_temporary() => Error::Unavailable(reason),
@@ -137,7 +131,7 @@ impl Error {
     }
 }
 
-/// The prefix for the message of a permanent TLS error. This module receives TLS errors only as text, and recognizes them by their prefix.
+/// The prefix for the message of a permanent TLS error. The client receives TLS errors only as text, and recognizes them by their prefix.
 pub(crate) const PERMANENT_TLS_ERROR_PREFIX: &str = "TLS refused: ";
 /// The prefix for the message of a temporary TLS error.
 pub(crate) const TEMPORARY_TLS_ERROR_PREFIX: &str = "TLS failed: ";
@@ -214,7 +208,8 @@ impl fmt::Display for Reason {
             Reason::Config(error) => error.fmt(f),
             Reason::Input(text) => f.write_str(text),
             Reason::Failure {
-                failure: Failure::Connection(ConnectionFault::ConnectFailed),
+                failure:
+                    Failure::Connection(ConnectionFault::ConnectFailed | ConnectionFault::TlsRefused),
                 text: Some(text),
             } => write!(f, "cannot connect to {text}"),
             Reason::Failure { failure, text } => {

@@ -29,10 +29,11 @@ use crate::token::OwnerToken;
 ///
 /// # Dropping the last handle
 ///
-/// Every `Locks` and every [`Lock`] is a handle to the client. With `tenure-smol` and `tenure-blocking`, a background thread may still have
+/// Every `Locks`, [`Lock`] and [`Held`](crate::Held) is a handle to the client. With `tenure-smol` and `tenure-blocking`, a background thread may still have
 /// releases to send when the process is about to exit. For this reason, dropping the last handle blocks until the releases are
-/// certain to reach the server. The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. To avoid blocking a
-/// thread of your executor, [`close`](Locks::close) the client first.
+/// certain to reach the server. The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. With a file or a
+/// database, a command that has started can still take its full reply timeout. To avoid blocking a thread
+/// of your executor, [`close`](Locks::close) the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -320,18 +321,21 @@ impl Locks {
         &self,
         limit: Duration,
     ) -> impl Future<Output = bool> + Send + Unpin + use<> {
-        let Close(mut closing) = self.close();
         let mut timeout = Timeout::new(&self.store, limit);
+        let Close(mut closing) = self.close();
         std::future::poll_fn(move |cx| {
-            if let Poll::Ready(all_released) = closing.poll_closed(cx) {
-                return Poll::Ready(all_released);
-            }
-            // `closing` waits first for the main store, and then for the store for replicated locks. A closed store no longer fires
-            // timeouts, so move the timeout to the store that `closing` is now waiting for.
-            if !Arc::ptr_eq(&timeout.registration.store, &closing.store) {
+            loop {
+                // Poll the timeout first. It also ends when the driver ends, and then `closing` must decide the result.
+                let timed_out = timeout.poll(cx);
+                if let Poll::Ready(all_released) = closing.poll_closed(cx) {
+                    return Poll::Ready(all_released);
+                }
+                if Arc::ptr_eq(&timeout.registration.store, &closing.store) {
+                    return timed_out.map(|()| false);
+                }
+                // The main store has closed, and `closing` now waits for the store for replicated locks. Use the timer of that store.
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
-            timeout.poll(cx).map(|()| false)
         })
     }
 }

@@ -14,7 +14,7 @@ use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
 use crate::config::Config;
-use crate::error::{Error, is_tls_error};
+use crate::error::{Error, PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
 use crate::locks::Locks;
 use crate::machine::{Machine, MachineEvent, Received};
 use crate::memory::memory_with;
@@ -178,7 +178,14 @@ impl<B: Runtime, S: Stream> Redis<B, S> {
         }
         if let Transport::Open(stream) = std::mem::replace(&mut self.transport, Transport::Closed) {
             stream.abort();
-            self.redis.handle_connect_failed(now, &text);
+            self.handle_connect_failed(now, &text);
+        }
+    }
+
+    fn handle_connect_failed(&mut self, now: Tick, text: &str) {
+        match text.contains(PERMANENT_TLS_ERROR_PREFIX) {
+            true => self.redis.handle_tls_refused(now, text),
+            false => self.redis.handle_connect_failed(now, text),
         }
     }
 
@@ -305,7 +312,7 @@ impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
                 Err(error) => {
                     self.transport = Transport::Closed;
                     let text = format!("{}: {error}", self.endpoint);
-                    self.redis.handle_connect_failed(now, &text);
+                    self.handle_connect_failed(now, &text);
                 }
             }
         }

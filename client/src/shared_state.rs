@@ -92,6 +92,10 @@ const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
 /// other instead of working in parallel.
 const MAX_REQUESTS_PER_WRITE: usize = 32;
 
+/// How many events one thread delivers to the observers before it returns to its own work. The driver delivers the rest. Without this
+/// limit, a flood of events could keep the driver from renewing locks.
+const MAX_EVENTS_IN_A_ROW: u64 = 256;
+
 /// The parts of a client that callers and the driver share.
 pub(crate) struct Shared<M, B> {
     owner_process: OwnerProcess,
@@ -384,17 +388,20 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
         if std::mem::replace(&mut self.lock().is_notifying_observers, true) {
             return;
         }
-        loop {
-            let event = {
-                let mut state = self.lock();
-                match state.observer_events.pop_front() {
-                    Some(event) => event,
-                    None => {
-                        state.is_notifying_observers = false;
-                        return;
-                    }
-                }
+        for delivered in 0_u64.. {
+            let mut state = self.lock();
+            let must_yield = delivered >= MAX_EVENTS_IN_A_ROW && !state.driver_ended;
+            let next_event = match must_yield {
+                true => None,
+                false => state.observer_events.pop_front(),
             };
+            let Some(event) = next_event else {
+                state.is_notifying_observers = false;
+                let driver_waker = state.driver_waker.as_ref().filter(|_| must_yield).cloned();
+                drop(state);
+                return driver_waker.into_iter().for_each(Waker::wake);
+            };
+            drop(state);
             event.notify(&self.observers);
         }
     }

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 use tenure_core::time::Tick;
 
+/// How long a runtime tries to connect to one address of a host, if the host has more addresses to try.
+pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The clocks must differ by at least this many microseconds before the client assumes that the machine was suspended. Small differences
 /// are normal, because the clocks are read one after another.
 const MIN_SUSPENSION_US: u64 = 1_000;

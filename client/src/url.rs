@@ -238,6 +238,12 @@ fn is_database_url(url: &str) -> bool {
 fn parse_database_url(url: &str) -> Result<(DatabaseUrl, UrlQuery<'_>), Error> {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let (query, driver_parameters) = UrlQuery::split_known(query, DATABASE_PARAMETERS)?;
+    if driver_parameters.contains('@') {
+        // The `?` could be part of the password, which must never be shown as the address.
+        return Err(Error::invalid_input(
+            "the URL has an `@` after a `?`; write %3F for a `?` in the password, and %40 for an `@` in a parameter",
+        ));
+    }
     let (scheme, rest) = address.split_once("://").unwrap_or_default();
     let mut url = format!("{}://{rest}", scheme.to_ascii_lowercase());
     if !driver_parameters.is_empty() {
@@ -464,6 +470,19 @@ mod tests {
             panic!("not a database URL")
         };
         assert_eq!((url.as_str(), url.kind()), ("mariadb://h/", "mysql"));
+    }
+
+    #[test]
+    fn s10_database_password_with_a_question_mark_is_not_shown() {
+        let error = Url::parse("postgres://me:s3cret?s3cret@db/app")
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            error.contains("%3F") && !error.contains("s3cret"),
+            "{error}"
+        );
+        assert!(Url::parse("postgres://me:s3cret@db/app?label=me@web-1").is_ok());
     }
 
     #[test]

@@ -521,10 +521,14 @@ impl fmt::Display for ConfigError {
             ConfigError::SharedMinHold => f.write_str(
                 "min_hold(..) works only with exclusive locks; remove it, or remove shared() and limit(..)",
             ),
-            ConfigError::SessionLock { option } => write!(
-                f,
-                "session locks do not support `{option}`; remove it, or use leases, without `mode=session` in the URL"
-            ),
+            ConfigError::SessionLock { option } => {
+                let other_use = match option {
+                    "fair" => ", or waiting for several locks",
+                    "fenced" => ", or electing a leader",
+                    _ => "",
+                };
+                write!(f, "session locks do not support `{option}`{other_use}; use leases, without `mode=session` in the URL")
+            }
             ConfigError::Label { len } => write!(
                 f,
                 "a label of {len} bytes (escaped) is too long; use at most {MAX_LABEL_LENGTH} bytes"

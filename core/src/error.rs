@@ -115,6 +115,8 @@ impl ServerError {
 pub enum ConnectionFault {
     /// The connection could not be opened: it was refused, the host is unreachable, or its name is unknown.
     ConnectFailed,
+    /// TLS has failed for a reason that a retry does not fix, such as a wrong certificate.
+    TlsRefused,
     /// The connection could not be opened within the connect timeout.
     ConnectTimedOut,
     /// The server closed the connection, or the connection failed.
@@ -170,7 +172,9 @@ impl ConnectionFault {
     /// Returns whether the fault is temporary, which means that a retry can succeed with the same settings.
     pub fn is_temporary(self) -> bool {
         match self {
-            ConnectionFault::Protocol(_) | ConnectionFault::UnsuitableServer(_) => false,
+            ConnectionFault::Protocol(_)
+            | ConnectionFault::TlsRefused
+            | ConnectionFault::UnsuitableServer(_) => false,
             ConnectionFault::Handshake(error) => error.is_temporary(),
             ConnectionFault::Store(fault) => fault.is_temporary(),
             _ => true,
@@ -268,6 +272,7 @@ impl fmt::Display for ConnectionFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             ConnectionFault::ConnectFailed => "cannot connect; check the address, and that the server is running",
+            ConnectionFault::TlsRefused => "cannot connect with TLS; check the certificates",
             ConnectionFault::ConnectTimedOut => {
                 "cannot connect within the connect timeout; check the address, the port and the firewall"
             }

@@ -297,6 +297,14 @@ impl RedisClient {
         }
     }
 
+    /// Like [`handle_connect_failed`](RedisClient::handle_connect_failed), but for a permanent TLS error, so waiting requests fail at once.
+    /// The client keeps trying to connect, in case somebody replaces the certificate.
+    pub fn handle_tls_refused(&mut self, now: Tick, reason_text: &str) {
+        if matches!(self.state, ConnectionState::Opening(_)) {
+            self.handle_fault(now, ConnectionFault::TlsRefused, reason_text.as_bytes());
+        }
+    }
+
     /// Tells the client that the server has closed the connection, or that reading or writing has failed.
     pub fn handle_disconnected(&mut self, now: Tick) {
         if !matches!(self.state, ConnectionState::Down(_)) {

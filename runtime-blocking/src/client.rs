@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use tenure_client::runtime::{Driver, OwnerProcess};
@@ -79,6 +80,15 @@ impl SharedClient {
         match self.is_forked() {
             true => Weak::new(),
             false => Weak::clone(&self.driver_thread),
+        }
+    }
+
+    /// Makes a worker thread execute all later commands for a file or a database, so that they do not block an executor.
+    pub(crate) fn allow_async_callers(&self) {
+        if let Some(driver_thread) = self.driver_thread().upgrade() {
+            driver_thread
+                .has_async_callers
+                .store(true, Ordering::Relaxed);
         }
     }
 

@@ -8,15 +8,12 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::thread;
-use std::time::Duration;
 
 use tenure_client::runtime::Endpoint;
+use tenure_client::system::ADDRESS_TIMEOUT;
 
 use crate::driver_thread::DriverThread;
 use crate::socket::{BlockingStream, SharedSocket};
-
-/// How long to wait for one address if there are others to try. The connect timeout, which the client enforces, is longer.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection attempt in progress.
 pub(crate) struct Dial {

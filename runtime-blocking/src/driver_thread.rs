@@ -53,6 +53,8 @@ pub(crate) struct DriverThread {
     /// Dropped when the thread ends, even if a handle lives on, because it owns file descriptors.
     poller: Mutex<Option<PollerHandle>>,
     state: AtomicU8,
+    /// Whether async code uses the client too. Then a calling thread may belong to an executor, and must not block.
+    pub(crate) has_async_callers: AtomicBool,
     /// The time at which the timer fires, in microseconds.
     due: AtomicU64,
     /// Whether the thread has already woken for the timer. It wakes only once, even if the future no longer polls the timer.
@@ -88,6 +90,7 @@ impl DriverThread {
                 waker: mio::Waker::new(poller.registry(), WAKE)?,
             })),
             state: AtomicU8::new(RUNNING),
+            has_async_callers: AtomicBool::new(false),
             due: AtomicU64::new(NEVER),
             has_fired: AtomicBool::new(false),
             next_address_at: AtomicU64::new(NEVER),
@@ -107,6 +110,7 @@ impl DriverThread {
             second_connection: Mutex::new(Weak::new()),
             poller: Mutex::new(None),
             state: AtomicU8::new(RUNNING),
+            has_async_callers: AtomicBool::new(false),
             due: AtomicU64::new(NEVER),
             has_fired: AtomicBool::new(false),
             next_address_at: AtomicU64::new(NEVER),
@@ -374,7 +378,7 @@ impl Runtime for BlockingRuntime {
 
     fn may_block(&self) -> bool {
         // The driver's thread must not block, because it keeps the time for all requests.
-        !on_driver_thread()
+        !on_driver_thread() && !self.0.has_async_callers.load(Ordering::Relaxed)
     }
 }
 

@@ -88,6 +88,7 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub fn into_async(self) -> tenure_client::Lock {
+        self.client.allow_async_callers();
         self.guard
     }
 
@@ -195,15 +196,7 @@ impl Held {
     ///
     /// In a callback on the driver's thread, this method does not wait. In a forked process the lock counts as lost.
     pub fn lost_timeout(&self, limit: Duration) -> Option<Lost> {
-        let limit = match on_driver_thread() {
-            true => Duration::ZERO,
-            false => limit,
-        };
-        let lost = pin!(self.inner.lost());
-        match Instant::now().checked_add(limit) {
-            Some(until) => parker::wait_until(lost, until),
-            None => Some(parker::wait(lost)),
-        }
+        wait_for_loss(self.inner.lost(), limit)
     }
 
     /// Waits until the lock is lost. If the lock is released or abandoned instead, this method never returns. Use it in a thread that does
@@ -232,8 +225,23 @@ impl Held {
     }
 
     /// Returns the same view with an asynchronous API.
+    ///
+    /// With a file or a database, `renew_now` of this view can still block the calling thread. To prevent that, call
+    /// [`Locks::into_async`](crate::Locks::into_async) on the client first.
     pub fn into_async(self) -> tenure_client::Held {
         self.inner
+    }
+}
+
+/// Waits for `lost`, but at most for `limit`. The driver's thread does not wait, because that would stop all renewals.
+pub(crate) fn wait_for_loss<F: Future>(lost: F, limit: Duration) -> Option<F::Output> {
+    let limit = match on_driver_thread() {
+        true => Duration::ZERO,
+        false => limit,
+    };
+    match Instant::now().checked_add(limit) {
+        Some(until) => parker::wait_until(pin!(lost), until),
+        None => Some(parker::wait(lost)),
     }
 }
 

@@ -1,15 +1,14 @@
 //! Several locks that are acquired together.
 
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure_client::{Error, Held, LockOptions, Lost, Wait};
 
 use crate::client::SharedClient;
+use crate::lock::wait_for_loss;
 use crate::locks::Locks;
-use crate::parker;
 
 impl Locks {
     /// Acquires the locks with all these names, or none of them. Waits as long as the default options allow. See
@@ -100,13 +99,9 @@ pub struct LockSet {
 
 impl LockSet {
     /// Waits until one of the locks is lost, but at most for `limit`. Returns that lock and the cause, or `None` if no lock was lost in
-    /// this time.
+    /// this time. In a callback on the driver's thread, this method does not wait.
     pub fn lost_timeout(&self, limit: Duration) -> Option<(Held, Lost)> {
-        let lost = pin!(self.inner.lost());
-        match Instant::now().checked_add(limit) {
-            Some(until) => parker::wait_until(lost, until),
-            None => Some(parker::wait(lost)),
-        }
+        wait_for_loss(self.inner.lost(), limit)
     }
 
     /// Releases all locks, and waits for the replies.

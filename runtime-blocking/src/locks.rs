@@ -15,8 +15,9 @@ use crate::parker;
 
 /// Creates locks. It is cheap to clone, and any number of threads can share it.
 ///
-/// Each clone and each [`Lock`] is a handle of the client. Dropping the last handle blocks until the server has confirmed the releases in
-/// progress, because the process may end right afterwards. It gives up after 1 s without a reply, and after 5 s in any case.
+/// Each clone, each [`Lock`] and each [`Held`] is a handle of the client. Dropping the last handle blocks until the server has confirmed
+/// the releases in progress, because the process may end right afterwards. It gives up after 1 s without a reply, and after 5 s in any
+/// case. If another thread keeps a handle until the process exits, call [`close`](Locks::close) to wait for the releases.
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -72,6 +73,7 @@ impl Locks {
     /// # }
     /// ```
     pub fn into_async(self) -> tenure_client::Locks {
+        self.client.allow_async_callers();
         self.inner
     }
 
@@ -277,6 +279,8 @@ impl Locks {
     /// assert!(locks.close_within(std::time::Duration::from_secs(5)));
     /// # Ok(()) }
     /// ```
+    ///
+    /// With a file or a database, this thread may execute a command itself. A store that hangs can then delay it by one reply timeout.
     pub fn close_within(&self, limit: Duration) -> bool {
         let closing = self.inner.close_within(limit);
         self.client.check_may_wait().is_ok() && parker::wait(closing)

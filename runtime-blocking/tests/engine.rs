@@ -1,6 +1,8 @@
 //! Tests which commands a caller's thread executes if the store has a blocking interface.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::task::{Context, Waker};
 use std::thread;
 use std::time::Duration;
 
@@ -12,6 +14,9 @@ use tenure_client::engine::{
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Whether a store has released the lock `last`.
+static LAST_IS_RELEASED: AtomicBool = AtomicBool::new(false);
+
 /// A store that grants every request. The request for `slow` takes 300 ms. The request for `stuck` waits until the test lets it continue.
 struct SlowStore {
     slow_started: Sender<()>,
@@ -21,6 +26,7 @@ struct SlowStore {
 impl SlowStore {
     fn run(&self, command: &Command<'_>) -> Reply<'static> {
         if let Action::Release { .. } = command.action {
+            LAST_IS_RELEASED.fetch_or(command.key.ends_with(b"last"), Ordering::Relaxed);
             return Reply::Released {
                 was_held: true,
                 force_release_note: None,
@@ -97,5 +103,44 @@ fn slow_thread_leaves_jobs_of_other_threads_to_the_worker_thread() -> Result<(),
     stuck.join().unwrap()?;
     drop(lock);
     locks.close();
+    Ok(())
+}
+
+#[test]
+fn async_caller_is_not_blocked_by_the_store() -> Result<(), Error> {
+    let (let_continue, may_continue) = channel();
+    let store = SlowStore {
+        slow_started: channel().0,
+        let_continue: may_continue,
+    };
+    let locks = open_with(&Config::in_memory(), |runtime, config| {
+        open_engine(runtime, config, store)
+    })?;
+    locks.acquire("first")?.release()?;
+    let acquiring = std::pin::pin!(locks.into_async().acquire("stuck"));
+    let poll = acquiring.poll(&mut Context::from_waker(Waker::noop()));
+    let_continue.send(()).unwrap();
+    assert!(poll.is_pending());
+    Ok(())
+}
+
+#[test]
+fn dropping_the_last_handle_waits_for_the_worker_thread() -> Result<(), Error> {
+    let (slow_started, slow_has_started) = channel();
+    let store = SlowStore {
+        slow_started,
+        let_continue: channel().1,
+    };
+    let locks = open_with(&Config::in_memory(), |runtime, config| {
+        open_engine(runtime, config, store)
+    })?;
+    let lock = locks.acquire("last")?.into_async();
+    let mut acquiring = Box::pin(locks.into_async().acquire("slow"));
+    let _ = acquiring
+        .as_mut()
+        .poll(&mut Context::from_waker(Waker::noop()));
+    slow_has_started.recv_timeout(TIMEOUT).unwrap();
+    drop((acquiring, lock));
+    assert!(LAST_IS_RELEASED.load(Ordering::Relaxed));
     Ok(())
 }

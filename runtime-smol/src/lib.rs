@@ -274,6 +274,8 @@ impl SmolRuntime {
     /// `async-io`, and drops any other connection. If bytes arrive nevertheless, a released lock can become taken again for one lease. Two
     /// clients never hold it at the same time.
     ///
+    /// Await [`Locks::close`] before the process exits. On such a connection, dropping the last handle does not wait for the releases.
+    ///
     /// ```no_run
     /// use std::net::TcpStream;
     /// use async_io::Async;

@@ -1,12 +1,14 @@
 //! Connections over TCP and Unix sockets of `async-io`.
 
+use std::future::poll_fn;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 #[cfg(unix)]
 use std::os::unix::net::UnixStream;
+use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
-use async_io::Async;
+use async_io::{Async, Timer};
 use socket2::SockRef;
 use tenure_client::runtime::{Endpoint, Stream};
 use tenure_client::system;
@@ -112,12 +114,42 @@ async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
 
 /// Connects to the first address that accepts the connection.
 async fn dial_any(addresses: Vec<SocketAddr>) -> io::Result<Async<TcpStream>> {
-    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
-    for address in addresses {
-        match Async::<TcpStream>::connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
+    let Some((last, others)) = addresses.split_last() else {
+        return Err(io::Error::new(
+            ErrorKind::NotFound,
+            "the name has no address",
+        ));
+    };
+    for address in others {
+        let mut connecting = pin!(Async::<TcpStream>::connect(*address));
+        let mut timeout = pin!(Timer::after(system::ADDRESS_TIMEOUT));
+        let connected = poll_fn(|cx| match connecting.as_mut().poll(cx) {
+            Poll::Ready(result) => Poll::Ready(result.ok()),
+            Poll::Pending => timeout.as_mut().poll(cx).map(|_| None),
+        });
+        if let Some(stream) = connected.await {
+            return Ok(stream);
         }
     }
-    Err(last)
+    Async::<TcpStream>::connect(*last).await
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_address_is_skipped() {
+        let [silent, working] =
+            [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = [&silent, &working].map(|listener| listener.local_addr().unwrap());
+        // Linux ignores new connections while the backlog is full.
+        SockRef::from(&silent).listen(0).unwrap();
+        let _in_backlog = std::net::TcpStream::connect(addresses[0]).unwrap();
+        let started = std::time::Instant::now();
+        let stream = async_io::block_on(dial_any(addresses.into())).unwrap();
+        assert_eq!(stream.get_ref().peer_addr().unwrap(), addresses[1]);
+        // Linux itself gives up after two minutes.
+        assert!(started.elapsed().as_secs() < 60);
+    }
 }

@@ -26,6 +26,7 @@ use crate::{TokioRuntime, TokioTimer, spawn};
 ///   it at the same time.
 /// - `dial` must not use the client, which is locked while the future is polled.
 /// - Writing to the connection must not remove the waker that reading has registered.
+/// - Await [`Locks::close`] before the runtime ends. Without the runtime, the client cannot release locks over this connection.
 ///
 /// # Errors
 /// Returns the errors of [`connect`](crate::connect). An error of `dial` becomes [`Error::Unavailable`] with its text.

@@ -1,9 +1,12 @@
 //! Tests of the events that an observer receives.
 
-use std::sync::{Arc, Mutex};
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
-use tenure_client::{Config, Event, LockContext, ObservedLock, Observer};
+use tenure_client::{Config, Event, LockContext, Locks, ObservedLock, Observer};
 use tenure_tokio::memory_config;
 
 /// Records how each request ended. To recognize a request, it attaches a number to it.
@@ -99,4 +102,37 @@ async fn every_request_and_every_lock_has_exactly_one_end_event() {
     ];
     assert_eq!(counts.ended, expected);
     assert_eq!(counts.delayed_renewals, 0);
+}
+
+/// Causes a new event whenever it receives one, until `remaining` is zero.
+struct EventFlood {
+    locks: OnceLock<Locks>,
+    remaining: AtomicUsize,
+}
+
+impl Observer for EventFlood {
+    fn event(&self, event: &Event<'_>) {
+        if matches!(event, Event::HeldByOther { .. })
+            && self.remaining.fetch_sub(1, Ordering::Relaxed) > 1
+        {
+            let attempt = pin!(self.locks.get().unwrap().try_acquire("a"));
+            let _ = attempt.poll(&mut Context::from_waker(Waker::noop()));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn flood_of_events_does_not_trap_the_thread_that_delivers_them() {
+    let flood = Arc::new(EventFlood {
+        locks: OnceLock::new(),
+        remaining: AtomicUsize::new(10_000),
+    });
+    let locks = memory_config(&Config::in_memory().observe(Arc::clone(&flood))).unwrap();
+    flood.locks.set(locks.clone()).unwrap();
+    let _held = locks.acquire("a").await.unwrap();
+    let _ = locks.try_acquire("a").await.unwrap();
+    assert!(flood.remaining.load(Ordering::Relaxed) > 9_000);
+    // The driver delivers the other events.
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(flood.remaining.load(Ordering::Relaxed), 0);
 }

@@ -349,3 +349,25 @@ fn a_client_with_replicas_closes_both_connections() -> Outcome {
         Ok(())
     })
 }
+
+#[test]
+fn s16_replicated_lock_works_on_threads_and_on_smol() -> Outcome {
+    on_each_server(|server, _, tenure| {
+        let on_threads = tenure_blocking::connect(&server.url())?;
+        let on_smol = smol::block_on(tenure_smol::connect(&server.url()))?;
+        for locks in [on_threads, tenure_blocking::Locks::from_async(on_smol)] {
+            // Use another thread, so that the test fails if the request hangs.
+            let request = locks.lock("a").options(options());
+            let acquiring = std::thread::spawn(move || request.acquire());
+            assert!(eventually(2 * SOON, || acquiring.is_finished()));
+            let lock = acquiring.join().map_err(|_| "the request panicked")??;
+            let mut previous = lock.remaining();
+            let is_renewed = || std::mem::replace(&mut previous, lock.remaining()) < previous;
+            assert!(eventually(SOON, is_renewed));
+            assert!(try_once(tenure, options())??.holder().is_some());
+            assert!(lock.release()?.confirmed);
+            locks.close();
+        }
+        Ok(())
+    })
+}

@@ -76,6 +76,10 @@ fn assert_refused(url: &str, expected: &str) -> Outcome {
     assert!(shown.contains("cannot connect to "), "{shown}");
     assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
     assert!(!error.is_retryable());
+    // A request without a time limit must fail too.
+    let tenure = TestClient::start(url, |config| config)?;
+    let result = tenure.wait(tenure.locks().acquire(NAME))?;
+    assert!(matches!(result, Err(Error::Misconfigured(_))), "{result:?}");
     Ok(())
 }
 

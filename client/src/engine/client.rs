@@ -41,6 +41,12 @@ pub fn open_with<B: Runtime, E: Engine>(
     config: &Config,
     engine: E,
 ) -> Result<(Locks, Driver), Error> {
+    #[cfg(feature = "tls")]
+    if config.tls.is_some() && config.database().is_some() {
+        return Err(Error::invalid_input(
+            "Config::tls works only with Redis and Valkey; add sslmode=require (PostgreSQL) or require_ssl=true (MySQL) to the URL",
+        ));
+    }
     let settings = config.redis_config()?;
     let runtime = Arc::new(runtime);
     let clock = Arc::clone(&runtime);
@@ -306,10 +312,12 @@ impl<E: Engine> EngineClient<E> {
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let text = ReplyPart::ErrorText(error.text.as_bytes());
         self.leases.handle_reply_part(op.id, text);
-        let reply = match error.maybe_executed {
+        // If a release finds the connection broken, repeat it right after the reconnect. A failed release would be repeated only later.
+        let needs_reconnect = op.kind == OpKind::Clear && error.fault == StoreFault::Io;
+        let reply = match error.maybe_executed || needs_reconnect {
             true => Reply::Unanswered {
                 failure,
-                maybe_executed: true,
+                maybe_executed: error.maybe_executed,
             },
             false => Reply::Failed {
                 failure,

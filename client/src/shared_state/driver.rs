@@ -2,9 +2,9 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tenure_core::time::Tick;
 use super::{ClientState, Shared};
 use crate::blocking_reader::{BlockingReader, ReusableBuffers};
 use crate::debug::opaque_debug;
-use crate::machine::{Machine, Received};
+use crate::machine::Machine;
 use crate::runtime::{Runtime, Timer};
 use crate::watchers::{self, WaitReason};
 
@@ -46,7 +46,9 @@ pub struct Driver {
     main_driver: Pin<Box<dyn Future<Output = ()> + Send>>,
     has_main_driver_ended: bool,
     /// The driver of the separate connection for locks with replicas.
-    replica_driver: Option<SubTask>,
+    replica_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// The waker with which `replica_driver` was last polled.
+    replica_driver_waker: Option<Waker>,
     blocking_reader: BlockingReader,
 }
 
@@ -59,8 +61,8 @@ impl Driver {
         Driver {
             main_driver: create_driver_future(shared),
             has_main_driver_ended: false,
-            replica_driver: shared_for_replicated_locks
-                .map(|shared| SubTask::new(create_driver_future(shared))),
+            replica_driver: shared_for_replicated_locks.map(create_driver_future),
+            replica_driver_waker: None,
             blocking_reader,
         }
     }
@@ -78,77 +80,19 @@ impl Future for Driver {
         if !self.has_main_driver_ended {
             self.has_main_driver_ended = self.main_driver.as_mut().poll(cx).is_ready();
         }
-        let replica_driver = self.replica_driver.as_mut();
-        if replica_driver.is_some_and(|driver| driver.poll(cx).is_ready()) {
-            self.replica_driver = None;
+        // Most clients never use the second connection. Its driver then only needs a current waker, and a last poll at the end.
+        let is_used = &self.blocking_reader.uses_second_connection;
+        let last_waker = self.replica_driver_waker.as_ref();
+        let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));
+        if is_used.load(Ordering::Acquire) || self.has_main_driver_ended || !has_current_waker {
+            self.replica_driver_waker = Some(cx.waker().clone());
+            self.replica_driver
+                .take_if(|driver| driver.as_mut().poll(cx).is_ready());
         }
         match self.has_main_driver_ended && self.replica_driver.is_none() {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }
-    }
-}
-
-/// A future that runs inside a parent task but has its own waker. The future is polled only when it has been woken, not every time the
-/// parent task runs.
-struct SubTask {
-    future: Pin<Box<dyn Future<Output = ()> + Send>>,
-    wake_flag: Arc<SubTaskWaker>,
-    waker: Waker,
-    /// The parent task's waker from the most recent poll.
-    task_waker: Waker,
-}
-
-/// Marks a [`SubTask`] as woken, and wakes its parent task.
-struct SubTaskWaker {
-    is_woken: AtomicBool,
-    task_waker: Mutex<Waker>,
-}
-
-impl SubTask {
-    fn new(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> SubTask {
-        let task_waker = Waker::noop().clone();
-        let wake_flag = Arc::new(SubTaskWaker {
-            // Start as woken, because otherwise the subtask would never get its first poll.
-            is_woken: AtomicBool::new(true),
-            task_waker: Mutex::new(task_waker.clone()),
-        });
-        SubTask {
-            future,
-            waker: Waker::from(Arc::clone(&wake_flag)),
-            wake_flag,
-            task_waker,
-        }
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.task_waker.will_wake(cx.waker()) {
-            self.task_waker = cx.waker().clone();
-            // Drop the old waker after the mutex is unlocked.
-            let _old_waker =
-                std::mem::replace(&mut *self.wake_flag.task_waker(), self.task_waker.clone());
-        }
-        if !self.wake_flag.is_woken.swap(false, Ordering::AcqRel) {
-            return Poll::Pending;
-        }
-        let mut cx = Context::from_waker(&self.waker);
-        self.future.as_mut().poll(&mut cx)
-    }
-}
-
-impl SubTaskWaker {
-    fn task_waker(&self) -> MutexGuard<'_, Waker> {
-        self.task_waker
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Wake for SubTaskWaker {
-    fn wake(self: Arc<Self>) {
-        self.is_woken.store(true, Ordering::Release);
-        let task_waker = self.task_waker().clone();
-        task_waker.wake();
     }
 }
 
@@ -218,15 +162,19 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         for _ in 0..MAX_ROUNDS {
-            let Received {
-                received_at,
-                may_have_more,
-            } = state.machine.poll_receive(cx);
-            let now = received_at.unwrap_or_else(|| shared.runtime.now());
-            if received_at.is_some() {
+            let mut received = state.machine.poll_receive(cx);
+            let mut now = received.received_at.unwrap_or_else(|| shared.runtime.now());
+            if !received.may_have_more && state.machine.deadline(now).is_some_and(|at| at <= now) {
+                // After a pause of the process, the runtime may not know yet that a reply has arrived. Read the socket directly (rule S2).
+                let direct_read = state.machine.receive();
+                if let Some(received_at) = direct_read.received_at {
+                    (received, now) = (direct_read, received_at);
+                }
+            }
+            if received.received_at.is_some() {
                 state.reader_selector.revoke_permit();
             }
-            if may_have_more {
+            if received.may_have_more {
                 // Process all received data before checking for timeouts. The data could contain the reply to a renewal that would
                 // otherwise time out.
                 shared.flush(state, now, wakers);
@@ -308,6 +256,18 @@ impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
 }
 
 impl<M: Machine, B: Runtime> Shared<M, B> {
+    /// Blocks until a file or a database has executed the last releases.
+    pub(super) fn wait_for_last_jobs(&self) {
+        let Some(job_runner) = &self.job_runner else {
+            return;
+        };
+        let latest_end = Instant::now() + MAX_TOTAL_WAIT;
+        let has_releases = || !self.lock().machine.leases().is_empty();
+        while has_releases() && Instant::now() < latest_end && job_runner.run_one_job(true) {
+            self.receive();
+        }
+    }
+
     /// Blocks until the server has replied to the last releases. If the socket were closed earlier, the server might never execute them.
     /// This thread reads the replies itself, because the runtime has shut down or the process is about to exit.
     ///
@@ -332,40 +292,5 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
             thread::sleep(pause);
             pause = longest_pause.min(2 * pause);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::AtomicUsize;
-
-    use super::*;
-
-    #[test]
-    fn driver_polls_only_subtasks_that_were_woken() {
-        let poll_count = Arc::new(AtomicUsize::new(0));
-        let waker = Arc::new(Mutex::new(None::<Waker>));
-        let future = {
-            let (poll_count, waker) = (Arc::clone(&poll_count), Arc::clone(&waker));
-            std::future::poll_fn(move |cx| {
-                *waker.lock().unwrap() = Some(cx.waker().clone());
-                match poll_count.fetch_add(1, Ordering::Relaxed) {
-                    2 => Poll::Ready(()),
-                    _ => Poll::Pending,
-                }
-            })
-        };
-        let mut sub_task = SubTask::new(Box::pin(future));
-        let mut cx = Context::from_waker(Waker::noop());
-        for _ in 0..3 {
-            assert!(sub_task.poll(&mut cx).is_pending());
-        }
-        assert_eq!(poll_count.load(Ordering::Relaxed), 1);
-        for ready in [false, true] {
-            let waker = waker.lock().unwrap().take().unwrap();
-            waker.wake();
-            assert_eq!(sub_task.poll(&mut cx).is_ready(), ready);
-        }
-        assert_eq!(poll_count.load(Ordering::Relaxed), 3);
     }
 }

@@ -81,12 +81,17 @@ impl<M: Machine, B: Runtime> Drop for Handle<M, B> {
             return self.shared.leak();
         }
         // All guards and futures have been dropped, so no request or held lock still needs the client.
-        let driver_ended = self.shared.change_state(|state, now, _| {
+        let (was_closed, driver_ended) = self.shared.change_state(|state, now, _| {
+            let was_closed = state.is_closed;
             state.close(now);
-            state.driver_ended
+            (was_closed, state.driver_ended)
         });
         if driver_ended || self.shared.runtime.driver_is_detached() {
             self.shared.wait_for_releases();
+            // A caller of `close_within` has already waited as long as it wanted to.
+            if !was_closed {
+                self.shared.wait_for_last_jobs();
+            }
         }
     }
 }

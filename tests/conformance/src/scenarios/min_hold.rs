@@ -175,8 +175,10 @@ async fn a5_lock_with_rotating_tokens_is_renewed_and_released(test: TestContext)
         };
         let guard = a.acquire_free(&name, options).await?;
         for _ in 0..4 {
-            guard.renew_now().await?;
+            let renewals = a.count("renewed n");
             test.sleep(LEASE / 2).await;
+            test.until("a renewal", || a.count("renewed n") > renewals)
+                .await?;
             guard.held().check()?;
         }
         assert!(guard.release().await?.confirmed);
