@@ -26,6 +26,10 @@ use crate::waiting_requests::Awaited;
 
 /// How often a statement is repeated if the server has rolled it back because of another one.
 const TRIES: u32 = 20;
+/// The longest wait for a row that another transaction has locked. In the meantime, the other locks of this client must wait too.
+const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The wait for each further locked row in the same batch. It is short, because the replies of a batch are delivered together.
+const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A parameter of a statement, and its type. With explicit types, a statement needs only one round trip and no name on the server, which
 /// would not work with a pooler.
@@ -40,6 +44,8 @@ pub(crate) struct DatabaseConnection {
     process: Option<i32>,
     /// Whether the server notifies this client of releases.
     pub(crate) is_subscribed: AtomicBool,
+    /// Whether a command of the current batch has timed out on a locked row.
+    pub(crate) was_blocked: bool,
     /// The prepared statements. `None` if a pooler is used.
     pub(crate) prepared: Option<Arc<Prepared>>,
 }
@@ -102,6 +108,7 @@ impl DatabaseConnection {
             notifications,
             process,
             is_subscribed: AtomicBool::new(false),
+            was_blocked: false,
             prepared: None,
         })
     }
@@ -115,6 +122,15 @@ impl DatabaseConnection {
     /// Returns whether statements can be sent.
     pub(crate) fn is_open(&self) -> bool {
         !self.client.is_closed()
+    }
+
+    /// Returns how many milliseconds a statement may wait for a row that another transaction has locked.
+    pub(crate) fn lock_timeout_ms(&self, limit: Duration) -> u128 {
+        let longest = match self.was_blocked {
+            true => SHORT_LOCK_TIMEOUT,
+            false => MAX_LOCK_TIMEOUT,
+        };
+        (limit / 4 * 3).min(longest).as_millis().max(1)
     }
 
     /// Executes a statement and returns its rows.

@@ -27,6 +27,19 @@ pub(crate) fn of(error: &Error) -> StoreError {
             StoreFault::Denied,
             "configure password authentication (SCRAM or MD5) for this user",
         ),
+        _ if cause.contains("CaUsedAsEndEntity") => (
+            StoreFault::Unusable,
+            "give the server a certificate with basicConstraints=CA:FALSE",
+        ),
+        // With TLS 1.3, the server rejects the certificate of the client only after the handshake.
+        _ if cause.contains("fatal alert")
+            && (cause.contains("UnknownCA") || cause.contains("Certificate")) =>
+        {
+            (
+                StoreFault::Denied,
+                "check that the server accepts the certificate in `sslcert`",
+            )
+        }
         // The connection ended before the certificates were checked.
         "error performing TLS handshake" if is_interrupted(error) => {
             (StoreFault::Io, "check that the server is running")
@@ -120,6 +133,19 @@ fn of_server(error: &DbError) -> StoreError {
             StoreFault::Unusable,
             "rename the existing table tenure_locks, which Tenure did not create",
         ),
+        _ if is(&SqlState::INVALID_SCHEMA_NAME) => (
+            StoreFault::Unusable,
+            "set search_path to a schema that exists",
+        ),
+        _ if error.message().starts_with("unsupported startup parameter") => (
+            StoreFault::Unusable,
+            "remove this parameter from the URL: the pooler does not support it",
+        ),
+        _ if is(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) => {
+            (StoreFault::Io, "check that the database allows connections")
+        }
+        // A message with `prepare` was repeated after a deadlock. The next attempt uses a new name for the statement.
+        _ if is(&SqlState::DUPLICATE_PSTATEMENT) => (StoreFault::Busy, "try again"),
         _ if is(&SqlState::DISK_FULL) => (StoreFault::Full, "make room on the disk of the server"),
         _ if is(&SqlState::TOO_MANY_CONNECTIONS) => {
             (StoreFault::Io, "raise max_connections, or use a pooler")

@@ -9,7 +9,6 @@ use tenure_client::engine::{Bytes, StoreError};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::connection::DatabaseConnection;
-use crate::table::lock_timeout_ms;
 
 /// A placeholder in capitals, its SQL type, and the value that replaces it.
 pub(crate) type Parameter = (&'static str, &'static str, String);
@@ -25,9 +24,10 @@ pub(crate) fn execute(
     statements: &[&'static str],
     values: &[Parameter],
 ) -> Result<Vec<SimpleQueryRow>, StoreError> {
-    let lock_timeout = lock_timeout_ms(limit);
+    let lock_timeout = connection.lock_timeout_ms(limit);
+    // Without statistics, the planner overestimates these statements. It would then compile them for seconds, while the row is locked.
     let mut sql = format!(
-        "set transaction isolation level read committed; set local lock_timeout = {lock_timeout}"
+        "set transaction isolation level read committed; set local jit = off; set local lock_timeout = {lock_timeout}"
     );
     let mut names = Vec::new();
     for statement in statements {

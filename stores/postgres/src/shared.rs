@@ -12,7 +12,7 @@ use tenure_client::engine::{Action, Bytes, Command, StoreError};
 
 use crate::connection::DatabaseConnection;
 use crate::message::{LOCK, bytes, execute, hex, list, numbers};
-use crate::table::{is_shared, micros, now};
+use crate::table::{is_shared, micros, now, write_time};
 
 /// Removes waiters and holders whose leases have ended, and rows that earlier attempts of this request have written.
 ///
@@ -149,7 +149,7 @@ const LOCK_ALL: &str = "select from (select from tenure_locks where key = any (K
 /// Renews shares. The row of the lock contains the latest end of all leases. The other holders are read only if this lease was the last to
 /// end, and now ends earlier.
 const RENEW: &str = concat!(
-    "with renewed as materialized (select r.*, h.until_us, ", now!(), " + r.ttl new_until_us
+    "with renewed as materialized (select r.*, h.until_us, ", write_time!(), " + r.ttl new_until_us
       from unnest(KEYS, OLD, NEW, TTLS) r (key, old, new, ttl) join tenure_locks l on l.key = r.key and ", is_shared!("l"), "
       join tenure_holders h on h.key = r.key and h.token = r.old),
     changed as (update tenure_holders h set token = r.new, until_us = r.new_until_us from renewed r where h.key = r.key and h.token = r.old)

@@ -17,6 +17,7 @@ use crate::batch;
 use crate::connection::{DatabaseConnection, Listener};
 use crate::error;
 use crate::fair::{self, AttemptOutcome};
+use crate::message;
 use crate::shared;
 use crate::table::{KeyRow, Table};
 use crate::url::Address;
@@ -39,6 +40,8 @@ pub(crate) struct Postgres {
     connection: Result<DatabaseConnection, StoreError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
     is_pooled: bool,
+    /// Whether a statement has ever got no reply. The server may still be executing that statement.
+    has_lost_reply: bool,
     pub(crate) listener: Listener,
     clock: ServerClock,
     /// How many commands remain until old rows are deleted again.
@@ -53,6 +56,7 @@ impl Postgres {
             address,
             connection: Err(error::closed()),
             is_pooled: false,
+            has_lost_reply: false,
             listener: Listener {
                 awaited: Arc::default(),
                 change_notifier: ChangeNotifier::new(|| ()),
@@ -102,8 +106,15 @@ impl Postgres {
     /// Closes the connection after most errors. The client opens the store again, and commands before that fail at once instead of after a
     /// timeout.
     fn handle_error(&mut self, error: &StoreError) {
+        self.has_lost_reply |= error.maybe_executed;
         if self.connection.is_ok() && !matches!(error.fault, StoreFault::Busy | StoreFault::Full) {
             self.connection = Err(error.clone());
+        }
+    }
+
+    fn set_blocked(&mut self, was_blocked: bool) {
+        if let Ok(connection) = &mut self.connection {
+            connection.was_blocked = was_blocked;
         }
     }
 
@@ -243,7 +254,14 @@ impl Postgres {
                         )
                     }
                     AfterRelease::Delete | AfterRelease::KeepTaken(_) => {
-                        match self.release(&[command], limit)?.pop() {
+                        let mut reply = self.release(&[command], limit)?.pop();
+                        if reply.is_none() && self.has_lost_reply {
+                            // A release cannot see a grant that is not committed yet. Locking the row waits for that commit.
+                            let values = [message::bytes("KEY", Some(key))];
+                            message::execute(table.connection, limit, &[message::LOCK], &values)?;
+                            reply = self.release(&[command], limit)?.pop();
+                        }
+                        match reply {
                             Some((_, reply)) => reply,
                             None => {
                                 let state = table.read(key, None)?;
@@ -320,10 +338,12 @@ impl Engine for Postgres {
                 let reply = done.unwrap_or_else(|| self.execute_one(command, limit));
                 if let Err(error) = &reply {
                     self.handle_error(error);
+                    self.set_blocked(error.fault == StoreFault::Busy);
                 }
                 replies.push(reply);
             }
         }
+        self.set_blocked(false);
         match self.until_sweep.checked_sub(commands.len()) {
             Some(left) => self.until_sweep = left,
             None => {
@@ -369,7 +389,8 @@ impl Engine for Postgres {
 
     fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         let table = self.table(limit)?;
-        let mut changed = Vec::new();
+        // A request that still waits for one of these keys makes a new attempt, and is then recorded again.
+        let mut changed = self.listener.awaited.take_inactive();
         while let Some(key) = table.connection.next_change()? {
             changed.push(key);
         }
@@ -377,7 +398,7 @@ impl Engine for Postgres {
         if keys.is_empty() {
             self.query(limit, |table| table.set_release_subscription(false))?;
         } else if self.is_pooled {
-            changed = self.query(limit, |table| table.freed(keys))?;
+            changed.extend(self.query(limit, |table| table.freed(keys))?);
             let awaited = &self.listener.awaited;
             changed.iter().for_each(|key| awaited.remove_all(key));
         }

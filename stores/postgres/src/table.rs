@@ -44,10 +44,13 @@ end $$;";
 /// `read committed`, the second client sees what the first one has created.
 const ONE_AT_A_TIME: &str = "set transaction isolation level read committed; select pg_advisory_xact_lock(7885632091244113779);";
 
+/// Selects the schema that already has `tenure_locks`. Otherwise, an upgrade could create a second table in another schema.
+const USE_EXISTING_SCHEMA: &str =
+    "select set_config('search_path', relnamespace::regnamespace::text, true)
+    from pg_class where oid = to_regclass('tenure_locks');";
+
 /// The oldest supported version. It is the first that has `as materialized`.
 const MIN_VERSION: i32 = 120_000;
-/// The longest wait for a row that another transaction has locked. In the meantime, the other locks of this client must wait too.
-const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 macro_rules! now {
     () => {
@@ -55,6 +58,15 @@ macro_rules! now {
     };
 }
 pub(crate) use now;
+
+/// The time at which this expression is evaluated. Renewals use it instead of the start of the statement. Otherwise, a renewal that has
+/// stalled on an old connection could overwrite the expiry of a later renewal with an earlier time.
+macro_rules! write_time {
+    () => {
+        "(extract(epoch from clock_timestamp()) * 1000000)::bigint"
+    };
+}
+pub(crate) use write_time;
 
 /// The condition that the lock of this row is shared: see [`shared`](crate::shared).
 macro_rules! is_shared {
@@ -112,7 +124,10 @@ const GREETING: &str = concat!(
 );
 
 /// Subscribes to notifications of forced releases. Also prevents the server from closing an idle session.
-const LISTEN: &str = "listen tenure; select set_config(name, '0', false) from pg_settings where name = 'idle_session_timeout'";
+///
+/// A statement waits for a locked table before it can set its own `lock_timeout`, so the session needs one too.
+const LISTEN: &str = "listen tenure; set lock_timeout = '1s'; set jit = off;
+    select set_config(name, '0', false) from pg_settings where name = 'idle_session_timeout'";
 
 /// Subscribes to notifications of all other releases. Only waiting clients do this, because each subscriber makes every release slower.
 const SUBSCRIBE_TO_RELEASES: &str = "listen tenure_released";
@@ -154,7 +169,9 @@ const ACQUIRE: &str = concat!(
 /// Writes the token `$3` if the key has `$2`. This also works after the lease of `$2` has ended, because no other client has replaced it.
 const SWAP: &str = concat!(
     start!("$6"),
-    " update tenure_locks l set token = $3, until_us = c.us + $4,
+    " update tenure_locks l set token = $3, until_us = ",
+    write_time!(),
+    " + $4,
       fence = case when $5 is null then l.fence else greatest(l.fence + 1, c.us, $5 + 1) end
     from c where l.key = $1 and l.token = $2 and ($5 is null or greatest(l.fence, $5) <= c.us + ",
     day!(),
@@ -168,8 +185,7 @@ const RENEW: &str = concat!(
     "with m as materialized (select l.key, r.ttl from tenure_locks l join unnest($1, $2, $3) r (key, token, ttl)
       on l.key = r.key and l.token = r.token order by l.key for update of l skip locked)
     update tenure_locks l set until_us = ",
-    now!(),
-    " + m.ttl from m where l.key = m.key returning l.key"
+    write_time!(), " + m.ttl from m where l.key = m.key returning l.key"
 );
 
 /// Releases keys that have one of these tokens. If the token belongs to a holder, the key keeps a placeholder until the minimum hold time
@@ -329,7 +345,7 @@ impl Table<'_> {
         if greeting.has_tables {
             return Ok(());
         }
-        let create = format!("{ONE_AT_A_TIME}{CREATE_TABLES}");
+        let create = format!("{ONE_AT_A_TIME}{USE_EXISTING_SCHEMA}{CREATE_TABLES}");
         let created = self.connection.message(self.limit, create);
         created.map(drop).map_err(|error| match error.fault {
             StoreFault::Denied => {
@@ -515,7 +531,7 @@ impl Table<'_> {
     /// reply.
     fn lock_timeout(&self) -> Param {
         (
-            Box::new(lock_timeout_ms(self.limit).to_string()),
+            Box::new(self.connection.lock_timeout_ms(self.limit).to_string()),
             Type::TEXT,
         )
     }
@@ -551,11 +567,6 @@ pub(crate) struct TokenToRelease {
     /// The token that the key keeps until the minimum hold time ends.
     pub(crate) placeholder: Vec<u8>,
     pub(crate) rest: Duration,
-}
-
-/// Returns how long a statement with this time limit may wait for a row that another transaction has locked, in milliseconds.
-pub(crate) fn lock_timeout_ms(limit: Duration) -> u128 {
-    (limit / 4 * 3).min(MAX_LOCK_TIMEOUT).as_millis().max(1)
 }
 
 /// Returns the first key after all keys that begin with `start`. `None` if there is no such key.

@@ -43,7 +43,7 @@ fn client_config(files: &TlsFiles) -> Result<ClientConfig, String> {
         (Some(chain), Some(key)) => builder
             .with_client_auth_cert(certificates(chain)?, private_key(key)?)
             .map_err(|error| {
-                format!("check sslcert and sslkey, which do not belong together: {error}")
+                format!("check that sslcert is an X.509 version 3 certificate, and that sslkey is its key: {error}")
             }),
         _ => Err("set both sslcert and sslkey, or neither".to_owned()),
     }

@@ -31,11 +31,13 @@ impl Address {
             return Err(input(text.to_owned()));
         }
         let mut tls = TlsFiles::default();
+        let mut has_certificates = false;
         let mut known = Vec::new();
         let (start, query) = url.split_once('?').unwrap_or((url, ""));
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             let file = || (value != "system").then(|| PathBuf::from(decode(value)));
+            has_certificates |= matches!(name, "sslrootcert" | "sslcert" | "sslkey");
             match (name, value) {
                 ("sslrootcert", _) => tls.authorities = file(),
                 ("sslcert", _) => tls.certificate = file(),
@@ -46,11 +48,14 @@ impl Address {
             }
         }
         let url = format!("{start}?{}", known.join("&"));
-        let server: Config = url.trim_end_matches('?').parse().map_err(|error| {
+        let mut server: Config = url.trim_end_matches('?').parse().map_err(|error| {
             input(format!(
                 "this is not the URL of a PostgreSQL database: {error}"
             ))
         })?;
+        if has_certificates && server.get_ssl_mode() == SslMode::Prefer {
+            server.ssl_mode(SslMode::Require);
+        }
         if server.get_ssl_mode() == SslMode::Require && !cfg!(feature = "tls") {
             let text =
                 "TLS is not compiled in; enable the feature `tls` of the crate tenure-postgres";
@@ -81,7 +86,7 @@ fn decode(text: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "tls"))]
 mod tests {
     use super::*;
 
@@ -99,8 +104,9 @@ mod tests {
         );
         let system = Address::parse("postgres://host?sslrootcert=system").unwrap();
         assert_eq!(system.tls.authorities, None);
+        assert_eq!(system.server.get_ssl_mode(), SslMode::Require);
         assert!(Address::parse("postgres://host?sslmode=perhaps").is_err());
         let strict = Address::parse("postgres://host?sslmode=verify-full");
-        assert_eq!(strict.is_ok(), cfg!(feature = "tls"));
+        assert!(strict.is_ok());
     }
 }

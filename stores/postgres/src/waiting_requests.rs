@@ -19,8 +19,10 @@ use tenure_core::names::ALL_HOLDERS;
 
 use crate::message::hex;
 
-/// How long a request is remembered after its last attempt. Waiting requests make an attempt about every 10 s.
-const FORGET_AFTER: Duration = Duration::from_secs(30);
+/// After this time without an attempt, a request is woken to find out whether it still waits.
+const INACTIVE_AFTER: Duration = Duration::from_secs(30);
+/// How long a request is remembered after its last attempt.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// The waiting requests for each key.
 #[derive(Default)]
@@ -57,6 +59,20 @@ impl Awaited {
     /// Removes all requests for the key, because they are about to make another attempt.
     pub(crate) fn remove_all(&self, key: &[u8]) {
         self.keys().remove(key);
+    }
+
+    /// Removes the requests that would soon be forgotten, and returns their keys.
+    pub(crate) fn take_inactive(&self) -> Vec<Bytes> {
+        let mut inactive_keys = Vec::new();
+        self.keys().retain(|key, requests| {
+            let count = requests.len();
+            requests.retain(|_, made_at| made_at.elapsed() < INACTIVE_AFTER);
+            if requests.len() < count {
+                inactive_keys.push(key.clone());
+            }
+            !requests.is_empty()
+        });
+        inactive_keys
     }
 
     /// Returns the keys, and the tokens under which waiting requests may get the locks.
@@ -102,6 +118,18 @@ fn is_recent(made_at: &Instant) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn inactive_request_is_reported_once_before_it_is_forgotten() {
+        let awaited = Awaited::default();
+        awaited.add(b"active", None);
+        let old_attempt = [(None, Instant::now() - INACTIVE_AFTER)];
+        awaited
+            .keys()
+            .insert(Bytes::from(*b"a"), old_attempt.into());
+        assert_eq!(awaited.take_inactive(), [Bytes::from(*b"a")]);
+        assert_eq!(awaited.all(), [(b"active".to_vec(), None)]);
+    }
 
     #[test]
     fn client_ignores_notifications_about_other_locks() {

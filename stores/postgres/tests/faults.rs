@@ -396,3 +396,29 @@ fn search_path_in_the_url_selects_the_schema() {
     assert!(!sees_lock(""));
     assert!(sees_lock("options=-csearch_path%3Dpublic"));
 }
+
+#[test]
+fn upgrade_adds_tables_to_the_schema_that_has_the_locks() {
+    let database = Server::shared().database();
+    database
+        .connect()
+        .lock("a")
+        .lease(10 * LONG)
+        .acquire()
+        .unwrap()
+        .abandon();
+    let session = database.session();
+    session.run("drop table tenure_holders; create schema authorization current_user");
+    assert!(database.connect().inspect("a").unwrap().is_some());
+}
+
+#[test]
+fn tls_settings_outside_the_url_are_refused() {
+    let config = Config::from_url("postgres://me@127.0.0.1:1/there").unwrap();
+    let error = open_with(
+        &config.tls(tenure_client::Tls::new()),
+        tenure_postgres::open,
+    )
+    .unwrap_err();
+    assert_error(&error, false, "add sslmode=require");
+}

@@ -34,6 +34,7 @@ fn s10_server_with_an_invalid_certificate_is_refused() {
         "ssl=on",
         &format!("ssl_cert_file={}", certificate.display()),
         &format!("ssl_key_file={}", key.display()),
+        &format!("ssl_ca_file={}", certificate.display()),
         "listen_addresses=127.0.0.1",
         &format!("port={port}"),
     ]);
@@ -65,6 +66,22 @@ fn s10_server_with_an_invalid_certificate_is_refused() {
             assert!(error.to_string().contains("certificate"), "{error}");
         }
     }
+    // The server does not trust this client certificate.
+    let stranger = folder.join("stranger.pem");
+    let pair = KeyPair::generate().unwrap();
+    let mut names = CertificateParams::default();
+    names
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "stranger");
+    write(
+        &stranger,
+        &(names.self_signed(&pair).unwrap().pem() + &pair.serialize_pem()),
+    );
+    let parameters = format!("{trusted}&sslcert={0}&sslkey={0}", stranger.display());
+    // The end of the connection can overtake the server's alert.
+    common::wait_until("the client is denied", || {
+        matches!(connect_to("localhost", &parameters), Err(Error::Denied(_)))
+    });
     drop(server);
     fs::remove_dir_all(folder).unwrap();
 }

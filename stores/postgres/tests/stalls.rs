@@ -1,0 +1,86 @@
+//! Tests of statements that stall on the server, while the client gives up on them and continues.
+
+mod common;
+
+use std::time::Duration;
+
+use common::{LONG, Server, connect, wait_until};
+use tenure_blocking::LockOptions;
+
+/// A trigger function. Its first call waits until the test releases the advisory lock 1.
+const STALL_ONCE: &str = "create sequence calls; select pg_advisory_lock(1);
+    create function stall_once() returns trigger language plpgsql set lock_timeout = 0 as $$ begin
+      if nextval('calls') = 1 then perform pg_advisory_xact_lock(1); end if; return null;
+    end $$;";
+/// Lets the stalled statement continue, and waits for its commit.
+const RESUME: &str = "select pg_advisory_unlock(1); select pg_advisory_lock(1)";
+const BLOCKED_COUNT: &str = "select count(*) from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
+
+#[test]
+fn s1_stalled_renewal_does_not_shorten_a_later_one() {
+    let database = Server::shared().database();
+    let locks = connect(&database.url(), "reply_timeout=1s").unwrap();
+    let session = database.session();
+    let lock = locks.lock("a").lease(10 * LONG).acquire().unwrap();
+    session.run(STALL_ONCE);
+    session.run("create trigger stall before update on tenure_locks execute function stall_once()");
+    // The first renewal stalls. The client repeats it on a new connection.
+    lock.renew_now().unwrap();
+    let expiry = || session.number("select until_us from tenure_locks");
+    let confirmed_expiry = expiry();
+    assert_eq!(session.number(BLOCKED_COUNT), 1);
+    session.run(RESUME);
+    assert!(expiry() >= confirmed_expiry);
+}
+
+#[test]
+fn s6_cleanup_waits_for_a_grant_whose_commit_is_slow() {
+    let database = Server::shared().database();
+    let (locks, session) = (database.connect(), database.session());
+    session.run(STALL_ONCE);
+    session.run("create trigger stall after insert on tenure_locks execute function stall_once()");
+    let request = locks.lock("a").lease(10 * LONG);
+    request.wait(Duration::from_secs(1)).acquire().unwrap_err();
+    wait_until("the clean-up waits for the grant", || {
+        session.number(BLOCKED_COUNT) == 2
+    });
+    session.run(RESUME);
+    wait_until("the lock is free", || locks.inspect("a").unwrap().is_none());
+}
+
+#[test]
+fn s6_attempt_does_not_keep_waiting_for_a_locked_table() {
+    let database = Server::shared().database();
+    let (locks, migration, session) = (database.connect(), database.session(), database.session());
+    migration.run("begin; lock tenure_locks");
+    locks.try_acquire("a").unwrap_err();
+    wait_until("no statement is blocked", || {
+        session.number(BLOCKED_COUNT) == 0
+    });
+    migration.run("commit");
+    assert!(locks.inspect("a").unwrap().is_none());
+}
+
+#[test]
+fn s7_many_locked_rows_do_not_cost_an_unrelated_lock() {
+    let database = Server::shared().database();
+    let (locks, session) = (database.connect(), database.session());
+    let options = LockOptions::new().lease(Duration::from_secs(10));
+    let acquire = |name: String| locks.lock(name).options(options.clone()).acquire().unwrap();
+    let blocked: Vec<_> = (0..16).map(|number| acquire(number.to_string())).collect();
+    let unrelated = acquire("z".to_owned());
+    session.run("begin; select 1 from tenure_locks where key <> 'lock:z' for update");
+    wait_until("the blocked locks are lost", || {
+        blocked.iter().all(|lock| !lock.is_held())
+    });
+    session.run("commit");
+    unrelated.renew_now().unwrap();
+}
+
+#[test]
+fn statements_are_never_compiled_just_in_time() {
+    let database = Server::shared().database();
+    let (locks, session) = (database.connect(), database.session());
+    session.run("alter table tenure_locks add check (current_setting('jit') = 'off')");
+    assert!(locks.lock("a").shared().try_acquire().is_ok());
+}
