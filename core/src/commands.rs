@@ -44,7 +44,7 @@ pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
 pub use query_exchange::QueryExchange;
 pub use scripts::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, CLEAR, HAND_OVER, MINIMUM_HOLD, REMOVE, RENEW,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, HAND_OVER, MINIMUM_HOLD, RELEASE, REMOVE, RENEW,
     RENEW_SHARED, Script, ScriptForm,
 };
 use scripts::{CachedScripts, may_have_written};
@@ -165,17 +165,17 @@ impl Capabilities {
     /// Chooses the commands for an operation, based on what the server supports.
     pub fn form(&self, op: &Op) -> CommandForm {
         let native_form = match op.kind {
-            OpKind::Check { .. } if op.shared => Some(CommandForm::ReadRank),
+            OpKind::Read { .. } if op.shared => Some(CommandForm::ReadRank),
             _ if op.shared => None,
-            OpKind::Check { .. } if !op.may_be_lost && self.is_tracking() => {
+            OpKind::Read { .. } if !op.may_be_lost && self.is_tracking() => {
                 Some(CommandForm::ReadAndSubscribe)
             }
-            OpKind::Check { .. } => Some(CommandForm::ReadRemovalAndToken),
+            OpKind::Read { .. } => Some(CommandForm::ReadRemovalAndToken),
             OpKind::Acquire { .. } if op.fair || op.fenced => None,
             OpKind::Acquire { .. } if !self.supports_set_nx_get => Some(CommandForm::Set),
             OpKind::Adopt { .. } if op.fenced => None,
-            OpKind::Clear if op.fair || op.keep_taken => None,
-            OpKind::Clear => self.native_release_command,
+            OpKind::Release if op.fair || op.keep_taken => None,
+            OpKind::Release => self.native_release_command,
             OpKind::Adopt { .. } | OpKind::Rotate { .. } | OpKind::Renew { .. }
                 if !self.supports_set_ifeq =>
             {
@@ -292,7 +292,7 @@ impl CommandForm {
     /// result. Returns `None` for all other commands.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
-            CommandForm::ReadRemoval(KeyLoss::Gone) if kind == OpKind::Clear => {
+            CommandForm::ReadRemoval(KeyLoss::Gone) if kind == OpKind::Release => {
                 return Some(Reply::Released {
                     was_held: false,
                     force_release_note: None,

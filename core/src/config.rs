@@ -355,10 +355,10 @@ impl Wait {
     /// use core::time::Duration;
     /// use tenure_core::config::Wait;
     ///
-    /// assert!(Wait::Now.is_single_try() && Wait::For(Duration::ZERO).is_single_try());
-    /// assert!(!Wait::For(Duration::from_millis(1)).is_single_try() && !Wait::Forever.is_single_try());
+    /// assert!(Wait::Now.is_single_attempt() && Wait::For(Duration::ZERO).is_single_attempt());
+    /// assert!(!Wait::For(Duration::from_millis(1)).is_single_attempt() && !Wait::Forever.is_single_attempt());
     /// ```
-    pub const fn is_single_try(self) -> bool {
+    pub const fn is_single_attempt(self) -> bool {
         match self {
             Wait::Now => true,
             Wait::For(wait) => micros(wait) == 0,

@@ -213,11 +213,11 @@ mod tests {
         process.leases.abandon(now, holder);
         let waiter = process.request_fair(now, "a", lease, Wait::Forever);
         now = now + lease;
-        let single_try = process.request_fair(now, "a", lease, Wait::Now);
-        assert!(!process.leases.holds_at(single_try, now));
+        let single_attempt = process.request_fair(now, "a", lease, Wait::Now);
+        assert!(!process.leases.holds_at(single_attempt, now));
         assert!(process.leases.holds_at(waiter, now));
-        let single_try = process.request_fair(now, "a", lease, Wait::Now);
-        assert!(!process.leases.holds_at(single_try, now));
+        let single_attempt = process.request_fair(now, "a", lease, Wait::Now);
+        assert!(!process.leases.holds_at(single_attempt, now));
     }
 
     #[test]
@@ -291,11 +291,11 @@ mod tests {
         other.request(now, "a", lease, Wait::Now, limited);
         other.execute(now);
         core::mem::swap(&mut other.store, &mut process.store);
-        let single_try = process.request(now, "a", lease, Wait::Now, fair);
+        let single_attempt = process.request(now, "a", lease, Wait::Now, fair);
         let refused = process.execute_next(now);
         process.request(now, "a", lease, Wait::Forever, limited);
         let granted = process.execute_next(now);
-        process.leases.cancel(now, single_try);
+        process.leases.cancel(now, single_attempt);
         let cleared = process.execute_next(now);
         for (op, reply) in [refused, granted, cleared] {
             process.leases.handle_reply(now, &op, now, reply);

@@ -443,7 +443,7 @@ impl RedisClient {
                             false
                         }
                         RequestTag::Lease(exchange) => {
-                            !matches!(exchange.op.kind, OpKind::Check { .. })
+                            !matches!(exchange.op.kind, OpKind::Read { .. })
                         }
                         RequestTag::Query(_) | RequestTag::Check(_) => false,
                     };

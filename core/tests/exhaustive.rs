@@ -108,7 +108,7 @@ struct Client {
     has_dropped_guard: bool,
     has_released: bool,
     /// The attempts whose tokens were deleted by a clean-up.
-    cleared_attempts: Vec<u32>,
+    released_attempts: Vec<u32>,
     /// Whether the server has executed a command of this client twice, or after the connection had closed.
     had_late_command: bool,
 }
@@ -188,7 +188,7 @@ impl World {
             ended_locks: 0,
             has_dropped_guard: false,
             has_released: false,
-            cleared_attempts: Vec::new(),
+            released_attempts: Vec::new(),
             had_late_command: false,
         };
         let [a, b] = limits.waits;
@@ -344,7 +344,7 @@ impl World {
                             ..
                         },
                         OpKind::Acquire { .. },
-                    ) if !client.cleared_attempts.contains(&own_attempt) => {
+                    ) if !client.released_attempts.contains(&own_attempt) => {
                         outcome = Outcome::Granted {
                             sent_at: command.sent_at,
                         };
@@ -455,7 +455,7 @@ impl World {
         unanswered_commands.extend(client.sent.drain(..).map(with_maybe_executed));
         unanswered_commands.extend(client.buffered.drain(..).map(|command| (command, false)));
         for (command, maybe_executed) in unanswered_commands {
-            let outcome = Outcome::NoReply {
+            let outcome = Outcome::Unanswered {
                 maybe_executed,
                 failure: CONNECTION_CLOSED,
             };
@@ -492,10 +492,10 @@ impl World {
                 OpKind::Adopt { .. }
                 | OpKind::Rotate { .. }
                 | OpKind::Renew { .. }
-                | OpKind::Check { .. },
+                | OpKind::Read { .. },
                 None,
             ) => Outcome::Gone,
-            (OpKind::Check { attempt }, Some(key)) => match refused(key) {
+            (OpKind::Read { attempt }, Some(key)) => match refused(key) {
                 Outcome::Refused { own_attempt, .. } if own_attempt == Some(attempt) => {
                     Outcome::StillHeld
                 }
@@ -516,7 +516,7 @@ impl World {
             (OpKind::Adopt { .. } | OpKind::Rotate { .. } | OpKind::Renew { .. }, Some(key)) => {
                 refused(key)
             }
-            (OpKind::Clear, key) => {
+            (OpKind::Release, key) => {
                 let matching_index = key.as_ref().and_then(|key| {
                     command
                         .attempts_to_clear
@@ -526,7 +526,7 @@ impl World {
                 if matching_index.is_some() || bug == Some(Bug::DeletesAnyToken) {
                     *key = None;
                 }
-                Outcome::Cleared {
+                Outcome::Released {
                     was_held: matching_index == Some(0),
                 }
             }
@@ -558,7 +558,7 @@ impl World {
                 break;
             };
             let attempts_to_clear = match op.kind {
-                OpKind::Clear => client.lease.attempts_on_server().as_slice().to_vec(),
+                OpKind::Release => client.lease.attempts_on_server().as_slice().to_vec(),
                 _ => Vec::new(),
             };
             client.check_op(op.kind, &attempts_to_clear)?;
@@ -744,18 +744,18 @@ impl Client {
             || self.has_released
             || self.request_failures + self.ended_locks > 0;
         match kind {
-            OpKind::Clear
+            OpKind::Release
                 if self.ended_locks == 1 && !self.has_dropped_guard && !self.has_released =>
             {
                 return Err("cleared before the guard was gone".to_owned());
             }
-            OpKind::Clear => self.cleared_attempts.extend(attempts_to_clear),
+            OpKind::Release => self.released_attempts.extend(attempts_to_clear),
             _ if only_clean_up_allowed => return Err(format!("{kind:?} after the end")),
             OpKind::Renew { attempt }
             | OpKind::Acquire { attempt }
             | OpKind::Adopt { attempt, .. }
             | OpKind::Rotate { attempt, .. }
-                if self.cleared_attempts.contains(&attempt) =>
+                if self.released_attempts.contains(&attempt) =>
             {
                 return Err(format!("{kind:?} writes what was cleared"));
             }

@@ -456,7 +456,7 @@ impl World {
         unanswered_commands.extend(process.sent.drain(..));
         if self.remaining.bug != Some(Bug::UnreportedDisconnect) {
             for Command { op, .. } in unanswered_commands {
-                let outcome = Outcome::NoReply {
+                let outcome = Outcome::Unanswered {
                     maybe_executed: true,
                     failure: CONNECTION_CLOSED,
                 };
@@ -494,10 +494,10 @@ impl World {
                 OpKind::Adopt { .. }
                 | OpKind::Rotate { .. }
                 | OpKind::Renew { .. }
-                | OpKind::Check { .. },
+                | OpKind::Read { .. },
                 None,
             ) => Outcome::Gone,
-            (OpKind::Check { attempt }, Some(key)) => match refused(key) {
+            (OpKind::Read { attempt }, Some(key)) => match refused(key) {
                 Outcome::Refused { own_attempt, .. } if own_attempt == Some(attempt) => {
                     Outcome::StillHeld
                 }
@@ -516,7 +516,7 @@ impl World {
             (OpKind::Adopt { .. } | OpKind::Rotate { .. } | OpKind::Renew { .. }, Some(key)) => {
                 refused(key)
             }
-            (OpKind::Clear, key) => {
+            (OpKind::Release, key) => {
                 let stored_key = key.as_ref();
                 let matching_index = stored_key.and_then(|key| {
                     command
@@ -527,7 +527,7 @@ impl World {
                 if matching_index.is_some() || self.remaining.bug == Some(Bug::DeletesAnyToken) {
                     *key = None;
                 }
-                Outcome::Cleared {
+                Outcome::Released {
                     was_held: matching_index == Some(0),
                 }
             }
@@ -575,7 +575,7 @@ impl World {
             };
             let request = request_of(callers, Some(op.id)).ok_or("an operation of nobody")?;
             let attempts_to_clear = match op.kind {
-                OpKind::Clear => {
+                OpKind::Release => {
                     let lease = leases.lease(op.id).ok_or("an operation of no lease")?;
                     lease.attempts_on_server().as_slice().to_vec()
                 }
@@ -756,12 +756,12 @@ impl Caller {
             || self.request_failures + self.ended_locks > 0;
         match kind {
             _ if self.has_abandoned => Err(format!("{kind:?} for what was abandoned")),
-            OpKind::Clear
+            OpKind::Release
                 if self.ended_locks == 1 && !self.has_dropped_guard && !self.has_released =>
             {
                 Err("cleared before the guard was gone".to_owned())
             }
-            OpKind::Clear => Ok(()),
+            OpKind::Release => Ok(()),
             _ if only_clean_up_allowed => Err(format!("{kind:?} after the end")),
             _ => Ok(()),
         }

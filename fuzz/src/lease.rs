@@ -126,7 +126,7 @@ pub fn lease_ops(data: &[u8]) {
                         .get(&op.id.to_bits())
                         .expect("an operation of an unknown lease");
                     assert!(
-                        op.kind == OpKind::Clear || !model.is_over,
+                        op.kind == OpKind::Release || !model.is_over,
                         "{op:?} after the end"
                     );
                     ops.push((op, now));
@@ -190,7 +190,7 @@ pub fn lease_ops(data: &[u8]) {
     }
     leases.handle_connection_down(now);
     for (op, _) in ops {
-        let outcome = Outcome::NoReply {
+        let outcome = Outcome::Unanswered {
             maybe_executed: true,
             failure: Failure::Connection(ConnectionFault::Closed),
         };
@@ -219,10 +219,10 @@ fn end_hold(models: &mut BTreeMap<LeaseIdBits, Model>, id: LeaseId) {
 fn outcome(kind: OpKind, arg: u8, sent_at: Tick) -> Outcome {
     let maybe_executed = arg & 1 > 0;
     match (kind, arg) {
-        (OpKind::Clear, 0..=7) => Outcome::Cleared {
+        (OpKind::Release, 0..=7) => Outcome::Released {
             was_held: maybe_executed,
         },
-        (OpKind::Check { .. }, 0..=6) => Outcome::StillHeld,
+        (OpKind::Read { .. }, 0..=6) => Outcome::StillHeld,
         (_, 0..=6) => Outcome::Granted { sent_at },
         (_, 7 | 8) => Outcome::Refused {
             own_attempt: None,
@@ -243,7 +243,7 @@ fn outcome(kind: OpKind, arg: u8, sent_at: Tick) -> Outcome {
             failure: Failure::Server(ServerError::NoPerm),
             maybe_executed,
         },
-        _ => Outcome::NoReply {
+        _ => Outcome::Unanswered {
             maybe_executed,
             failure: Failure::Connection(ConnectionFault::ReplyOverdue),
         },

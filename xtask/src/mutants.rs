@@ -656,7 +656,7 @@ mod tests {
         assert!(
             !is_named_after("s15_one", "S1")
                 && !is_named_after("s5_one", "S15")
-                && !is_named_after("single_try", "S1")
+                && !is_named_after("single_attempt", "S1")
         );
     }
 

@@ -313,7 +313,7 @@ impl<E: Engine> EngineClient<E> {
         let text = ReplyPart::ErrorText(error.text.as_bytes());
         self.leases.handle_reply_part(op.id, text);
         // If a release finds the connection broken, repeat it right after the reconnect. A failed release would be repeated only later.
-        let needs_reconnect = op.kind == OpKind::Clear && error.fault == StoreFault::Io;
+        let needs_reconnect = op.kind == OpKind::Release && error.fault == StoreFault::Io;
         let reply = match error.maybe_executed || needs_reconnect {
             true => Reply::Unanswered {
                 failure,

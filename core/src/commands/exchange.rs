@@ -206,7 +206,7 @@ impl Exchange {
             self.form,
             CommandForm::SetGet | CommandForm::Set | CommandForm::Script(_)
         );
-        is_write && self.op.kind != OpKind::Clear
+        is_write && self.op.kind != OpKind::Release
     }
 
     /// Whether the operation can add the request to the queue of a fair lock.
@@ -301,7 +301,7 @@ impl Exchange {
             (CommandForm::SetGet, Value::Null) if matches!(op.kind, OpKind::Acquire { .. }) => None,
             (CommandForm::SetGet, Value::Bulk(token)) if self.expects_token(token, leases) => None,
             (CommandForm::Set, Value::Simple(b"OK")) => None,
-            (CommandForm::Script(_), Value::Int(fence @ 1..)) if op.kind != OpKind::Clear => {
+            (CommandForm::Script(_), Value::Int(fence @ 1..)) if op.kind != OpKind::Release => {
                 capabilities.scripts.handle_reply(Script::of(op), None);
                 (op.fenced && !renews(op.kind)).then_some(fence.unsigned_abs())
             }
@@ -342,7 +342,7 @@ impl Exchange {
             leases.handle_reply_part(op.id, ReplyPart::ForceReleaseNote(force_release_note));
             return form.fallback_reply(op.kind).map(ReplyMeaning::Reply);
         }
-        if op.kind == OpKind::Clear {
+        if op.kind == OpKind::Release {
             return self.parse_release(reply, leases, capabilities, details);
         }
         if let Some(error) = error {
@@ -702,8 +702,8 @@ fn renews(kind: OpKind) -> bool {
 fn expected_attempt(kind: OpKind) -> Option<u32> {
     match kind {
         OpKind::Adopt { old, .. } | OpKind::Rotate { old, .. } => Some(old),
-        OpKind::Renew { attempt } | OpKind::Check { attempt } => Some(attempt),
-        OpKind::Acquire { .. } | OpKind::Clear => None,
+        OpKind::Renew { attempt } | OpKind::Read { attempt } => Some(attempt),
+        OpKind::Acquire { .. } | OpKind::Release => None,
     }
 }
 

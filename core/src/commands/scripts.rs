@@ -61,9 +61,9 @@ impl Script {
             OpKind::Adopt { .. } if op.shared => &ACQUIRE_FAIR,
             OpKind::Acquire { .. } | OpKind::Adopt { .. } if op.fenced => &ACQUIRE_FENCED,
             // A fair lock needs no hand-over here: the first waiter gets the lock when the minimum hold time ends.
-            OpKind::Clear if op.keep_taken => &MINIMUM_HOLD,
-            OpKind::Clear if op.fair => &HAND_OVER,
-            OpKind::Clear => &CLEAR,
+            OpKind::Release if op.keep_taken => &MINIMUM_HOLD,
+            OpKind::Release if op.fair => &HAND_OVER,
+            OpKind::Release => &RELEASE,
             _ if op.shared => &RENEW_SHARED,
             OpKind::Renew { .. } => &RENEW,
             _ => &ADOPT,
@@ -250,7 +250,7 @@ pub const ADOPT: Script = Script {
 /// Releases a lock: deletes the key if it contains the given token. Returns the number of deleted keys.
 ///
 /// Argument: the token.
-pub const CLEAR: Script = Script {
+pub const RELEASE: Script = Script {
     text: concat!(
         read_token!(),
         "if v==ARGV[1] then return redis.call('DEL',KEYS[1]) end return 0"

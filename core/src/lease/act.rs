@@ -64,7 +64,7 @@ impl Lease {
                 self.handle_refused(KeyLoss::Replaced, valid_until, will_notify)
             }
             // The lock is free now, but acquiring it would need a second attempt, and this request is limited to one.
-            Outcome::Gone if self.state == State::Adopting && self.is_single_try() => {
+            Outcome::Gone if self.state == State::Adopting && self.is_single_attempt() => {
                 self.last_failure = Some(Failure::NoReply);
                 Input::FinalFailure
             }
@@ -80,17 +80,17 @@ impl Lease {
             }
             // A missing token normally means that the lock was lost. But if an earlier clean-up got no reply, that clean-up may have
             // removed the token.
-            Outcome::Cleared { was_held }
+            Outcome::Released { was_held }
                 if was_held || self.attempts_on_server.may_have_been_removed =>
             {
                 Input::TokenRemoved
             }
-            Outcome::Cleared { .. } => Input::TokenNotFound,
-            Outcome::NoReply {
+            Outcome::Released { .. } => Input::TokenNotFound,
+            Outcome::Unanswered {
                 maybe_executed: false,
                 ..
             } => Input::Unsent,
-            Outcome::NoReply { failure, .. } => match self.handle_failure(kind, failure, true) {
+            Outcome::Unanswered { failure, .. } => match self.handle_failure(kind, failure, true) {
                 true => Input::ReplyLost,
                 false => Input::FinalFailure,
             },
@@ -167,7 +167,7 @@ impl Lease {
                     valid_until,
                     change_detection,
                 };
-                match wait.is_single_try() {
+                match wait.is_single_attempt() {
                     true => Input::FinalRefusal,
                     false => Input::Refused,
                 }
@@ -183,7 +183,7 @@ impl Lease {
     fn handle_failure(&mut self, kind: OpKind, failure: Failure, maybe_executed: bool) -> bool {
         self.last_failure = Some(failure);
         match kind {
-            OpKind::Clear => self.attempts_on_server.may_have_been_removed |= maybe_executed,
+            OpKind::Release => self.attempts_on_server.may_have_been_removed |= maybe_executed,
             OpKind::Rotate { attempt, .. } if maybe_executed => {
                 self.attempts_on_server.push_unanswered_rotation(attempt);
             }
@@ -194,10 +194,10 @@ impl Lease {
             _ => {}
         }
         match self.state {
-            State::Acquiring | State::Adopting if !maybe_executed => !self.is_single_try(),
+            State::Acquiring | State::Adopting if !maybe_executed => !self.is_single_attempt(),
             // The token of the attempt may be on the server.
             State::Acquiring | State::Adopting | State::Confirming => {
-                self.remember_attempt(self.attempt) && !self.is_single_try()
+                self.remember_attempt(self.attempt) && !self.is_single_attempt()
             }
             _ => true,
         }
@@ -233,7 +233,7 @@ impl Lease {
     /// Cancels the current operation if the state `next` no longer needs it. A clean-up continues as long as the lease stays in
     /// `State::Ending`.
     fn cancel_current_op(&mut self, input: Input, next: State) {
-        let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Taken(kind) if kind == OpKind::Clear);
+        let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Taken(kind) if kind == OpKind::Release);
         if input == Input::OperationTaken || (is_clean_up && next == State::Ending) {
             return;
         }
@@ -254,7 +254,7 @@ impl Lease {
         {
             self.apply(Input::NothingLeft, now);
         } else if self.current_op == CurrentOp::Idle && self.next_action_at.is_none() {
-            self.current_op = CurrentOp::Due(OpKind::Clear);
+            self.current_op = CurrentOp::Due(OpKind::Release);
         }
     }
 
@@ -283,7 +283,7 @@ impl Lease {
             }
             Act::ReadKey => {
                 self.watch.begin_read(now);
-                self.current_op = CurrentOp::Due(OpKind::Check {
+                self.current_op = CurrentOp::Due(OpKind::Read {
                     attempt: confirmed_attempt,
                 });
             }
@@ -317,7 +317,7 @@ impl Lease {
             }
             Act::CleanUp => {
                 self.next_action_at = None;
-                self.current_op = CurrentOp::Due(OpKind::Clear);
+                self.current_op = CurrentOp::Due(OpKind::Release);
             }
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());

@@ -136,18 +136,18 @@ pub struct Lease {
 impl Lease {
     /// Creates a request. It does nothing until [`start_attempts`](Lease::start_attempts) is called.
     ///
-    /// `single_try_timeout` is the time limit for a request that makes only a [single attempt](Wait::is_single_try). If no reply arrives in
+    /// `single_attempt_timeout` is the time limit for a request that makes only a [single attempt](Wait::is_single_attempt). If no reply arrives in
     /// this time, the request fails, and its token is removed from the server. `seed` determines the random delays. It need not be secret.
     pub fn new(
         now: Tick,
         timing: Timing,
         wait: Wait,
-        single_try_timeout: Duration,
+        single_attempt_timeout: Duration,
         seed: u64,
     ) -> Lease {
         Lease {
             state: State::Queued,
-            phase: LeasePhase::Waiting(Waiting::new(now, wait, single_try_timeout)),
+            phase: LeasePhase::Waiting(Waiting::new(now, wait, single_attempt_timeout)),
             settings: LeaseSettings {
                 timing,
                 reply_timeout_ms: millis(DEFAULT_REPLY_TIMEOUT),
@@ -188,7 +188,7 @@ impl Lease {
     /// the waiters. A waiter keeps its place for `waiter_lease` after each attempt.
     ///
     /// For a fair lock, the store has two more tasks. On [`OpKind::Acquire`], it grants the lock only to the first waiter, and gives every
-    /// other waiter a place in the queue. On [`OpKind::Clear`], it also removes the waiter's place.
+    /// other waiter a place in the queue. On [`OpKind::Release`], it also removes the waiter's place.
     pub fn with_fair(mut self, waiter_lease: Option<Duration>) -> Lease {
         self.settings.waiter_lease_ms =
             waiter_lease.and_then(|lease| NonZeroU32::new(millis(lease)));
@@ -205,7 +205,7 @@ impl Lease {
     /// Remembers that this request may be in the store's queue for a fair lock. This is possible even before the first attempt, because a
     /// release command also queues the next waiter of the same process.
     fn remember_queue_place(&mut self) {
-        self.attempts_on_server.may_be_in_queue |= self.is_fair() && !self.is_single_try();
+        self.attempts_on_server.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
 
     // ---- getters ----
@@ -222,8 +222,8 @@ impl Lease {
     }
 
     /// Returns `true` if the request is limited to one attempt and has not been granted yet.
-    pub fn is_single_try(&self) -> bool {
-        self.waiting().is_some_and(Waiting::is_single_try)
+    pub fn is_single_attempt(&self) -> bool {
+        self.waiting().is_some_and(Waiting::is_single_attempt)
     }
 
     /// Returns whether the request is still waiting for the lock. Always `false` for a request that makes only one attempt.
@@ -232,7 +232,7 @@ impl Lease {
             self.state,
             State::Queued | State::Ready | State::Acquiring | State::Backoff
         );
-        may_wait && !self.is_single_try()
+        may_wait && !self.is_single_attempt()
     }
 
     /// Returns the state of the lease.
@@ -258,7 +258,7 @@ impl Lease {
         &self.settings.timing
     }
 
-    /// Returns the attempts whose tokens may still be on the server. [`OpKind::Clear`] deletes these tokens.
+    /// Returns the attempts whose tokens may still be on the server. [`OpKind::Release`] deletes these tokens.
     pub fn attempts_on_server(&self) -> &AttemptsOnServer {
         &self.attempts_on_server
     }
@@ -510,7 +510,7 @@ impl Lease {
         };
         if needs_connection {
             self.last_failure = Some(failure);
-            if self.is_single_try() || !failure.is_temporary() {
+            if self.is_single_attempt() || !failure.is_temporary() {
                 self.apply(Input::FinalFailure, now);
             }
         }

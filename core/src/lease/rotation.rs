@@ -102,7 +102,7 @@ impl Lease {
             OpKind::Renew { .. } if self.rotation == Rotation::Paused => {
                 self.rotation = Rotation::On;
             }
-            OpKind::Renew { .. } | OpKind::Check { .. } | OpKind::Clear => {}
+            OpKind::Renew { .. } | OpKind::Read { .. } | OpKind::Release => {}
         }
     }
 }

@@ -47,13 +47,13 @@ pub enum OpKind {
         attempt: u32,
     },
     /// Checks whether the key still has the token of `attempt`.
-    Check {
+    Read {
         /// The attempt whose token is expected in the key.
         attempt: u32,
     },
     /// Deletes the key if it contains one of this lease's tokens. The store tries the tokens in the order given by
     /// [`attempts_on_server`](super::Lease::attempts_on_server).
-    Clear,
+    Release,
 }
 
 /// The outcome of an operation.
@@ -79,7 +79,7 @@ pub enum Outcome {
     /// The key does not exist.
     Gone,
     /// The clean-up was executed.
-    Cleared {
+    Released {
         /// Whether this lease still held the lock when the clean-up ran.
         /// [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock) lists the attempts that count as holding the lock.
         was_held: bool,
@@ -92,7 +92,7 @@ pub enum Outcome {
         maybe_executed: bool,
     },
     /// The store has not replied, and no reply will arrive.
-    NoReply {
+    Unanswered {
         /// Whether the store may have executed the operation. This is possible once the first byte was sent.
         maybe_executed: bool,
         /// The reason.
@@ -104,11 +104,11 @@ impl Outcome {
     /// Returns whether an operation of this kind can have this outcome. The lease ignores an impossible outcome.
     pub(super) fn is_possible_for(&self, kind: OpKind) -> bool {
         match self {
-            Outcome::Granted { .. } => !matches!(kind, OpKind::Clear | OpKind::Check { .. }),
-            Outcome::Refused { .. } | Outcome::Gone => kind != OpKind::Clear,
-            Outcome::StillHeld => matches!(kind, OpKind::Check { .. }),
-            Outcome::Cleared { .. } => kind == OpKind::Clear,
-            Outcome::Failed { .. } | Outcome::NoReply { .. } => true,
+            Outcome::Granted { .. } => !matches!(kind, OpKind::Release | OpKind::Read { .. }),
+            Outcome::Refused { .. } | Outcome::Gone => kind != OpKind::Release,
+            Outcome::StillHeld => matches!(kind, OpKind::Read { .. }),
+            Outcome::Released { .. } => kind == OpKind::Release,
+            Outcome::Failed { .. } | Outcome::Unanswered { .. } => true,
         }
     }
 }

@@ -23,7 +23,7 @@ const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TimeLimit {
     /// The request makes only one attempt. The value is the deadline for the reply.
-    SingleTry(Tick),
+    SingleAttempt(Tick),
     /// The request waits until `end`. Its last attempt is scheduled no earlier than `halfway`, the middle of the wait.
     Wait { halfway: Tick, end: Tick },
     /// The request has no time limit.
@@ -66,7 +66,7 @@ pub(super) enum ChangeDetection {
 }
 
 impl Waiting {
-    pub(super) fn new(now: Tick, wait: Wait, single_try_timeout: Duration) -> Waiting {
+    pub(super) fn new(now: Tick, wait: Wait, single_attempt_timeout: Duration) -> Waiting {
         Waiting {
             time_limit: match wait {
                 Wait::Forever => TimeLimit::NoLimit,
@@ -74,7 +74,7 @@ impl Waiting {
                     halfway: now + wait / 2,
                     end: now + wait,
                 },
-                Wait::For(_) | Wait::Now => TimeLimit::SingleTry(now + single_try_timeout),
+                Wait::For(_) | Wait::Now => TimeLimit::SingleAttempt(now + single_attempt_timeout),
             },
             holder: KnownHolder::default(),
             last_held_at: None,
@@ -83,13 +83,13 @@ impl Waiting {
         }
     }
 
-    pub(super) fn is_single_try(&self) -> bool {
-        matches!(self.time_limit, TimeLimit::SingleTry(_))
+    pub(super) fn is_single_attempt(&self) -> bool {
+        matches!(self.time_limit, TimeLimit::SingleAttempt(_))
     }
 
     pub(super) fn end(&self) -> Option<Tick> {
         match self.time_limit {
-            TimeLimit::SingleTry(end) | TimeLimit::Wait { end, .. } => Some(end),
+            TimeLimit::SingleAttempt(end) | TimeLimit::Wait { end, .. } => Some(end),
             TimeLimit::NoLimit => None,
         }
     }
@@ -98,7 +98,7 @@ impl Waiting {
     /// wait has no limit.
     fn last_attempt_at(&self) -> Tick {
         match self.time_limit {
-            TimeLimit::SingleTry(_) | TimeLimit::NoLimit => Tick::MAX,
+            TimeLimit::SingleAttempt(_) | TimeLimit::NoLimit => Tick::MAX,
             TimeLimit::Wait { halfway, end } => {
                 (end - MIN_TIME_FOR_LAST_ATTEMPT.max(self.round_trip() * 4)).max(halfway)
             }
@@ -209,7 +209,7 @@ impl Lease {
             self.last_failure.get_or_insert(Failure::NoReply);
         }
         match self.last_failure {
-            None if !self.is_single_try() => self.end_with(LeaseEvent::TimedOut),
+            None if !self.is_single_attempt() => self.end_with(LeaseEvent::TimedOut),
             _ => self.end_with_failure(),
         }
     }

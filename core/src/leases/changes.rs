@@ -66,7 +66,7 @@ impl LeaseTable {
                 last_seen.is_token_unchanged
                     && previous_end.is_some_and(|previous_end| lease_end < previous_end + tolerance)
             }),
-            Outcome::Granted { .. } | Outcome::Failed { .. } | Outcome::NoReply { .. } => return,
+            Outcome::Granted { .. } | Outcome::Failed { .. } | Outcome::Unanswered { .. } => return,
             _ => false,
         };
         let is_consecutive = now < self.needless_count_updated_at + MAX_NOTIFICATION_GAP;

@@ -44,8 +44,8 @@ impl LeaseTable {
                 old_attempt: attempt,
                 new_attempt: attempt,
             },
-            OpKind::Check { attempt } => Action::Read { attempt },
-            OpKind::Clear => {
+            OpKind::Read { attempt } => Action::Read { attempt },
+            OpKind::Release => {
                 let attempts_on_server = slot.lease.attempts_on_server();
                 Action::Release {
                     attempts: attempts_on_server.as_slice(),
@@ -102,7 +102,7 @@ impl LeaseTable {
     pub fn needs_force_release_note(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
-            OpKind::Clear => lease.state() == State::Releasing,
+            OpKind::Release => lease.state() == State::Releasing,
             _ => false,
         })
     }
@@ -150,7 +150,7 @@ impl LeaseTable {
                 if let Some(force_release_note) = force_release_note {
                     self.record_forced_release(id, &force_release_note);
                 }
-                Outcome::Cleared { was_held }
+                Outcome::Released { was_held }
             }
             Reply::Failed {
                 failure,
@@ -168,12 +168,12 @@ impl LeaseTable {
             Reply::Unanswered {
                 failure,
                 maybe_executed,
-            } => Outcome::NoReply {
+            } => Outcome::Unanswered {
                 failure,
                 maybe_executed,
             },
         };
-        let has_reply = !matches!(outcome, Outcome::NoReply { .. });
+        let has_reply = !matches!(outcome, Outcome::Unanswered { .. });
         if let Some(slot) = self.slot_mut(id).filter(|_| has_reply) {
             slot.lease.handle_round_trip(now.saturating_since(sent_at));
         }
@@ -221,7 +221,7 @@ impl LeaseTable {
             }
         };
         match op.kind {
-            OpKind::Check { attempt } if own_attempt == Some(attempt) => Outcome::StillHeld,
+            OpKind::Read { attempt } if own_attempt == Some(attempt) => Outcome::StillHeld,
             _ => Outcome::Refused {
                 own_attempt,
                 remaining: key_state.remaining,

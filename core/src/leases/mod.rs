@@ -159,7 +159,7 @@ pub struct LeaseTable {
     now: Tick,
     closed: bool,
     /// The timeout of a request that makes only one attempt. It includes the time to connect.
-    single_try_timeout: Duration,
+    single_attempt_timeout: Duration,
     reply_timeout: Duration,
     max_poll_interval: Duration,
     /// Whether the store has failed to send a notification.
@@ -194,7 +194,7 @@ impl LeaseTable {
             rotating_count: 0,
             now: Tick::ZERO,
             closed: false,
-            single_try_timeout: DEFAULT_REPLY_TIMEOUT * 2,
+            single_attempt_timeout: DEFAULT_REPLY_TIMEOUT * 2,
             reply_timeout: DEFAULT_REPLY_TIMEOUT,
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
             missed_notification: false,
@@ -211,7 +211,7 @@ impl LeaseTable {
         connect_timeout: Duration,
         reply_timeout: Duration,
     ) -> LeaseTable {
-        self.single_try_timeout = connect_timeout + reply_timeout;
+        self.single_attempt_timeout = connect_timeout + reply_timeout;
         self.reply_timeout = reply_timeout;
         self
     }
@@ -389,7 +389,7 @@ impl LeaseTable {
     fn waiter_to_wake(&self, id: LeaseId, outcome: Outcome) -> Option<u32> {
         let slot = self.slot(id)?;
         let may_be_free = match outcome {
-            Outcome::Cleared { .. } => true,
+            Outcome::Released { .. } => true,
             Outcome::Refused { .. } => slot.lease.is_fair(),
             // By writing the key, this process has lost its subscription to notifications. The waiter's next attempt subscribes again.
             Outcome::Granted { .. } => slot.sharing().is_shared(),
@@ -573,8 +573,8 @@ impl Slot {
             fair: self.lease.is_fair(),
             shared: self.sharing().is_shared(),
             replicas: self.extras.as_ref().and_then(|extras| extras.replicas),
-            keep_taken: op.kind == OpKind::Clear && self.lease.min_hold_left(now).is_some(),
-            waits: !self.lease.is_single_try(),
+            keep_taken: op.kind == OpKind::Release && self.lease.min_hold_left(now).is_some(),
+            waits: !self.lease.is_single_attempt(),
             may_be_lost: self.lease.may_be_lost(),
         }
     }

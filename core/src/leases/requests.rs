@@ -53,7 +53,7 @@ impl LeaseTable {
             now,
             request.timing,
             request.wait,
-            self.single_try_timeout,
+            self.single_attempt_timeout,
             seed,
         )
         .with_reply_timeout(self.reply_timeout)
@@ -67,17 +67,17 @@ impl LeaseTable {
             self.update_table(now, index);
             return Ok(id);
         }
-        let is_single_try = request.wait.is_single_try();
+        let is_single_attempt = request.wait.is_single_attempt();
         let first_in_queue = self
             .queues
             .first_in_queue(&self.slots, &self.slots[index as usize].key);
         match first_in_queue {
-            Some(first_in_queue) if is_single_try && self.is_held(first_in_queue) => {
+            Some(first_in_queue) if is_single_attempt && self.is_held(first_in_queue) => {
                 self.refuse_locally(now, id, first_in_queue);
                 return Ok(id);
             }
             Some(first_in_queue)
-                if !is_single_try
+                if !is_single_attempt
                     && self.is_queue_full(first_in_queue, request.options.max_waiters) =>
             {
                 let failure = Failure::QueueFull;
@@ -85,11 +85,11 @@ impl LeaseTable {
                     .lease
                     .handle_connection_failed(now, failure);
             }
-            Some(first_in_queue) if !is_single_try => {
+            Some(first_in_queue) if !is_single_attempt => {
                 self.queues
                     .add_to_queue(&mut self.slots, first_in_queue, index)
             }
-            None if !is_single_try => {
+            None if !is_single_attempt => {
                 self.queues.start_queue(&mut self.slots, index);
                 self.slots[index as usize].lease.start_attempts(now);
             }

@@ -52,7 +52,7 @@ fn grant_all(leases: &mut LeaseTable, now: Tick) -> Vec<LeaseId> {
     let mut ids = Vec::new();
     while let Some(op) = leases.poll_op(now) {
         let outcome = match op.kind {
-            OpKind::Clear => Outcome::Cleared { was_held: true },
+            OpKind::Release => Outcome::Released { was_held: true },
             _ => Outcome::Granted { sent_at: now },
         };
         leases.handle_outcome(now, op.id, op.seq, outcome);
@@ -141,9 +141,9 @@ fn s9_cleanup_lets_a_waiter_in_the_same_process_try_again() {
     let clean_up = leases.poll_op(START).unwrap();
     assert_eq!(
         (clean_up.kind, leases.poll_op(START)),
-        (OpKind::Clear, None)
+        (OpKind::Release, None)
     );
-    let cleared = Outcome::Cleared { was_held: false };
+    let cleared = Outcome::Released { was_held: false };
     leases.handle_outcome(START, clean_up.id, clean_up.seq, cleared);
     assert_eq!(leases.poll_op(START).map(|op| op.id), Some(waiter));
 }
@@ -309,12 +309,12 @@ fn s12_clock_going_back_does_not_end_a_cleanup_early() {
 fn waiter_stays_queued_if_a_local_try_acquire_gets_the_lock_first() {
     let mut leases = leases();
     let first = acquire(&mut leases, START, b"a", Wait::Forever);
-    let single_try = acquire(&mut leases, START, b"a", Wait::Now);
+    let single_attempt = acquire(&mut leases, START, b"a", Wait::Now);
     let ops = [
         leases.poll_op(START).unwrap(),
         leases.poll_op(START).unwrap(),
     ];
-    assert_eq!((ops[0].id, ops[1].id), (first, single_try));
+    assert_eq!((ops[0].id, ops[1].id), (first, single_attempt));
     let refused = Outcome::Refused {
         own_attempt: None,
         remaining: None,
@@ -322,18 +322,18 @@ fn waiter_stays_queued_if_a_local_try_acquire_gets_the_lock_first() {
     };
     leases.handle_outcome(
         START,
-        single_try,
+        single_attempt,
         ops[1].seq,
         Outcome::Granted { sent_at: START },
     );
     leases.handle_outcome(START, first, ops[0].seq, refused);
-    // While `single_try` holds the lock, the waiter makes no attempts.
+    // While `single_attempt` holds the lock, the waiter makes no attempts.
     leases.handle_timeout(START + MS * 150);
     assert_eq!(leases.poll_op(START + MS * 150), None);
-    leases.release(START + MS * 150, single_try);
+    leases.release(START + MS * 150, single_attempt);
     assert_eq!(
         grant_all(&mut leases, START + MS * 150),
-        [single_try, first]
+        [single_attempt, first]
     );
 }
 
@@ -345,12 +345,12 @@ fn s15_expired_lock_does_not_block_requests_of_the_same_process() {
     take_events(&mut leases);
     // The process was paused, and the loss has not been reported yet.
     let resumed_at = START + MS * 900;
-    let single_try = acquire(&mut leases, resumed_at, b"a", Wait::Now);
+    let single_attempt = acquire(&mut leases, resumed_at, b"a", Wait::Now);
     assert!(take_events(&mut leases).is_empty());
     let op = leases.poll_op(resumed_at).unwrap();
     assert_eq!(
         (op.id, op.kind),
-        (single_try, OpKind::Acquire { attempt: 1 })
+        (single_attempt, OpKind::Acquire { attempt: 1 })
     );
 }
 
@@ -359,9 +359,12 @@ fn s15_double_grant_in_one_process_is_detected_at_once() {
     // Both attempts succeed, because the key was deleted between them.
     let mut leases = leases();
     let first = acquire(&mut leases, START, b"a", Wait::Forever);
-    let single_try = acquire(&mut leases, START, b"a", Wait::Now);
+    let single_attempt = acquire(&mut leases, START, b"a", Wait::Now);
     let queued = acquire(&mut leases, START, b"a", Wait::Forever);
-    assert_eq!(grant_all(&mut leases, START), [first, single_try, first]);
+    assert_eq!(
+        grant_all(&mut leases, START),
+        [first, single_attempt, first]
+    );
     leases.renew_now(START, first);
     let op = leases.poll_op(START).unwrap();
     assert_eq!((op.id, op.kind), (first, OpKind::Renew { attempt: 1 }));
@@ -371,11 +374,11 @@ fn s15_double_grant_in_one_process_is_detected_at_once() {
         will_notify: false,
     };
     leases.handle_outcome(START, op.id, op.seq, refused_renewal);
-    assert!(leases.holds_at(single_try, START) && !leases.holds_at(first, START));
+    assert!(leases.holds_at(single_attempt, START) && !leases.holds_at(first, START));
     // The local queue still works: after the new holder has released the lock, the next request gets it.
     leases.drop_guard(START, first);
-    leases.release(START, single_try);
-    assert_eq!(grant_all(&mut leases, START), [single_try, queued]);
+    leases.release(START, single_attempt);
+    assert_eq!(grant_all(&mut leases, START), [single_attempt, queued]);
     assert!(leases.holds_at(queued, START));
 }
 
@@ -417,11 +420,11 @@ proptest! {
                     }
                     OpKind::Acquire { .. } | OpKind::Adopt { .. } => Outcome::Refused { own_attempt: None, remaining: None, will_notify: false },
                     OpKind::Renew { .. } | OpKind::Rotate { .. } => Outcome::Granted { sent_at: now },
-                    OpKind::Check { .. } => Outcome::StillHeld,
-                    OpKind::Clear => {
+                    OpKind::Read { .. } => Outcome::StillHeld,
+                    OpKind::Release => {
                         let was_held = holders[name] == Some(op.id);
                         if was_held { holders[name] = None; }
-                        Outcome::Cleared { was_held }
+                        Outcome::Released { was_held }
                     }
                 };
                 leases.handle_outcome(now, op.id, op.seq, outcome);
@@ -440,7 +443,7 @@ proptest! {
             leases.drop_guard(now, id);
         }
         for op in ops {
-            leases.handle_outcome(now, op.id, op.seq, Outcome::Cleared { was_held: true });
+            leases.handle_outcome(now, op.id, op.seq, Outcome::Released { was_held: true });
         }
         for _ in 0..4 {
             grant_all(&mut leases, now);

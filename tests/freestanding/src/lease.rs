@@ -39,7 +39,7 @@ pub(crate) fn life() -> Result<(), u8> {
     check(lost.stop_by == at(33) && !lease.holds_at(at(27)), 8)?;
     lease.drop_guard(at(28));
     check(
-        lease.poll_op().is_some_and(|op| op.kind == OpKind::Clear),
+        lease.poll_op().is_some_and(|op| op.kind == OpKind::Release),
         9,
     )?;
 
@@ -76,7 +76,7 @@ fn answer(lease: &mut Lease, secs: u64, reply: &[u8]) -> Option<()> {
             ],
             &mut out,
         ),
-        OpKind::Clear => encode(
+        OpKind::Release => encode(
             &["DELEX".into(), "k".into(), "IFEQ".into(), "value".into()],
             &mut out,
         ),
@@ -97,7 +97,7 @@ fn answer(lease: &mut Lease, secs: u64, reply: &[u8]) -> Option<()> {
     sent.ok()?;
     let len = Scanner::new(Limits::DEFAULT).scan(reply).ok()??;
     let outcome = match read(reply.get(..len)?) {
-        Value::Int(n) => Outcome::Cleared { was_held: n == 1 },
+        Value::Int(n) => Outcome::Released { was_held: n == 1 },
         _ => Outcome::Granted { sent_at: now },
     };
     lease.handle_outcome(now + Duration::from_millis(2), op.seq, outcome);

@@ -432,7 +432,7 @@ impl Server {
         let known = [
             &commands::RENEW,
             &commands::ADOPT,
-            &commands::CLEAR,
+            &commands::RELEASE,
             &commands::MINIMUM_HOLD,
             &commands::REMOVE,
             &commands::ACQUIRE_FENCED,
@@ -487,7 +487,7 @@ impl Server {
         if script.sha == commands::MINIMUM_HOLD.sha {
             return self.keep_taken(now, key, arguments);
         }
-        let clears = script.sha == commands::CLEAR.sha;
+        let clears = script.sha == commands::RELEASE.sha;
         // The remaining scripts begin with a `GET`, which is tracked like any other read.
         self.keys.track_read(key);
         let Ok(present) = self.keys.text(key) else {

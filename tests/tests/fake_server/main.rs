@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tenure_core::commands::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, CLEAR, HAND_OVER, MINIMUM_HOLD, REMOVE, RENEW,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, HAND_OVER, MINIMUM_HOLD, RELEASE, REMOVE, RENEW,
     RENEW_SHARED,
 };
 use tenure_core::rng::Rng;
@@ -336,7 +336,7 @@ impl Generator {
     }
 
     fn script(&mut self) -> Vec<Vec<u8>> {
-        let script = [&RENEW, &ADOPT, &CLEAR][self.below(3)];
+        let script = [&RENEW, &ADOPT, &RELEASE][self.below(3)];
         let mut command = match self.below(2) {
             0 => vec![self.random_case("EVAL"), script.text.as_bytes().to_vec()],
             _ => vec![
@@ -355,7 +355,7 @@ impl Generator {
         match self.below(12) {
             0 => command.truncate(3 + self.below(4)),
             1 => command.push(self.value()),
-            _ if command[1] == CLEAR.text.as_bytes() => command.truncate(5),
+            _ if command[1] == RELEASE.text.as_bytes() => command.truncate(5),
             _ => {}
         }
         command

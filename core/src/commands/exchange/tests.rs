@@ -110,7 +110,7 @@ fn cancelled_attempt_is_not_resent_in_another_form() {
         .iter()
         .map(|exchange| exchange.op.kind)
         .collect();
-    assert_eq!(kinds, [OpKind::Clear]);
+    assert_eq!(kinds, [OpKind::Release]);
     driver.reply_with(&[Value::Int(0)]);
     assert!(driver.leases.is_empty() && driver.unanswered_exchanges.is_empty());
 }
@@ -126,7 +126,7 @@ fn unanswered_attempt_is_cleaned_up_if_it_may_have_been_executed() {
         driver.leases.handle_connection_down(NOW);
         driver.leases.drop_guard(NOW, id);
         let clean_up = driver.leases.poll_op(NOW).map(|op| op.kind);
-        assert_eq!(clean_up, maybe_executed.then_some(OpKind::Clear));
+        assert_eq!(clean_up, maybe_executed.then_some(OpKind::Release));
     }
 }
 

@@ -36,7 +36,7 @@ struct TestedLease {
     /// Whether clean-ups are the only operations that the lease is still allowed to send. Set when the caller releases the lock or receives
     /// the final event.
     only_clean_up_allowed: bool,
-    cleared_attempts: Vec<u32>,
+    released_attempts: Vec<u32>,
     newest_attempt: u32,
 }
 
@@ -62,7 +62,7 @@ impl TestedLease {
             is_lost: false,
             guard_dropped: false,
             only_clean_up_allowed: false,
-            cleared_attempts: Vec::new(),
+            released_attempts: Vec::new(),
             newest_attempt: 0,
         }
     }
@@ -76,12 +76,12 @@ impl TestedLease {
         ][(arg / 16 % 4) as usize];
         let maybe_executed = arg & 4 == 0;
         match (kind % 12, op.kind) {
-            (0..=3, OpKind::Check { .. }) => Outcome::StillHeld,
-            (7..=11, OpKind::Rotate { .. }) if arg % 2 == 0 => Outcome::NoReply {
+            (0..=3, OpKind::Read { .. }) => Outcome::StillHeld,
+            (7..=11, OpKind::Rotate { .. }) if arg % 2 == 0 => Outcome::Unanswered {
                 failure,
                 maybe_executed: true,
             },
-            (0..=5, OpKind::Clear) => Outcome::Cleared {
+            (0..=5, OpKind::Release) => Outcome::Released {
                 was_held: arg % 2 == 0,
             },
             (0..=3, _) => Outcome::Granted {
@@ -101,7 +101,7 @@ impl TestedLease {
                 failure,
                 maybe_executed,
             },
-            _ => Outcome::NoReply {
+            _ => Outcome::Unanswered {
                 failure,
                 maybe_executed,
             },
@@ -193,9 +193,9 @@ impl TestedLease {
     fn record_op(&mut self, op: LeaseOp) {
         self.current_op = Some(op);
         match op.kind {
-            OpKind::Clear => {
+            OpKind::Release => {
                 self.only_clean_up_allowed = true;
-                self.cleared_attempts
+                self.released_attempts
                     .extend(self.lease.attempts_on_server().as_slice());
                 assert!(
                     !self.is_lost || self.guard_dropped,
@@ -209,13 +209,13 @@ impl TestedLease {
                 self.newest_attempt = attempt;
                 assert!(!self.only_clean_up_allowed, "S4: {op:?}");
             }
-            OpKind::Renew { attempt } | OpKind::Check { attempt } => {
+            OpKind::Renew { attempt } | OpKind::Read { attempt } => {
                 assert!(
                     self.lease
                         .own_attempts()
                         .any(|own_attempt| own_attempt == attempt)
                 );
-                assert!(!self.cleared_attempts.contains(&attempt), "S5b");
+                assert!(!self.released_attempts.contains(&attempt), "S5b");
                 assert!(!self.only_clean_up_allowed, "S4: {op:?}");
             }
         }
@@ -332,7 +332,7 @@ proptest! {
         (tested.guard_dropped, tested.only_clean_up_allowed) = (true, true);
         tested.lease.handle_connection_down(tested.now);
         if let Some(op) = tested.current_op.take() {
-            let outcome = Outcome::NoReply { maybe_executed: true, failure: Failure::Connection(ConnectionFault::Closed) };
+            let outcome = Outcome::Unanswered { maybe_executed: true, failure: Failure::Connection(ConnectionFault::Closed) };
             tested.lease.handle_outcome(tested.now, op.seq, outcome);
         }
         for _ in 0..3 {

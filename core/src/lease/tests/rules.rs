@@ -28,7 +28,7 @@ fn granted(sent_at: Tick) -> Outcome {
 
 fn no_reply(maybe_executed: bool) -> Outcome {
     let failure = Failure::Connection(ConnectionFault::Closed);
-    Outcome::NoReply {
+    Outcome::Unanswered {
         maybe_executed,
         failure,
     }
@@ -97,7 +97,7 @@ fn s4_lost_lock_is_cleaned_up_on_release_and_drop_but_not_on_abandon() {
         }
         assert_eq!(
             lease.poll_op().map(|op| op.kind),
-            (ending < 2).then_some(OpKind::Clear)
+            (ending < 2).then_some(OpKind::Release)
         );
         assert_eq!(lease.poll_event(), None);
         assert_eq!(lease.state() == State::Done, ending == 2);
@@ -162,7 +162,7 @@ fn s5_request_adopts_the_lock_if_it_finds_its_own_token() {
             ConnectionFault::ConnectFailed
         )))
     );
-    assert_eq!(next_op(&mut lease).kind, OpKind::Clear);
+    assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_on_server().as_slice(), [1]);
 }
 
@@ -200,7 +200,7 @@ fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
         Some(LeaseEvent::Failed(Failure::TooManyUnanswered))
     );
     assert_eq!(lease.attempts_on_server().as_slice(), [1, 2, 3, 4, 5, 6, 7]);
-    assert_eq!(next_op(&mut lease).kind, OpKind::Clear);
+    assert_eq!(next_op(&mut lease).kind, OpKind::Release);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn s5_attempt_that_ends_with_a_script_error_is_cleaned_up() {
     );
     assert_eq!(lease.poll_event(), Some(LeaseEvent::Failed(failure)));
     assert_eq!(lease.attempts_on_server().as_slice(), [1]);
-    assert_eq!(lease.poll_op().unwrap().kind, OpKind::Clear);
+    assert_eq!(lease.poll_op().unwrap().kind, OpKind::Release);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled(), Some(second_op));
     lease.handle_unsent(START, second_op.kind);
-    assert_eq!(next_op(&mut lease).kind, OpKind::Clear);
+    assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_on_server().as_slice(), [1]);
 }
 
@@ -262,7 +262,7 @@ fn s6_request_dropped_between_two_attempts_is_cleaned_up_at_once() {
     assert_eq!(lease.state(), State::Backoff);
     // The clean-up is sent at once, because the process may end right after the drop.
     lease.drop_guard(START);
-    assert_eq!(next_op(&mut lease).kind, OpKind::Clear);
+    assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_on_server().as_slice(), [1]);
 }
 
@@ -279,7 +279,7 @@ fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
     lease.handle_timeout(now);
     assert!(lease.awaits(clear_op.seq));
     lease.handle_outcome(now, clear_op.seq, no_reply(false));
-    assert_eq!(next_op(&mut lease).kind, OpKind::Clear);
+    assert_eq!(next_op(&mut lease).kind, OpKind::Release);
 }
 
 #[test]
@@ -336,7 +336,7 @@ fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
     lease.handle_outcome(
         START + MS * 1_002,
         clear_op.seq,
-        Outcome::Cleared { was_held: true },
+        Outcome::Released { was_held: true },
     );
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
 }
@@ -379,7 +379,7 @@ fn s8_repeated_release_that_finds_no_key_is_not_a_loss() {
         lease.handle_outcome(
             START + MS * 100,
             second_op.seq,
-            Outcome::Cleared { was_held: false },
+            Outcome::Released { was_held: false },
         );
         assert_eq!(
             lease.poll_event(),
@@ -389,7 +389,7 @@ fn s8_repeated_release_that_finds_no_key_is_not_a_loss() {
     let mut lease = held_lease();
     lease.release(START);
     let clear_op = next_op(&mut lease);
-    lease.handle_outcome(START, clear_op.seq, Outcome::Cleared { was_held: false });
+    lease.handle_outcome(START, clear_op.seq, Outcome::Released { was_held: false });
     assert_eq!(
         lease.poll_event(),
         Some(LeaseEvent::Lost(Loss {
@@ -415,7 +415,7 @@ fn s8_retry_of_an_unexecuted_release_still_detects_a_loss() {
         lease.handle_outcome(START, first_op.seq, outcome);
         lease.handle_timeout(START + MS * 100);
         let second_op = next_op(&mut lease);
-        let not_held = Outcome::Cleared { was_held: false };
+        let not_held = Outcome::Released { was_held: false };
         lease.handle_outcome(START + MS * 100, second_op.seq, not_held);
         assert!(
             matches!(lease.poll_event(), Some(LeaseEvent::Lost(lost)) if lost.cause == Cause::Gone)
@@ -448,7 +448,7 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
     lease.handle_outcome(
         START + MS * 12,
         clear_op.seq,
-        Outcome::Cleared { was_held: true },
+        Outcome::Released { was_held: true },
     );
     assert_eq!(lease.state(), State::Done);
 }

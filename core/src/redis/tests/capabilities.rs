@@ -23,7 +23,7 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
         let script_name = |text: &str| match text {
             _ if text == crate::commands::RENEW.sha => "renew",
             _ if text == crate::commands::ADOPT.sha => "adopt",
-            _ if text == crate::commands::CLEAR.sha => "clear",
+            _ if text == crate::commands::RELEASE.sha => "clear",
             _ if text == crate::commands::ACQUIRE_FENCED.sha => "acquire_fenced",
             _ => "text",
         };
@@ -333,13 +333,13 @@ fn key_of_another_type_is_never_changed() {
 #[test]
 fn script_hashes_match_the_script_texts() {
     use crate::commands::{
-        ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, CLEAR, HAND_OVER, MINIMUM_HOLD, REMOVE, RENEW,
+        ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, HAND_OVER, MINIMUM_HOLD, RELEASE, REMOVE, RENEW,
     };
     use sha1::{Digest, Sha1};
     for script in [
         RENEW,
         ADOPT,
-        CLEAR,
+        RELEASE,
         REMOVE,
         ACQUIRE_FENCED,
         ACQUIRE_FAIR,

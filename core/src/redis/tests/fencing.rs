@@ -106,11 +106,13 @@ fn s14_fenced_and_unfenced_holders_exclude_each_other() {
             // Copy the token of lock "a" to the key of lock "b", so that "b" appears to be held by another process.
             let token = world.stored_token("a").unwrap();
             world.server.put("lock:b", token.as_bytes(), Some(1 << 40));
-            let single_try = world.acquire_with_fence(second, "b", timing(ms(3_000)), Wait::Now);
+            let single_attempt =
+                world.acquire_with_fence(second, "b", timing(ms(3_000)), Wait::Now);
             world.run(ms(50));
-            let Some(EventKind::HeldByOther(holder)) = world.events_of(single_try).first().copied()
+            let Some(EventKind::HeldByOther(holder)) =
+                world.events_of(single_attempt).first().copied()
             else {
-                panic!("{:?}", world.events_of(single_try))
+                panic!("{:?}", world.events_of(single_attempt))
             };
             assert_eq!(holder.label.as_deref(), Some("me"));
             assert!(holder.remaining.is_some());

@@ -88,10 +88,10 @@ fn s6_placeholder_is_shown_as_released_but_blocks_waiters_until_it_expires() {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.release(id);
         world.run(ms(50));
-        let single_try = world.acquire("a", with_min_hold(ms(3_000)), Wait::Now);
+        let single_attempt = world.acquire("a", with_min_hold(ms(3_000)), Wait::Now);
         world.run(ms(50));
-        let EventKind::HeldByOther(holder) = last_event_kind(&world, single_try) else {
-            panic!("{:?}", world.events_of(single_try))
+        let EventKind::HeldByOther(holder) = last_event_kind(&world, single_attempt) else {
+            panic!("{:?}", world.events_of(single_attempt))
         };
         assert!(holder.released_early && holder.label.as_deref() == Some("me"));
         assert!(holder.remaining > Some(ms(59_000)));

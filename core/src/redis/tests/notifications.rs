@@ -700,9 +700,9 @@ fn denied_get_for_one_lock_does_not_affect_other_requests() {
     world
         .server
         .put("lock:b", &other_token(), Some(expires_at.as_micros()));
-    let single_try = world.acquire("b", timing(LEASE), Wait::Now);
+    let single_attempt = world.acquire("b", timing(LEASE), Wait::Now);
     world.run(ms(100));
-    let (_, kind) = world.last_event(single_try);
+    let (_, kind) = world.last_event(single_attempt);
     assert!(
         matches!(kind, EventKind::HeldByOther(holder) if holder.label.as_deref() == Some("them"))
     );
@@ -907,9 +907,9 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
             .server
             .put("lock:b", &std::vec![b'x'; 3_000_000], None);
         let waiter = world.acquire("c", timing(LEASE), Wait::Forever);
-        let single_try = world.acquire("b", timing(LEASE), Wait::Now);
+        let single_attempt = world.acquire("b", timing(LEASE), Wait::Now);
         world.run(ms(20_000));
-        let (_, kind) = world.last_event(single_try);
+        let (_, kind) = world.last_event(single_attempt);
         assert!(
             matches!(kind, EventKind::HeldByOther(holder) if holder.label.is_none()),
             "{kind:?}"
@@ -939,10 +939,10 @@ fn shared_lock_counts_as_held_for_an_exclusive_request() {
             let shared_lock_value = (StoredValue::SortedSet, Some(expires_at));
             world.server.keys.insert(KEY.into(), shared_lock_value);
             let fence = is_fenced.then_some(0);
-            let single_try = world.acquire_with_fence(fence, "a", timing(LEASE), Wait::Now);
+            let single_attempt = world.acquire_with_fence(fence, "a", timing(LEASE), Wait::Now);
             world.run(ms(100));
-            let EventKind::HeldByOther(holder) = world.last_event(single_try).1 else {
-                panic!("{:?}", world.last_event(single_try))
+            let EventKind::HeldByOther(holder) = world.last_event(single_attempt).1 else {
+                panic!("{:?}", world.last_event(single_attempt))
             };
             assert_eq!(holder.label, None);
             assert!(

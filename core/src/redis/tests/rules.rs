@@ -607,11 +607,11 @@ fn s7_locks_are_renewed_by_script_if_the_server_is_out_of_memory() {
         world.run(ms(20_000));
         assert!(world.is_held(id));
         let waiter = world.acquire("b", timing(ms(3_000)), Wait::Forever);
-        let single_try = world.acquire("c", timing(ms(3_000)), Wait::Now);
+        let single_attempt = world.acquire("c", timing(ms(3_000)), Wait::Now);
         world.run(ms(1_000));
         assert!(world.events_of(waiter).is_empty());
         assert!(
-            matches!(world.last_event(single_try).1, EventKind::Failed(fault) if fault.failure == Failure::Server(ServerError::OutOfMemory))
+            matches!(world.last_event(single_attempt).1, EventKind::Failed(fault) if fault.failure == Failure::Server(ServerError::OutOfMemory))
         );
         world.server.is_out_of_memory = false;
         world.run(ms(1_000));

@@ -351,7 +351,7 @@ impl Server {
             }
             "EVALSHA" if !self.cached_scripts.contains(words[1]) => error_reply("NOSCRIPT No matching script"),
             "EVAL" | "EVALSHA" => {
-                let script = [commands::RENEW, commands::ADOPT, commands::CLEAR, commands::MINIMUM_HOLD, commands::REMOVE, commands::ACQUIRE_FENCED]
+                let script = [commands::RENEW, commands::ADOPT, commands::RELEASE, commands::MINIMUM_HOLD, commands::REMOVE, commands::ACQUIRE_FENCED]
                     .into_iter()
                     .find(|script| words[1] == script.text || words[1] == script.sha)
                     .expect("a known script");
@@ -503,7 +503,7 @@ impl Server {
             let ms: u64 = String::from_utf8_lossy(&argv[at]).parse().expect("ms");
             Some(now + ms * 1000)
         };
-        if sha == commands::CLEAR.sha {
+        if sha == commands::RELEASE.sha {
             return integer_reply(self.delete(key, &argv[0]));
         }
         if !is_current {

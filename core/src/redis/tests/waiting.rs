@@ -449,12 +449,12 @@ fn successful_try_acquire_overtakes_the_local_queue() {
     // The key is deleted while the first request waits for its next attempt. A `try_acquire` gets the lock before the waiting request tries
     // again.
     world.server.keys.clear();
-    let single_try = world.acquire("a", timing(ms(30_000)), Wait::Now);
+    let single_attempt = world.acquire("a", timing(ms(30_000)), Wait::Now);
     world.run(ms(3));
     assert!(
-        world.is_held(single_try),
+        world.is_held(single_attempt),
         "{:?}",
-        world.events_of(single_try)
+        world.events_of(single_attempt)
     );
     let log_len = world.server.log.len();
     world.run(ms(3_000));
@@ -465,7 +465,7 @@ fn successful_try_acquire_overtakes_the_local_queue() {
         world.last_event(second_try).1,
         EventKind::HeldByOther(_)
     ));
-    world.release(single_try);
+    world.release(single_attempt);
     world.run(ms(3));
     assert!(world.is_held(first) && !world.is_held(second));
 }

@@ -107,9 +107,9 @@ impl Redis {
                 old_attempt: old,
                 new_attempt: attempt,
             } => (OpKind::Rotate { attempt, old }, false),
-            Action::Read { attempt } => (OpKind::Check { attempt }, false),
+            Action::Read { attempt } => (OpKind::Read { attempt }, false),
             Action::Release { after_release, .. } => (
-                OpKind::Clear,
+                OpKind::Release,
                 matches!(after_release, AfterRelease::HandOver { .. }),
             ),
         };

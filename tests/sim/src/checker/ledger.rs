@@ -234,7 +234,7 @@ impl Ledger {
                 .push(format!("{at:?} fair {violation}: {command}"));
         }
         let (key, tokens) = match LockCommand::parse(&command.words) {
-            LockCommand::Clear { key, token } => (key, std::slice::from_ref(token)),
+            LockCommand::Release { key, token } => (key, std::slice::from_ref(token)),
             LockCommand::HandOver { key, tokens, .. }
             | LockCommand::KeepTaken { key, tokens, .. } => (key, tokens),
             LockCommand::AcquireFair { key, earlier, .. } => (key, earlier),

@@ -43,7 +43,7 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
     }
     let parsed = LockCommand::parse(&command.words);
     let violation = match (parsed, reply) {
-        (LockCommand::Clear { key, token }, ServerReply::Int(1)) => {
+        (LockCommand::Release { key, token }, ServerReply::Int(1)) => {
             check_release(ledger, key, token, now, 0)
         }
         (LockCommand::KeepTaken { key, ms, tokens }, ServerReply::Int(1)) => tokens

@@ -248,14 +248,14 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
             }
             check_write(ledger, command, key, new, ms)
         }
-        LockCommand::Clear { key, token } => check_clear(ledger, command, key, token),
+        LockCommand::Release { key, token } => check_released_token(ledger, command, key, token),
         LockCommand::HandOver { key, tokens, .. } => {
             let mut tokens = tokens.iter();
-            tokens.try_for_each(|token| check_clear(ledger, command, key, token))
+            tokens.try_for_each(|token| check_released_token(ledger, command, key, token))
         }
         LockCommand::KeepTaken { key, tokens, .. } => tokens
             .iter()
-            .try_for_each(|token| check_clear(ledger, command, key, token)),
+            .try_for_each(|token| check_released_token(ledger, command, key, token)),
     }
 }
 
@@ -345,7 +345,7 @@ fn check_write(
     Ok(())
 }
 
-fn check_clear(
+fn check_released_token(
     ledger: &mut Ledger,
     command: &SentCommand,
     key: &[u8],
@@ -391,7 +391,7 @@ fn check_clean_ups(ledger: &mut Ledger, command: &SentCommand) -> Result<(), Str
     let token = match LockCommand::parse(&command.words) {
         LockCommand::Acquire { token, .. } | LockCommand::AcquireFair { token, .. } => token,
         LockCommand::Swap { new: token, .. } => token,
-        LockCommand::Clear { token, .. } => token,
+        LockCommand::Release { token, .. } => token,
         LockCommand::HandOver { entry, .. } => entry,
         LockCommand::KeepTaken {
             tokens: [token, ..],

@@ -24,7 +24,7 @@ pub(super) enum LockCommand<'a> {
         limit: &'a [u8],
     },
     /// Deletes the key if it has `token`.
-    Clear { key: &'a [u8], token: &'a Vec<u8> },
+    Release { key: &'a [u8], token: &'a Vec<u8> },
     /// Like `Acquire`, but earlier waiters get the lock first. A refused request joins the queue with `entry`. `limit` is empty unless the
     /// lock is shared. The tokens of `earlier` attempts are removed from a shared lock.
     AcquireFair {
@@ -76,8 +76,10 @@ impl<'a> LockCommand<'a> {
             (b"GET" | b"GETRANGE" | b"PTTL" | b"TYPE" | b"SCAN", _) => LockCommand::Harmless,
             (b"ZRANK" | b"ZRANGEBYSCORE", _) => LockCommand::Harmless,
             (b"SET", [key, token, options @ ..]) => LockCommand::set(key, token, options),
-            (b"DELEX", [key, ifeq, token]) if ifeq == b"IFEQ" => LockCommand::Clear { key, token },
-            (b"DELIFEQ", [key, token]) => LockCommand::Clear { key, token },
+            (b"DELEX", [key, ifeq, token]) if ifeq == b"IFEQ" => {
+                LockCommand::Release { key, token }
+            }
+            (b"DELIFEQ", [key, token]) => LockCommand::Release { key, token },
             (b"EVAL", [text, one, args @ ..]) if one == b"1" => LockCommand::script(text, args),
             (b"EVALSHA", [sha, one, args @ ..]) if one == b"1" => LockCommand::script(sha, args),
             (b"EVAL" | b"EVALSHA", [script, two, key, counter, args @ ..]) if two == b"2" => {
@@ -180,7 +182,7 @@ impl<'a> LockCommand<'a> {
                 is_fenced: false,
                 limit,
             },
-            [key, token] if is(&commands::CLEAR) => LockCommand::Clear { key, token },
+            [key, token] if is(&commands::RELEASE) => LockCommand::Release { key, token },
             [key, _, ms, _, tokens @ ..] if is(&commands::MINIMUM_HOLD) => LockCommand::KeepTaken {
                 key,
                 ms: number(ms),
