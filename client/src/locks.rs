@@ -251,7 +251,7 @@ impl Locks {
         let token = token.as_str().as_bytes().into();
         ForceRelease(QueryFuture::new(
             &self.store,
-            OwnedQuery::Release(name.as_ref().into(), token),
+            OwnedQuery::ReleaseByToken(name.as_ref().into(), token),
         ))
     }
 

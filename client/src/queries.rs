@@ -33,7 +33,7 @@ pub(crate) enum OwnedQuery {
     /// The name of the lock.
     ForceRelease(Box<[u8]>),
     /// The name of the lock, and the holder's token.
-    Release(Box<[u8]>, Box<[u8]>),
+    ReleaseByToken(Box<[u8]>, Box<[u8]>),
     StoreInfo,
 }
 
@@ -52,8 +52,8 @@ impl QueryFuture {
             let query = match &unsent_query {
                 OwnedQuery::Inspect(name) => Query::Inspect { name },
                 &OwnedQuery::List(ref start, limit) => Query::List { start, limit },
-                OwnedQuery::ForceRelease(name) => Query::Remove { name },
-                OwnedQuery::Release(name, token) => Query::Release { name, token },
+                OwnedQuery::ForceRelease(name) => Query::ForceRelease { name },
+                OwnedQuery::ReleaseByToken(name, token) => Query::ReleaseByToken { name, token },
                 OwnedQuery::StoreInfo => Query::StoreInfo,
             };
             self.store.start_query(&query, pending_query);

@@ -44,7 +44,7 @@ pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
 pub use query_exchange::QueryExchange;
 pub use scripts::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, HAND_OVER, MINIMUM_HOLD, RELEASE, REMOVE, RENEW,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, MINIMUM_HOLD, RELEASE, RENEW,
     RENEW_SHARED, Script, ScriptForm,
 };
 use scripts::{CachedScripts, may_have_written};
@@ -70,13 +70,13 @@ pub enum CommandForm {
     ReadType,
     /// Checks whether the lock is still held, with two `GET` commands. One reads the note that a forced release leaves, and the other reads
     /// the lock's key.
-    ReadRemovalAndToken,
+    ReadNoteAndToken,
     /// `GET key`. Subscribes the holder of a lock to changes of its key.
     ReadAndSubscribe,
     /// `ZRANK key token`. Checks whether the request still holds a shared lock.
     ReadRank,
     /// `GET` of the helper key that records a forced release. Sent after the lock was lost, to find out who released it.
-    ReadRemoval(KeyLoss),
+    ReadForceReleaseNote(KeyLoss),
 }
 
 /// What the client knows about the features of the server. Valid for one connection.
@@ -170,7 +170,7 @@ impl Capabilities {
             OpKind::Read { .. } if !op.may_be_lost && self.is_tracking() => {
                 Some(CommandForm::ReadAndSubscribe)
             }
-            OpKind::Read { .. } => Some(CommandForm::ReadRemovalAndToken),
+            OpKind::Read { .. } => Some(CommandForm::ReadNoteAndToken),
             OpKind::Acquire { .. } if op.fair || op.fenced => None,
             OpKind::Acquire { .. } if !self.supports_set_nx_get => Some(CommandForm::Set),
             OpKind::Adopt { .. } if op.fenced => None,
@@ -246,7 +246,7 @@ impl Capabilities {
             // The key is no longer a string, so the holder's token is gone. Read the key again, and also check whether the lock was
             // released by force.
             (CommandForm::ReadAndSubscribe, ServerError::WrongType) => {
-                return ReplyMeaning::Resend(CommandForm::ReadRemovalAndToken);
+                return ReplyMeaning::Resend(CommandForm::ReadNoteAndToken);
             }
             // The key is not a string, so it cannot contain a token of this request. There is nothing to release.
             (CommandForm::Delex | CommandForm::Delifeq, ServerError::WrongType) => {
@@ -255,7 +255,7 @@ impl Capabilities {
             (
                 CommandForm::SetGet
                 | CommandForm::Set
-                | CommandForm::ReadRemovalAndToken
+                | CommandForm::ReadNoteAndToken
                 | CommandForm::ReadRank,
                 ServerError::WrongType,
             ) => {
@@ -266,7 +266,7 @@ impl Capabilities {
                 return refused_reply(KeyHolder::Unknown);
             }
             (
-                CommandForm::ReadRemovalAndToken | CommandForm::ReadAndSubscribe,
+                CommandForm::ReadNoteAndToken | CommandForm::ReadAndSubscribe,
                 ServerError::NoPerm,
             ) => {
                 // The server sends no notifications to a user without permission to read.
@@ -292,14 +292,14 @@ impl CommandForm {
     /// result. Returns `None` for all other commands.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
-            CommandForm::ReadRemoval(KeyLoss::Gone) if kind == OpKind::Release => {
+            CommandForm::ReadForceReleaseNote(KeyLoss::Gone) if kind == OpKind::Release => {
                 return Some(Reply::Released {
                     was_held: false,
                     force_release_note: None,
                 });
             }
-            CommandForm::ReadRemoval(KeyLoss::Gone) => KeyHolder::Nobody,
-            CommandForm::ReadRemoval(KeyLoss::Replaced) => KeyHolder::KnownToken(None),
+            CommandForm::ReadForceReleaseNote(KeyLoss::Gone) => KeyHolder::Nobody,
+            CommandForm::ReadForceReleaseNote(KeyLoss::Replaced) => KeyHolder::KnownToken(None),
             _ if self.reads_ttl() => KeyHolder::KnownToken(None),
             _ => return None,
         };

@@ -74,16 +74,16 @@ impl MemoryStore {
             }
             // This store has no settings to report.
             QueryStep::StoreInfo => queries.handle_store_facts(id),
-            QueryStep::Remove {
+            QueryStep::ForceRelease {
                 key,
-                remover_label,
-                only_token,
+                released_by,
+                expected_token,
             } => {
                 let key = Bytes::from(key);
                 let record = self.records.get_mut(&key);
                 let removed =
-                    record.and_then(|record| record.remove(unix_us, remover_label, only_token));
-                queries.handle_removed(
+                    record.and_then(|record| record.remove(unix_us, released_by, expected_token));
+                queries.handle_force_released(
                     id,
                     removed.as_deref().map(|token| LockInfo::of(Some(token))),
                 );

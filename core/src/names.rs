@@ -173,7 +173,7 @@ impl Names {
 }
 
 /// The suffix of the helper key that records who released the lock by force.
-pub const FORCED_RELEASE_SUFFIX: &str = "forced";
+pub const FORCE_RELEASE_SUFFIX: &str = "forced";
 /// The suffix of the helper key that stores the last fence.
 pub const FENCE_SUFFIX: &str = "fence";
 /// The suffix of the helper key that stores the waiters, sorted by the time at which they joined the queue.
@@ -181,7 +181,7 @@ pub const QUEUE_SUFFIX: &str = "queue";
 /// The suffix of the helper key that stores the waiters, sorted by the expiry times of their queue entries.
 pub const WAITER_LEASES_SUFFIX: &str = "alive";
 const HELPER_SUFFIXES: [&str; 4] = [
-    FORCED_RELEASE_SUFFIX,
+    FORCE_RELEASE_SUFFIX,
     FENCE_SUFFIX,
     QUEUE_SUFFIX,
     WAITER_LEASES_SUFFIX,
@@ -209,7 +209,7 @@ pub const ALL_HOLDERS: &[u8] = b"*";
 
 /// Parses a force-release note of the form `LABEL.TOKEN`. Returns the label of the client that removed `token`, or `None` if the note
 /// contains a different token.
-pub fn label_of_forced_release<'a>(note: &'a [u8], token: &[u8]) -> Option<&'a str> {
+pub fn force_released_by<'a>(note: &'a [u8], token: &[u8]) -> Option<&'a str> {
     let label = note.strip_suffix(token)?.strip_suffix(b".")?;
     let label = core::str::from_utf8(label).ok()?;
     is_valid_label(label).then_some(label)

@@ -65,12 +65,12 @@ pub enum Query<'a> {
         limit: usize,
     },
     /// Releases a lock by force, no matter which client holds the lock.
-    Remove {
+    ForceRelease {
         /// The name of the lock, 1 to 1,024 bytes.
         name: &'a [u8],
     },
     /// Releases a lock only if its key has this token.
-    Release {
+    ReleaseByToken {
         /// The name of the lock, 1 to 1,024 bytes.
         name: &'a [u8],
         /// The token of the holder, which is compared byte for byte. Anyone who knows this token can release the lock.
@@ -113,14 +113,14 @@ pub enum QueryStep<'a> {
         /// The approximate number of keys to scan.
         count: u64,
     },
-    /// Remove the token of this key. Then call [`handle_removed`](Queries::handle_removed).
-    Remove {
+    /// Remove the token of this key. Then call [`handle_force_released`](Queries::handle_force_released).
+    ForceRelease {
         /// The key.
         key: &'a [u8],
         /// The label of the client that removes the token. The store records it, so that the holder can find out who released the lock.
-        remover_label: &'a str,
+        released_by: &'a str,
         /// If set, remove only this token. If the key has another token, reply as if the key were free.
-        only_token: Option<&'a [u8]>,
+        expected_token: Option<&'a [u8]>,
     },
     /// Read information about the store itself, and add it to [`store_facts`](Queries::store_facts). Then call
     /// [`handle_store_facts`](Queries::handle_store_facts).
@@ -248,9 +248,9 @@ impl Queries {
     /// If the query releases a lock and was already sent, it stays in the table until the reply arrives. The client uses this reply to
     /// notify the local holder and waiters of the release.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
-        let is_unanswered_removal = self.is_unanswered_removal(id, unsent);
+        let is_unanswered_force_release = self.is_unanswered_force_release(id, unsent);
         match self.pending.get_mut(&id) {
-            Some(pending) if is_unanswered_removal => pending.is_dropped = true,
+            Some(pending) if is_unanswered_force_release => pending.is_dropped = true,
             _ => drop(self.remove_pending(id)),
         }
         self.results.retain(|result| result.id != id);
@@ -364,7 +364,7 @@ impl Queries {
                     self.continue_list_query(now, id);
                 }
             }
-            Progress::Remove { .. } | Progress::StoreInfo(_) => {}
+            Progress::ForceRelease { .. } | Progress::StoreInfo(_) => {}
         }
     }
 
@@ -386,8 +386,8 @@ impl Queries {
         }
     }
 
-    /// Handles the reply to a [`QueryStep::Remove`]. `removed` is `None` if there was nothing to remove.
-    pub fn handle_removed(&mut self, id: QueryId, removed: Option<LockInfo>) {
+    /// Handles the reply to a [`QueryStep::ForceRelease`]. `removed` is `None` if there was nothing to remove.
+    pub fn handle_force_released(&mut self, id: QueryId, removed: Option<LockInfo>) {
         let removed = removed.map(|removed| removed.with_fence(None));
         self.finish(id, Ok(Answer::Removed(removed)));
     }
@@ -418,7 +418,7 @@ impl Queries {
             return;
         };
         let failure = match &mut pending.progress {
-            Progress::Remove { .. } if maybe_executed => Failure::OutcomeUnknown,
+            Progress::ForceRelease { .. } if maybe_executed => Failure::OutcomeUnknown,
             Progress::List(list) if list.restarts == MAX_RESTARTS => Failure::Connection(fault),
             progress => {
                 progress.restart();
@@ -455,7 +455,7 @@ impl Queries {
         {
             let error = match (
                 &self.connection_error,
-                self.is_unanswered_removal(id, withdraw(id)),
+                self.is_unanswered_force_release(id, withdraw(id)),
             ) {
                 (_, true) => error_report(Failure::OutcomeUnknown, &[]),
                 (Some(connection_error), _) => connection_error.clone(),
@@ -469,7 +469,7 @@ impl Queries {
     pub fn close(&mut self, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((id, _)) = self.pending.first_key_value() {
             let id = *id;
-            let failure = match self.is_unanswered_removal(id, withdraw(id)) {
+            let failure = match self.is_unanswered_force_release(id, withdraw(id)) {
                 true => Failure::OutcomeUnknown,
                 false => Failure::Closed,
             };
@@ -479,10 +479,10 @@ impl Queries {
 
     // ---- helpers ----
 
-    /// Whether the query has sent a [`QueryStep::Remove`] and is waiting for the reply. If so, the lock may already be released.
-    fn is_unanswered_removal(&self, id: QueryId, unsent: bool) -> bool {
+    /// Whether the query has sent a [`QueryStep::ForceRelease`] and is waiting for the reply. If so, the lock may already be released.
+    fn is_unanswered_force_release(&self, id: QueryId, unsent: bool) -> bool {
         self.pending.get(&id).is_some_and(|pending| {
-            pending.is_sent && !unsent && matches!(pending.progress, Progress::Remove { .. })
+            pending.is_sent && !unsent && matches!(pending.progress, Progress::ForceRelease { .. })
         })
     }
 

@@ -128,20 +128,21 @@ impl Record {
         }
     }
 
-    /// Releases the lock by force, and records who did it. `remover_label` is the label of the client that releases the lock. If
-    /// `only_token` is set, removes only this token. Returns the first removed token, or `None` if nothing was removed.
+    /// Releases the lock by force, and records who did it. `released_by` is the label of the client that releases the lock. If
+    /// `expected_token` is set, removes only this token. Returns the first removed token, or `None` if nothing was removed.
     pub fn remove(
         &mut self,
         now: u64,
-        remover_label: &str,
-        only_token: Option<&[u8]>,
+        released_by: &str,
+        expected_token: Option<&[u8]>,
     ) -> Option<Bytes> {
         if !self.is_held(now) {
             return None;
         }
-        let is_selected =
-            |holder: &HolderEntry| only_token.is_none_or(|only_token| *holder.token == *only_token);
-        let removes_all = self.is_shared() && only_token.is_none();
+        let is_selected = |holder: &HolderEntry| {
+            expected_token.is_none_or(|expected_token| *holder.token == *expected_token)
+        };
+        let removes_all = self.is_shared() && expected_token.is_none();
         let latest_lease_end = self.holders.iter().map(|holder| holder.until).max();
         let holders = mem::take(&mut self.holders).into_iter();
         let (removed, kept): (Vec<HolderEntry>, Vec<HolderEntry>) = holders.partition(is_selected);
@@ -153,7 +154,7 @@ impl Record {
             &first.token
         };
         let remaining = latest_lease_end.unwrap_or(now).saturating_sub(now);
-        let note = [remover_label.as_bytes(), b".", removed_token].concat();
+        let note = [released_by.as_bytes(), b".", removed_token].concat();
         self.force_release_note = Some((
             note.into(),
             now + remaining.clamp(NOTE_LIFETIME_LIMITS_US.0, NOTE_LIFETIME_LIMITS_US.1),

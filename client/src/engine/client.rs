@@ -432,25 +432,26 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 }))
             })
         }
-        QueryStep::Remove {
+        QueryStep::ForceRelease {
             key,
-            remover_label,
-            only_token,
+            released_by,
+            expected_token,
             ..
         } => {
-            let (key, remover_label, only_token) = (
+            let (key, released_by, expected_token) = (
                 Bytes::from(key),
-                remover_label.to_owned(),
-                only_token.map(Bytes::from),
+                released_by.to_owned(),
+                expected_token.map(Bytes::from),
             );
             Box::new(move |engine, limit| {
-                let token = engine.remove(&key, &remover_label, only_token.as_deref(), limit)?;
+                let token = engine.remove(&key, &released_by, expected_token.as_deref(), limit)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
                         // The holder or some waiters may belong to this client. Notify them at once.
                         leases.handle_changed(now, &key);
                     }
-                    queries.handle_removed(id, token.map(|token| LockInfo::of(Some(&token))));
+                    queries
+                        .handle_force_released(id, token.map(|token| LockInfo::of(Some(&token))));
                 }))
             })
         }

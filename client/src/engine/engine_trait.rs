@@ -53,9 +53,9 @@ pub trait Engine: Send + 'static {
     /// Returns an error if the store cannot be read.
     fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError>;
 
-    /// Releases a lock by force, and returns the token that was removed. If `only_token` is set, removes the token only if it matches.
+    /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, removes the token only if it matches.
     ///
-    /// Also stores a note that tells the former holder who released its lock. The note has the format `{remover_label}.{token}`. When the
+    /// Also stores a note that tells the former holder who released its lock. The note has the format `{released_by}.{token}`. When the
     /// former holder sends another command for this key, return the note in
     /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note). Keep the note until the removed lease would have
     /// expired, and for at least one minute.
@@ -66,8 +66,8 @@ pub trait Engine: Send + 'static {
     fn remove(
         &mut self,
         key: &[u8],
-        remover_label: &str,
-        only_token: Option<&[u8]>,
+        released_by: &str,
+        expected_token: Option<&[u8]>,
         limit: Duration,
     ) -> Result<Option<Bytes>, StoreError>;
 

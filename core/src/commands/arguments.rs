@@ -6,7 +6,7 @@ use core::time::Duration;
 
 use super::{CommandForm, Exchange, confirm};
 use crate::config::Sharing;
-use crate::names::{FENCE_SUFFIX, FORCED_RELEASE_SUFFIX, QUEUE_SUFFIX, WAITER_LEASES_SUFFIX};
+use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, QUEUE_SUFFIX, WAITER_LEASES_SUFFIX};
 use crate::resp::Arg;
 use crate::store::{Action, AfterRelease, Command, Tokens, Waiter};
 use crate::time::micros;
@@ -56,11 +56,11 @@ impl Exchange {
                     _ => on_command(&[set, key, new, ifeq, old, px, ms]),
                 }
             }
-            (CommandForm::ReadRemovalAndToken | CommandForm::ReadRemoval(_), _) => {
-                let removal_key = tokens
+            (CommandForm::ReadNoteAndToken | CommandForm::ReadForceReleaseNote(_), _) => {
+                let note_key = tokens
                     .names
-                    .helper_key_parts(command.key, FORCED_RELEASE_SUFFIX);
-                on_command(&[get, Arg::Parts(&removal_key)]);
+                    .helper_key_parts(command.key, FORCE_RELEASE_SUFFIX);
+                on_command(&[get, Arg::Parts(&note_key)]);
             }
             (CommandForm::ReadToken, _) => on_command(&[get, key]),
             (CommandForm::ReadType, _) => on_command(&["TYPE".into(), key]),
@@ -105,7 +105,7 @@ impl Exchange {
             CommandForm::ReadTtl | CommandForm::ReadToken | CommandForm::ReadType => {
                 on_command(&["PTTL".into(), key])
             }
-            CommandForm::ReadRemovalAndToken | CommandForm::ReadAndSubscribe => {
+            CommandForm::ReadNoteAndToken | CommandForm::ReadAndSubscribe => {
                 on_command(&[get, key])
             }
             _ if self.subscribes => on_command(&[get, key]),

@@ -335,8 +335,8 @@ impl Exchange {
             capabilities.scripts.handle_reply(Script::of(&op), error);
         }
         // This reply comes from the helper key that records a forced release, not from the lock's key.
-        if matches!(form, CommandForm::ReadRemoval(_))
-            || form == CommandForm::ReadRemovalAndToken && reply.remaining_replies == 1
+        if matches!(form, CommandForm::ReadForceReleaseNote(_))
+            || form == CommandForm::ReadNoteAndToken && reply.remaining_replies == 1
         {
             let force_release_note = value.as_bytes().unwrap_or_default();
             leases.handle_reply_part(op.id, ReplyPart::ForceReleaseNote(force_release_note));
@@ -390,11 +390,11 @@ impl Exchange {
             }
             // The key no longer contains this request's token. Read the key again, and also check for a forced release.
             (CommandForm::ReadAndSubscribe, _) => {
-                ReplyMeaning::Resend(CommandForm::ReadRemovalAndToken)
+                ReplyMeaning::Resend(CommandForm::ReadNoteAndToken)
             }
             // Subscribe only if the key still has this request's token. A subscription to a missing key would stay on the server until a
             // client writes the key.
-            (CommandForm::ReadRemovalAndToken, Value::Bulk(token))
+            (CommandForm::ReadNoteAndToken, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
                 match capabilities.is_tracking() {
@@ -431,7 +431,7 @@ impl Exchange {
                 CommandForm::SetGet
                 | CommandForm::Script(_)
                 | CommandForm::ReadToken
-                | CommandForm::ReadRemovalAndToken,
+                | CommandForm::ReadNoteAndToken,
                 Value::Bulk(token),
             ) => refused_reply(self.report_holder(token, leases)),
             // If a script returns `false`, the reply is null in RESP2, and null or `false` in RESP3.
@@ -649,7 +649,7 @@ impl Exchange {
             ReplyMeaning::Reply(reply) => reply,
             ReplyMeaning::Resend(form) => return Some(form),
         };
-        let is_follow_up = form.reads_ttl() || matches!(form, CommandForm::ReadRemoval(_));
+        let is_follow_up = form.reads_ttl() || matches!(form, CommandForm::ReadForceReleaseNote(_));
         let mut is_free = false;
         if let store::Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
@@ -669,7 +669,7 @@ impl Exchange {
         if !is_follow_up && capabilities.has_read_permission {
             if let Some(loss) = self.key_loss(&reply, leases) {
                 leases.handle_key_loss(now, op.id, loss);
-                return Some(CommandForm::ReadRemoval(loss));
+                return Some(CommandForm::ReadForceReleaseNote(loss));
             }
         }
         if let store::Reply::Granted { .. } = reply {

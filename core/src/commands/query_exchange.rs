@@ -4,12 +4,12 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::info::{build_info_commands, handle_info_reply};
-use super::{Capabilities, REMOVE, ScriptForm};
+use super::{Capabilities, FORCE_RELEASE, ScriptForm};
 use crate::connection::Response;
 use crate::decimal;
 use crate::error::{Failure, ServerError};
 use crate::leases::LeaseTable;
-use crate::names::{FENCE_SUFFIX, FORCED_RELEASE_SUFFIX};
+use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX};
 use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
 use crate::resp::{Arg, Value};
 use crate::time::Tick;
@@ -61,7 +61,7 @@ pub struct QueryExchange {
 impl QueryExchange {
     /// Returns the next step of a query, in a form that this server supports.
     pub fn new(capabilities: &Capabilities, id: QueryId) -> QueryExchange {
-        let script_form = capabilities.scripts.how_to_send(&REMOVE);
+        let script_form = capabilities.scripts.how_to_send(&FORCE_RELEASE);
         QueryExchange { id, script_form }
     }
 
@@ -123,29 +123,28 @@ impl QueryExchange {
                     count,
                 ]);
             }
-            Some(QueryStep::Remove {
+            Some(QueryStep::ForceRelease {
                 key,
-                remover_label,
-                only_token,
+                released_by,
+                expected_token,
             }) => {
-                let removal_key = queries.names().helper_key_parts(key, FORCED_RELEASE_SUFFIX);
-                let ([eval, script], key_count) =
-                    (REMOVE.eval_command_prefix(self.script_form), Arg::Int(2));
-                let (key, removal_key, remover_label) = (
-                    Arg::Bytes(key),
-                    Arg::Parts(&removal_key),
-                    remover_label.into(),
+                let note_key = queries.names().helper_key_parts(key, FORCE_RELEASE_SUFFIX);
+                let ([eval, script], key_count) = (
+                    FORCE_RELEASE.eval_command_prefix(self.script_form),
+                    Arg::Int(2),
                 );
-                match only_token {
-                    None => on_command(&[eval, script, key_count, key, removal_key, remover_label]),
-                    Some(only_token) => on_command(&[
+                let (key, note_key, released_by) =
+                    (Arg::Bytes(key), Arg::Parts(&note_key), released_by.into());
+                match expected_token {
+                    None => on_command(&[eval, script, key_count, key, note_key, released_by]),
+                    Some(expected_token) => on_command(&[
                         eval,
                         script,
                         key_count,
                         key,
-                        removal_key,
-                        remover_label,
-                        only_token.into(),
+                        note_key,
+                        released_by,
+                        expected_token.into(),
                     ]),
                 }
             }
@@ -166,7 +165,7 @@ impl QueryExchange {
     ) {
         let remaining_replies = usize::from(reply.remaining_replies);
         match (queries.step(reply.tag.id), &reply.value) {
-            (Some(QueryStep::Remove { key, .. }), Value::Bulk(_) | Value::Int(_)) => {
+            (Some(QueryStep::ForceRelease { key, .. }), Value::Bulk(_) | Value::Int(_)) => {
                 leases.handle_changed(now, key);
             }
             (Some(QueryStep::Read { keys }), Value::Int(-2)) if remaining_replies % 4 == 0 => {
@@ -229,17 +228,19 @@ impl QueryExchange {
             Some(QueryStep::StoreInfo) => {
                 handle_info_reply(id, value, reply.remaining_replies, queries)
             }
-            Some(QueryStep::Remove { .. }) => {
-                capabilities.scripts.handle_reply(&REMOVE, error);
+            Some(QueryStep::ForceRelease { .. }) => {
+                capabilities.scripts.handle_reply(&FORCE_RELEASE, error);
                 match value {
                     _ if (error, script_form) == (Some(ServerError::NoScript), ScriptForm::Sha) => {
                         queries.schedule(id)
                     }
-                    Value::Int(0) => queries.handle_removed(id, None),
-                    Value::Int(1) => queries.handle_removed(id, Some(LockInfo::of(Some(b"")))),
-                    Value::Int(2) => queries.handle_removed(id, Some(LockInfo::of(None))),
+                    Value::Int(0) => queries.handle_force_released(id, None),
+                    Value::Int(1) => {
+                        queries.handle_force_released(id, Some(LockInfo::of(Some(b""))))
+                    }
+                    Value::Int(2) => queries.handle_force_released(id, Some(LockInfo::of(None))),
                     Value::Bulk(token) => {
-                        queries.handle_removed(id, Some(LockInfo::of(Some(token))))
+                        queries.handle_force_released(id, Some(LockInfo::of(Some(token))))
                     }
                     _ => queries.handle_failed(id, failure, text),
                 }

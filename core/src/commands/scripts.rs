@@ -272,7 +272,7 @@ pub const RELEASE: Script = Script {
 ///
 /// The script deletes the key before it writes the note. If the server is out of memory, the deletion makes room for the note. If the user
 /// has no permission to write the note, the lock is still released.
-pub const REMOVE: Script = Script {
+pub const FORCE_RELEASE: Script = Script {
     text: "local v=redis.pcall('GET',KEYS[1]) local other=false \
 if type(v)=='table' then if v.err and string.find(v.err,'WRONGTYPE',1,true) then other=true else return v end end \
 local ttl,note=redis.call('PTTL',KEYS[1]),nil \

@@ -6,7 +6,7 @@ use core::time::Duration;
 use super::{Holder, LeaseExtras, LeaseId, LeaseTable, Op, Slot};
 use crate::error::Failure;
 use crate::lease::{Lease, OpKind, Outcome, State};
-use crate::names::{ALL_HOLDERS, Token, TokenKind, escape_text, label_of_forced_release};
+use crate::names::{ALL_HOLDERS, Token, TokenKind, escape_text, force_released_by};
 use crate::store::{
     self, Action, AfterRelease, Command, KeyState, QueueOptions, Reply, ReplyPart, Tokens, Waiter,
 };
@@ -112,7 +112,7 @@ impl LeaseTable {
         match part {
             ReplyPart::KeyHolder(token) => self.record_holder(id, token),
             ReplyPart::ForceReleaseNote(force_release_note) => {
-                self.record_forced_release(id, force_release_note)
+                self.record_force_release(id, force_release_note)
             }
             ReplyPart::ErrorText(text) => self.record_error_text(id, text),
         }
@@ -148,7 +148,7 @@ impl LeaseTable {
                 force_release_note,
             } => {
                 if let Some(force_release_note) = force_release_note {
-                    self.record_forced_release(id, &force_release_note);
+                    self.record_force_release(id, &force_release_note);
                 }
                 Outcome::Released { was_held }
             }
@@ -189,7 +189,7 @@ impl LeaseTable {
     /// `Reply::Refused`.
     fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
-            self.record_forced_release(op.id, force_release_note);
+            self.record_force_release(op.id, force_release_note);
         }
         // For a shared lock, the store reports only that the expected token is missing, not which tokens exist. If a rotation got no reply,
         // the server may already have the new token. So try the new token next.
@@ -303,16 +303,15 @@ impl LeaseTable {
 
     /// Remembers which client released this lock by force, according to `force_release_note`. Ignores a note that refers to another
     /// holder's token.
-    fn record_forced_release(&mut self, id: LeaseId, force_release_note: &[u8]) {
+    fn record_force_release(&mut self, id: LeaseId, force_release_note: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;
         };
         let mut released_by = lease.own_attempts().find_map(|attempt| {
-            label_of_forced_release(force_release_note, tokens.token(attempt).as_bytes())
-                .map(Box::from)
+            force_released_by(force_release_note, tokens.token(attempt).as_bytes()).map(Box::from)
         });
         if released_by.is_none() && self.slot(id).is_some_and(|slot| slot.sharing().is_shared()) {
-            released_by = label_of_forced_release(force_release_note, ALL_HOLDERS).map(Box::from);
+            released_by = force_released_by(force_release_note, ALL_HOLDERS).map(Box::from);
         }
         if released_by.is_some() {
             if let Some(last_seen) = self.last_seen(id) {

@@ -23,10 +23,10 @@ pub(super) enum Progress {
         key: [Vec<u8>; 1],
     },
     List(ListProgress),
-    Remove {
+    ForceRelease {
         key: Vec<u8>,
         /// If set, only this token is removed.
-        only_token: Option<Vec<u8>>,
+        expected_token: Option<Vec<u8>>,
     },
     /// What the store has reported so far.
     StoreInfo(StoreFacts),
@@ -66,13 +66,13 @@ impl Progress {
             Query::Inspect { name } => Progress::Inspect {
                 key: [key_of(name)?],
             },
-            Query::Remove { name } => Progress::Remove {
+            Query::ForceRelease { name } => Progress::ForceRelease {
                 key: key_of(name)?,
-                only_token: None,
+                expected_token: None,
             },
-            Query::Release { name, token } => Progress::Remove {
+            Query::ReleaseByToken { name, token } => Progress::ForceRelease {
                 key: key_of(name)?,
-                only_token: Some(token.to_vec()),
+                expected_token: Some(token.to_vec()),
             },
             Query::StoreInfo => Progress::StoreInfo(StoreFacts::default()),
             Query::List { start, limit } => {
@@ -84,7 +84,7 @@ impl Progress {
     /// Restarts the query after the connection was lost. Discards partial results, because the client may reconnect to a different server.
     pub(super) fn restart(&mut self) {
         match self {
-            Progress::Inspect { .. } | Progress::Remove { .. } => {}
+            Progress::Inspect { .. } | Progress::ForceRelease { .. } => {}
             Progress::StoreInfo(store_facts) => *store_facts = StoreFacts::default(),
             Progress::List(list) => {
                 let restarts = list.restarts + 1;
@@ -94,13 +94,16 @@ impl Progress {
         }
     }
 
-    pub(super) fn step<'a>(&'a self, remover_label: &'a str) -> QueryStep<'a> {
+    pub(super) fn step<'a>(&'a self, released_by: &'a str) -> QueryStep<'a> {
         match self {
             Progress::Inspect { key } => QueryStep::Read { keys: key },
-            Progress::Remove { key, only_token } => QueryStep::Remove {
+            Progress::ForceRelease {
                 key,
-                remover_label,
-                only_token: only_token.as_deref(),
+                expected_token,
+            } => QueryStep::ForceRelease {
+                key,
+                released_by,
+                expected_token: expected_token.as_deref(),
             },
             Progress::StoreInfo(_) => QueryStep::StoreInfo,
             Progress::List(list) if !list.batch.is_empty() => QueryStep::Read { keys: &list.batch },

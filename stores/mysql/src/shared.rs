@@ -292,27 +292,28 @@ pub(crate) fn finds_room(waiting: &str) -> String {
     )
 }
 
-/// Releases a shared lock by force, for all holders or only for the one with the token `only_token`. Returns one of the removed tokens.
+/// Releases a shared lock by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
 pub(crate) fn remove(
     table: &mut Table<'_>,
     key: &[u8],
     by: &[u8],
-    only_token: Option<&[u8]>,
+    expected_token: Option<&[u8]>,
 ) -> Result<Option<Bytes>, StoreError> {
     let (name, note) = (Hex(key), Hex(by));
-    let whose = if only_token.is_some() {
+    let whose = if expected_token.is_some() {
         "@removed"
     } else {
         "'*'"
     };
-    let only_token = only_token.map(|only_token| format!("and token = {}", Hex(only_token)));
-    let only_token = only_token.unwrap_or_default();
+    let expected_token =
+        expected_token.map(|expected_token| format!("and token = {}", Hex(expected_token)));
+    let expected_token = expected_token.unwrap_or_default();
     let rows = table.query(format!(
         "{lock}
         set @removed = null;
         set @shared = (select until_us > @us and left(token, 1) = '*' from tenure_locks where name = {name});
-        select token into @removed from tenure_holders where name = if(@shared, {name}, null) {only_token} order by until_us desc limit 1;
-        delete from tenure_holders where name = if(@removed is null, null, {name}) {only_token};
+        select token into @removed from tenure_holders where name = if(@shared, {name}, null) {expected_token} order by until_us desc limit 1;
+        delete from tenure_holders where name = if(@removed is null, null, {name}) {expected_token};
         update tenure_locks set note = concat({note}, {whose}),
             note_until_us = @us + least(greatest(until_us - @us, 60000000), 2592000000000),
             until_us = {last}, token = if(until_us = 0, '', token)

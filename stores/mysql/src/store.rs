@@ -300,14 +300,14 @@ impl Engine for MySql {
         &mut self,
         key: &[u8],
         by: &str,
-        only_token: Option<&[u8]>,
+        expected_token: Option<&[u8]>,
         limit: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         let by = format!("{by}.");
         self.query(limit, false, |table| {
             let by = by.as_bytes();
-            match table.remove(key, by, only_token)? {
-                None => shared::remove(table, key, by, only_token),
+            match table.remove(key, by, expected_token)? {
+                None => shared::remove(table, key, by, expected_token),
                 removed => Ok(removed),
             }
         })

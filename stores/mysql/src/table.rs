@@ -280,21 +280,22 @@ impl Table<'_> {
         ))
     }
 
-    /// Releases an exclusive lock by force. If `only_token` is set, releases it only if it has this token. Returns the token.
+    /// Releases an exclusive lock by force. If `expected_token` is set, releases it only if it has this token. Returns the token.
     pub(crate) fn remove(
         &mut self,
         key: &[u8],
         by: &[u8],
-        only_token: Option<&[u8]>,
+        expected_token: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError> {
         let (name, note) = (Hex(key), Hex(by));
-        let only_token = only_token.map(|only_token| format!(" and token = {}", Hex(only_token)));
-        let only_token = only_token.unwrap_or_default();
+        let expected_token =
+            expected_token.map(|expected_token| format!(" and token = {}", Hex(expected_token)));
+        let expected_token = expected_token.unwrap_or_default();
         // This update changes every row that it finds, so here the number of affected rows is reliable.
         let rows = self.query(format!(
             "{BEGIN}update tenure_locks set note = concat({note}, token),
               note_until_us = {NOW} + least(greatest(until_us - {NOW}, 60000000), 2592000000000), token = '', until_us = 0
-            where name = {name} and until_us > {NOW} and left(token, 1) <> '*'{only_token};
+            where name = {name} and until_us > {NOW} and left(token, 1) <> '*'{expected_token};
             select note from tenure_locks where row_count() > 0 and name = {name};
             commit"
         ))?;

@@ -159,7 +159,7 @@ const RENEW: &str = concat!(
 );
 
 /// Releases the lock by force, for all holders or only for the one with the token `ONLY`.
-const REMOVE: &str = concat!(
+const FORCE_RELEASE: &str = concat!(
     "with c as materialized (select ", now!(), " us),
     lock as materialized (select l.*, ", is_shared!("l"), " is_shared from c, tenure_locks l where l.key = KEY and l.until_us > c.us),
     removed as (delete from tenure_holders h using lock where is_shared and h.key = KEY and (ONLY is null or h.token = ONLY) returning h.token),
@@ -199,20 +199,20 @@ pub(crate) fn renew(
     Ok(rows.iter().filter_map(|row| hex(row.get(0))).collect())
 }
 
-/// Releases a key by force, for all holders or only for the one with the token `only_token`. Returns one of the removed tokens.
+/// Releases a key by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
 pub(crate) fn remove(
     connection: &DatabaseConnection,
     limit: Duration,
     key: &[u8],
     by: &str,
-    only_token: Option<&[u8]>,
+    expected_token: Option<&[u8]>,
 ) -> Result<Option<Bytes>, StoreError> {
     let note = format!("{by}.");
     let values = [
         bytes("KEY", Some(key)),
         bytes("NOTE", Some(note.as_bytes())),
-        bytes("ONLY", only_token),
+        bytes("ONLY", expected_token),
     ];
-    let rows = execute(connection, limit, &[LOCK, REMOVE], &values)?;
+    let rows = execute(connection, limit, &[LOCK, FORCE_RELEASE], &values)?;
     Ok(rows.first().and_then(|row| hex(row.get(0))))
 }

@@ -372,11 +372,11 @@ impl Engine for Postgres {
         &mut self,
         key: &[u8],
         by: &str,
-        only_token: Option<&[u8]>,
+        expected_token: Option<&[u8]>,
         limit: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         self.query(limit, |table| {
-            shared::remove(table.connection, limit, key, by, only_token)
+            shared::remove(table.connection, limit, key, by, expected_token)
         })
     }
 

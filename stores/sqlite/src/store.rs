@@ -268,12 +268,12 @@ impl Engine for Sqlite {
         &mut self,
         key: &[u8],
         by: &str,
-        only_token: Option<&[u8]>,
+        expected_token: Option<&[u8]>,
         limit: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         self.prepare(limit)?;
         self.write(|conn, now| {
-            let remove = |record: &mut Record| record.remove(now.us, by, only_token);
+            let remove = |record: &mut Record| record.remove(now.us, by, expected_token);
             self.table.update(conn, key, None, remove)
         })
     }

@@ -37,9 +37,9 @@ enum Step {
         joins: bool,
     },
     /// A forced release, optionally only of this token.
-    Remove {
+    ForceRelease {
         key: Bytes,
-        only_token: Option<Bytes>,
+        expected_token: Option<Bytes>,
     },
     /// Reads all keys.
     Inspect,
@@ -128,10 +128,13 @@ fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String
                 let actual = engine.execute(&commands, TIMEOUT);
                 (Response::Replies(actual), Response::Replies(expected))
             }
-            Step::Remove { key, only_token } => {
-                let removed = reference.remove(key, only_token.as_deref());
+            Step::ForceRelease {
+                key,
+                expected_token,
+            } => {
+                let removed = reference.remove(key, expected_token.as_deref());
                 let actual =
-                    engine.remove(key, generator::OPERATOR, only_token.as_deref(), TIMEOUT);
+                    engine.remove(key, generator::OPERATOR, expected_token.as_deref(), TIMEOUT);
                 (Response::Removed(actual), Response::Removed(Ok(removed)))
             }
             Step::Inspect => {
@@ -218,9 +221,9 @@ impl Reference {
         }
     }
 
-    fn remove(&mut self, key: &[u8], only_token: Option<&[u8]>) -> Option<Bytes> {
+    fn remove(&mut self, key: &[u8], expected_token: Option<&[u8]>) -> Option<Bytes> {
         let (record, now) = self.record(key);
-        record.remove(now, generator::OPERATOR, only_token)
+        record.remove(now, generator::OPERATOR, expected_token)
     }
 
     /// Returns the state of each key, and the keys that are taken.

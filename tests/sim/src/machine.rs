@@ -252,7 +252,7 @@ impl ServerHandle {
     /// Releases a lock by force, like [`Locks::force_release`](tenure_client::Locks::force_release). `by` is the label of the operator.
     pub fn force_release(&self, key: &str, by: &str) {
         let helper = format!("lock:{{{key}}}:forced");
-        let words = ["EVAL", commands::REMOVE.text, "2", key, &helper, by];
+        let words = ["EVAL", commands::FORCE_RELEASE.text, "2", key, &helper, by];
         let words: Vec<Vec<u8>> = words.iter().map(|word| word.as_bytes().to_vec()).collect();
         // The operator uses a connection ID that no client has.
         self.with(|server, now| server.execute(now, usize::MAX, &words, &mut true));

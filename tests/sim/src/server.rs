@@ -434,7 +434,7 @@ impl Server {
             &commands::ADOPT,
             &commands::RELEASE,
             &commands::MINIMUM_HOLD,
-            &commands::REMOVE,
+            &commands::FORCE_RELEASE,
             &commands::ACQUIRE_FENCED,
             &commands::ACQUIRE_FAIR,
             &commands::HAND_OVER,
@@ -468,7 +468,7 @@ impl Server {
         let Some(key) = keys.first() else {
             return nil();
         };
-        if script.sha == commands::REMOVE.sha {
+        if script.sha == commands::FORCE_RELEASE.sha {
             let reply = self.remove(key, keys.get(1), arguments, now_ms);
             return self.fail_if_injected(reply);
         }
@@ -528,7 +528,7 @@ impl Server {
         reply
     }
 
-    /// `REMOVE`: releases a lock by force. If the key had a token of Tenure, writes the label of the operator to the helper key.
+    /// `FORCE_RELEASE`: releases a lock by force. If the key had a token of Tenure, writes the label of the operator to the helper key.
     fn remove(
         &mut self,
         key: &[u8],
@@ -537,38 +537,40 @@ impl Server {
         now_ms: u64,
     ) -> ServerReply {
         self.keys.track_read(key);
-        let only_token = arguments.get(1);
+        let expected_token = arguments.get(1);
         let mut removes_all_holders = false;
         let value = match self.keys.stored(key) {
             None => return ServerReply::Int(0),
             Some(KeyValue::Text(value)) => Some(value.clone()),
             Some(KeyValue::List(_)) => None,
             Some(KeyValue::Sorted(_)) => {
-                removes_all_holders = only_token.is_none();
+                removes_all_holders = expected_token.is_none();
                 let first = match self.keys.holders(key, b"1") {
                     ServerReply::Array(first) => first.into_iter().next(),
                     _ => None,
                 };
-                match (only_token, first) {
-                    (Some(only_token), _)
-                        if self.keys.rank(key, only_token) == ServerReply::Null =>
+                match (expected_token, first) {
+                    (Some(expected_token), _)
+                        if self.keys.rank(key, expected_token) == ServerReply::Null =>
                     {
                         return ServerReply::Int(0);
                     }
-                    (Some(only_token), _) => Some(only_token.clone()),
+                    (Some(expected_token), _) => Some(expected_token.clone()),
                     (None, Some(ServerReply::Bulk(first))) => Some(first),
                     (None, _) => Some(Vec::new()),
                 }
             }
         };
-        if only_token.is_some() && only_token != value.as_ref() {
+        if expected_token.is_some() && expected_token != value.as_ref() {
             return ServerReply::Int(0);
         }
         let ServerReply::Int(ttl) = self.keys.pttl(key, now_ms) else {
             return ServerReply::Int(0);
         };
-        if let (Some(only_token), Some(KeyValue::Sorted(_))) = (only_token, self.keys.stored(key)) {
-            let _ = self.keys.remove_member(key, only_token);
+        if let (Some(expected_token), Some(KeyValue::Sorted(_))) =
+            (expected_token, self.keys.stored(key))
+        {
+            let _ = self.keys.remove_member(key, expected_token);
         }
         match self.keys.holders(key, b"1") {
             ServerReply::Array(left) if !removes_all_holders && !left.is_empty() => {}

@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tenure_core::commands::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, HAND_OVER, MINIMUM_HOLD, RELEASE, REMOVE, RENEW,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, MINIMUM_HOLD, RELEASE, RENEW,
     RENEW_SHARED,
 };
 use tenure_core::rng::Rng;
@@ -364,8 +364,14 @@ impl Generator {
     /// Returns a call of the script for a forced release. The script relies on a valid number of keys and arguments.
     fn force_release(&mut self) -> Vec<Vec<u8>> {
         let script = match self.below(2) {
-            0 => [self.random_case("EVAL"), REMOVE.text.as_bytes().to_vec()],
-            _ => [self.random_case("EVALSHA"), REMOVE.sha.as_bytes().to_vec()],
+            0 => [
+                self.random_case("EVAL"),
+                FORCE_RELEASE.text.as_bytes().to_vec(),
+            ],
+            _ => [
+                self.random_case("EVALSHA"),
+                FORCE_RELEASE.sha.as_bytes().to_vec(),
+            ],
         };
         let rest = [b"2".to_vec(), self.key(), self.key(), self.value()];
         let mut command: Vec<Vec<u8>> = script.into_iter().chain(rest).collect();
@@ -699,7 +705,7 @@ fn simulated_keys_expire_like_real_ones() -> Result<(), Failure> {
                 ],
                 _ if round % 8 == 3 => vec![
                     vec!["SET", "b", "tn1:p:0:me.s.1", "PX", "70000"],
-                    vec!["EVAL", REMOVE.text, "2", "b", "a", "by"],
+                    vec!["EVAL", FORCE_RELEASE.text, "2", "b", "a", "by"],
                     vec!["PEXPIRE", "a", &ms],
                 ],
                 _ => vec![

@@ -333,14 +333,14 @@ fn key_of_another_type_is_never_changed() {
 #[test]
 fn script_hashes_match_the_script_texts() {
     use crate::commands::{
-        ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, HAND_OVER, MINIMUM_HOLD, RELEASE, REMOVE, RENEW,
+        ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, MINIMUM_HOLD, RELEASE, RENEW,
     };
     use sha1::{Digest, Sha1};
     for script in [
         RENEW,
         ADOPT,
         RELEASE,
-        REMOVE,
+        FORCE_RELEASE,
         ACQUIRE_FENCED,
         ACQUIRE_FAIR,
         HAND_OVER,

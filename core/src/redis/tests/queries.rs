@@ -19,7 +19,7 @@ use crate::time::Tick;
 
 const LEASE: Duration = ms(30_000);
 const INSPECT: Query<'_> = Query::Inspect { name: b"a" };
-const FORCE_RELEASE: Query<'_> = Query::Remove { name: b"a" };
+const FORCE_RELEASE: Query<'_> = Query::ForceRelease { name: b"a" };
 
 fn token_of(label: &str) -> Vec<u8> {
     Token::new(label, 7, &[9; 16], 1).as_bytes().to_vec()
@@ -89,7 +89,7 @@ fn s3_release_by_token_keeps_a_key_with_another_token() {
         let (theirs, ours) = (token_of("them"), token_of("me"));
         put(&mut world, "lock:a", &theirs, Some(LEASE));
         for (token, expected) in [(&ours, None), (&theirs, Some("them")), (&theirs, None)] {
-            let id = world.query(&Query::Release { name: b"a", token });
+            let id = world.query(&Query::ReleaseByToken { name: b"a", token });
             world.run(ms(5));
             let Ok(Answer::Removed(removed)) = &world.query_result(id).1 else {
                 panic!("{:?}", world.query_result(id));

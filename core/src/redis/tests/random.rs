@@ -115,7 +115,7 @@ proptest! {
                     let query = match arg % 4 {
                         3 => Query::StoreInfo,
                         0 => Query::Inspect { name: &name },
-                        1 => Query::Remove { name: &name },
+                        1 => Query::ForceRelease { name: &name },
                         _ => Query::List { start: &name[1..], limit: arg as usize % 5 },
                     };
                     queries.push(client.start_query(now, &query).unwrap());

@@ -392,7 +392,7 @@ fn s8_force_release_of_a_rotated_token_is_reported_as_forced() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     renew(&mut world, id);
-    world.query(&Query::Remove { name: b"a" });
+    world.query(&Query::ForceRelease { name: b"a" });
     world.run(ms(1_000));
     assert_eq!(loss_cause(&world, id), Cause::Forced);
 }

@@ -351,7 +351,7 @@ impl Server {
             }
             "EVALSHA" if !self.cached_scripts.contains(words[1]) => error_reply("NOSCRIPT No matching script"),
             "EVAL" | "EVALSHA" => {
-                let script = [commands::RENEW, commands::ADOPT, commands::RELEASE, commands::MINIMUM_HOLD, commands::REMOVE, commands::ACQUIRE_FENCED]
+                let script = [commands::RENEW, commands::ADOPT, commands::RELEASE, commands::MINIMUM_HOLD, commands::FORCE_RELEASE, commands::ACQUIRE_FENCED]
                     .into_iter()
                     .find(|script| words[1] == script.text || words[1] == script.sha)
                     .expect("a known script");
@@ -484,7 +484,7 @@ impl Server {
         if !self.has_read_permission {
             return error_reply("NOPERM no");
         }
-        if sha == commands::REMOVE.sha {
+        if sha == commands::FORCE_RELEASE.sha {
             return self.force_release(now, key, &argv[0], &argv[1], argv.get(2));
         }
         let current_token = match self.keys.get(key) {

@@ -208,9 +208,9 @@ impl Iterator for Generator {
                 let (key, request) = (self.below(KEYS.len()), self.below(REQUESTS));
                 let attempt = self.recent(key, request);
                 let token = Tokens::new(&self.names, &secret(key, request), attempt).token(attempt);
-                Step::Remove {
+                Step::ForceRelease {
                     key: KEYS[key].as_bytes().into(),
-                    only_token: self.one_in(2).then(|| token.as_bytes().into()),
+                    expected_token: self.one_in(2).then(|| token.as_bytes().into()),
                 }
             }
             6 | 7 => Step::Inspect,

@@ -9,13 +9,13 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{
     Action, AfterRelease, Bytes, Command, Engine, KeyHolder, KeyInfo, KeyState, Reply, StoreError,
 };
-use tenure_core::commands::{Capabilities, CommandForm, Exchange, REMOVE};
+use tenure_core::commands::{Capabilities, CommandForm, Exchange, FORCE_RELEASE};
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::connection::ServerInfo;
 use tenure_core::fence::FenceFault;
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseRequest, LeaseTable, Op, Options};
-use tenure_core::names::{FENCE_SUFFIX, FORCED_RELEASE_SUFFIX, Names};
+use tenure_core::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, Names};
 use tenure_core::time::Tick;
 use tenure_tests::{Client, Failure, Reply as RedisReply, Server};
 
@@ -236,7 +236,7 @@ impl Redis {
     }
 
     fn force_release_note(&mut self, key: &[u8]) -> Result<Option<Cow<'static, [u8]>>, StoreError> {
-        let note = self.names.helper_key(key, FORCED_RELEASE_SUFFIX);
+        let note = self.names.helper_key(key, FORCE_RELEASE_SUFFIX);
         Ok(match self.send(&[&b"GET"[..], &note])? {
             RedisReply::Bulk(note) => Some(without_limit(&note).to_vec().into()),
             _ => None,
@@ -316,13 +316,19 @@ impl Engine for Redis {
         &mut self,
         key: &[u8],
         by: &str,
-        only_token: Option<&[u8]>,
+        expected_token: Option<&[u8]>,
         _: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        let note = self.names.helper_key(key, FORCED_RELEASE_SUFFIX);
-        let mut arguments = vec![&b"EVAL"[..], REMOVE.text.as_bytes(), b"2", key, &note];
+        let note = self.names.helper_key(key, FORCE_RELEASE_SUFFIX);
+        let mut arguments = vec![
+            &b"EVAL"[..],
+            FORCE_RELEASE.text.as_bytes(),
+            b"2",
+            key,
+            &note,
+        ];
         arguments.push(by.as_bytes());
-        arguments.extend(only_token);
+        arguments.extend(expected_token);
         Ok(match self.send(&arguments)? {
             RedisReply::Bulk(token) => Some(token.into()),
             _ => None,
