@@ -121,8 +121,8 @@ impl Config {
             config = config.client_name(name);
         }
         config.label = query.text("label")?;
-        for (name, limit) in timeouts(&mut config.redis) {
-            *limit = query.duration(name)?.unwrap_or(*limit);
+        for (name, timeout) in timeouts(&mut config.redis) {
+            *timeout = query.duration(name)?.unwrap_or(*timeout);
         }
         Ok(config)
     }
@@ -217,24 +217,24 @@ impl Config {
     /// Sets the timeout for connecting, including the handshake. Default: 5 s.
     ///
     /// If this timeout is so long that held locks could expire, the client uses a shorter timeout.
-    pub fn connect_timeout(mut self, limit: Duration) -> Config {
-        self.redis.connect_timeout = limit;
+    pub fn connect_timeout(mut self, timeout: Duration) -> Config {
+        self.redis.connect_timeout = timeout;
         self
     }
 
     /// Sets the reply timeout for every operation except renewals. Default: 5 s.
     ///
     /// [`LockOptions::reply_timeout`] sets the timeout for renewals.
-    pub fn reply_timeout(mut self, limit: Duration) -> Config {
-        self.redis.reply_timeout = limit;
+    pub fn reply_timeout(mut self, timeout: Duration) -> Config {
+        self.redis.reply_timeout = timeout;
         self
     }
 
     /// Sets the maximum delay between two attempts to connect. Default: 1 s.
     ///
     /// If this delay is so long that held locks could expire, the client uses a shorter delay.
-    pub fn max_reconnect_delay(mut self, limit: Duration) -> Config {
-        self.redis.max_reconnect_delay = limit;
+    pub fn max_reconnect_delay(mut self, delay: Duration) -> Config {
+        self.redis.max_reconnect_delay = delay;
         self
     }
 
@@ -251,8 +251,8 @@ impl Config {
     /// can get lost. Default: 10 s.
     ///
     /// [`Duration::MAX`] disables this polling. The waiter still makes an attempt when the holder's lease ends.
-    pub fn max_poll_interval(mut self, limit: Duration) -> Config {
-        self.redis.max_poll_interval = limit;
+    pub fn max_poll_interval(mut self, interval: Duration) -> Config {
+        self.redis.max_poll_interval = interval;
         self
     }
 
@@ -383,10 +383,10 @@ impl Config {
         }
         let mut redis = self.redis.clone();
         redis.names = self.names()?;
-        for (setting, limit) in timeouts(&mut redis) {
-            if *limit < TIMEOUT_RANGE.0 || *limit > TIMEOUT_RANGE.1 {
+        for (setting, timeout) in timeouts(&mut redis) {
+            if *timeout < TIMEOUT_RANGE.0 || *timeout > TIMEOUT_RANGE.1 {
                 return Err(Error::invalid_input(format!(
-                    "a {setting} of {limit:?} is out of range; use {:?} to {:?}",
+                    "a {setting} of {timeout:?} is out of range; use {:?} to {:?}",
                     TIMEOUT_RANGE.0, TIMEOUT_RANGE.1
                 )));
             }

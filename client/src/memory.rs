@@ -28,7 +28,7 @@ use crate::store::EndAction;
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the prefix, the label or a default option is invalid.
-pub fn memory_with<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
+pub fn memory_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Driver), Error> {
     let names = config.names()?;
     let shared = create_shared_state(Arc::new(runtime), config, |seed| Memory::new(names, seed))?;
     open(config, shared, None)

@@ -17,10 +17,10 @@ use crate::shared_state::handle::{Handle, StoreForReplicatedLocks};
 ///
 /// `shared_for_replicated_locks` is the state for the locks that replicas must confirm. These locks need their own connection, because
 /// waiting for replicas blocks all other commands on a connection.
-pub(crate) fn open<M: Machine, B: Runtime>(
+pub(crate) fn open<M: Machine, R: Runtime>(
     config: &Config,
-    shared: Arc<Shared<M, B>>,
-    shared_for_replicated_locks: Option<Arc<Shared<M, B>>>,
+    shared: Arc<Shared<M, R>>,
+    shared_for_replicated_locks: Option<Arc<Shared<M, R>>>,
 ) -> Result<(Locks, Driver), Error> {
     // Check the default options now, so that no client is created with invalid options.
     config.defaults.lease.build()?;

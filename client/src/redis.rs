@@ -35,7 +35,7 @@ const MAX_READS_PER_ROUND: usize = 16;
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the prefix, the label, the client name, a timeout or a default option is invalid, or if a file for
 /// TLS cannot be used.
-pub fn connect_with<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
+pub fn connect_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Driver), Error> {
     let other_store = match (config.file(), config.database()) {
         (Some(_), _) => Some(("a file", "sqlite")),
         (_, Some(url)) => Some(("a database", url.kind())),
@@ -52,21 +52,21 @@ pub fn connect_with<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, D
     #[cfg(feature = "tls")]
     if let Some(tls) = &config.tls {
         let connector = Arc::new(crate::tls::Connector::new(tls, &endpoint)?);
-        let dial = move |runtime: &B, endpoint: &Endpoint| -> ConnectFuture<_> {
+        let dial = move |runtime: &R, endpoint: &Endpoint| -> ConnectFuture<_> {
             Box::pin(Arc::clone(&connector).connect(runtime.dial(endpoint)))
         };
         return open_redis(runtime, config, endpoint, Arc::new(dial));
     }
     let dial =
-        |runtime: &B, endpoint: &Endpoint| -> ConnectFuture<_> { Box::pin(runtime.dial(endpoint)) };
+        |runtime: &R, endpoint: &Endpoint| -> ConnectFuture<_> { Box::pin(runtime.dial(endpoint)) };
     open_redis(runtime, config, endpoint, Arc::new(dial))
 }
 
-fn open_redis<B: Runtime, S: Stream>(
-    runtime: B,
+fn open_redis<R: Runtime, S: Stream>(
+    runtime: R,
     config: &Config,
     endpoint: Endpoint,
-    dial: Arc<DialFn<B, S>>,
+    dial: Arc<DialFn<R, S>>,
 ) -> Result<(Locks, Driver), Error> {
     let redis = config.redis_config()?;
     let config_for_replicas = RedisConfig {
@@ -78,7 +78,7 @@ fn open_redis<B: Runtime, S: Stream>(
     let second_runtime = runtime.for_second_connection().map(Arc::new);
     let runtime = Arc::new(runtime);
     let second_runtime = second_runtime.unwrap_or_else(|| Arc::clone(&runtime));
-    let create_client = |runtime: Arc<B>, redis| {
+    let create_client = |runtime: Arc<R>, redis| {
         create_shared_state(Arc::clone(&runtime), config, |seed| Redis {
             redis: RedisClient::new(redis, seed),
             endpoint: endpoint.clone(),
@@ -96,11 +96,11 @@ fn open_redis<B: Runtime, S: Stream>(
 }
 
 /// The state machine of the Redis protocol, and its connection.
-pub(crate) struct Redis<B, S> {
+pub(crate) struct Redis<R, S> {
     redis: RedisClient,
     endpoint: Endpoint,
-    runtime: Arc<B>,
-    dial: Arc<DialFn<B, S>>,
+    runtime: Arc<R>,
+    dial: Arc<DialFn<R, S>>,
     transport: Transport<S>,
     /// Whether some data is still unsent, because the connection did not accept it or keeps it in a buffer.
     has_unsent_data: bool,
@@ -109,7 +109,7 @@ pub(crate) struct Redis<B, S> {
 /// An attempt to connect.
 type ConnectFuture<S> = Pin<Box<dyn Future<Output = io::Result<S>> + Send>>;
 /// Connects to the server through the runtime, and performs the TLS handshake if TLS is enabled.
-type DialFn<B, S> = dyn Fn(&B, &Endpoint) -> ConnectFuture<S> + Send + Sync;
+type DialFn<R, S> = dyn Fn(&R, &Endpoint) -> ConnectFuture<S> + Send + Sync;
 
 enum Transport<S> {
     Closed,
@@ -119,7 +119,7 @@ enum Transport<S> {
     Open(S),
 }
 
-impl<B: Runtime, S: Stream> Redis<B, S> {
+impl<R: Runtime, S: Stream> Redis<R, S> {
     /// Reads until no more data is available, or until the maximum number of reads is reached. If `cx` is given, its task is woken when
     /// more data arrives.
     fn read(&mut self, mut cx: Option<&mut Context<'_>>) -> Received {
@@ -241,7 +241,7 @@ fn would_block_to_pending(read: io::Result<usize>) -> Poll<io::Result<usize>> {
     }
 }
 
-impl<B: Runtime, S: Stream> Machine for Redis<B, S> {
+impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
     fn leases(&self) -> &LeaseTable {
         self.redis.leases()
     }

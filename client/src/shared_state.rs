@@ -33,11 +33,11 @@ use crate::store::PendingQuery;
 use crate::watchers::{WaitReason, Watchers};
 
 /// Creates the shared state of a client. `create_machine` receives a seed for random delays and returns the state machine.
-pub(crate) fn create_shared_state<M: Machine, B: Runtime>(
-    runtime: Arc<B>,
+pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
+    runtime: Arc<R>,
     config: &Config,
     create_machine: impl FnOnce(u64) -> M,
-) -> Result<Arc<Shared<M, B>>, Error> {
+) -> Result<Arc<Shared<M, R>>, Error> {
     let mut seed = [0; 8];
     fill_random(&*runtime, &mut seed)?;
     let machine = create_machine(u64::from_le_bytes(seed));
@@ -72,7 +72,7 @@ pub(crate) fn create_shared_state<M: Machine, B: Runtime>(
     }))
 }
 
-fn fill_random<B: Runtime>(runtime: &B, bytes: &mut [u8]) -> Result<(), Error> {
+fn fill_random<R: Runtime>(runtime: &R, bytes: &mut [u8]) -> Result<(), Error> {
     runtime.entropy(bytes).map_err(|error| {
         Error::invalid_input(format!("cannot get random bytes from the system: {error}"))
     })
@@ -97,9 +97,9 @@ const MAX_REQUESTS_PER_WRITE: usize = 32;
 const MAX_EVENTS_IN_A_ROW: u64 = 256;
 
 /// The parts of a client that callers and the driver share.
-pub(crate) struct Shared<M, B> {
+pub(crate) struct Shared<M, R> {
     owner_process: OwnerProcess,
-    runtime: Arc<B>,
+    runtime: Arc<R>,
     observers: Box<[Arc<dyn Observer>]>,
     store_name: &'static str,
     /// Executes slow jobs, if the state machine has any.
@@ -151,7 +151,7 @@ struct ClientState<M> {
     last_timing: Option<(LeaseConfig, Timing)>,
 }
 
-impl<M: Machine, B: Runtime> Shared<M, B> {
+impl<M: Machine, R: Runtime> Shared<M, R> {
     /// Returns whether this is a forked child process. A child must not use the client: the socket belongs to the parent, and a mutex that
     /// was locked during the fork stays locked forever.
     fn is_forked(&self) -> bool {
@@ -166,27 +166,27 @@ impl<M: Machine, B: Runtime> Shared<M, B> {
 
     /// Runs `change` on the locked state. Sends the resulting commands immediately, if the socket accepts them. `change` can add wakers,
     /// which are called after the state is unlocked.
-    fn change_state<R>(
+    fn change_state<T>(
         &self,
-        change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> R,
-    ) -> R {
+        change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
+    ) -> T {
         self.apply_change(false, change)
     }
 
     /// Runs `change` on the locked state, for a caller that awaits the reply. If other commands are in flight, the driver sends the new
     /// commands later, together with those of other callers.
-    fn request<R>(
+    fn request<T>(
         &self,
-        change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> R,
-    ) -> R {
+        change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
+    ) -> T {
         self.apply_change(true, change)
     }
 
-    fn apply_change<R>(
+    fn apply_change<T>(
         &self,
         driver_may_send: bool,
-        change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> R,
-    ) -> R {
+        change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
+    ) -> T {
         let mut wakers = Vec::new();
         let mut state = self.lock();
         // Leases are counted from this time, so read it before `change` creates any command.
@@ -611,7 +611,7 @@ impl<M: Machine> ClientState<M> {
     }
 }
 
-impl<M: Machine, B: Runtime> SharedReader for Shared<M, B> {
+impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
     fn read_available(&self, permit: ReadPermit, reusable_buffers: &mut ReusableBuffers) -> bool {
         let ReusableBuffers {
             wakers,

@@ -89,7 +89,7 @@ impl Server {
 struct FakeSession {
     server: Server,
     id: u32,
-    idle_limit: Option<Duration>,
+    idle_timeout: Option<Duration>,
 }
 
 impl FakeSession {
@@ -102,7 +102,9 @@ impl FakeSession {
         let mut state = self.server.state();
         state.statements_executed += 1;
         let error = |fault| Err(StoreError::new(fault, "on purpose"));
-        let end = self.idle_limit.map_or(Tick::MAX, |limit| state.now + limit);
+        let end = self
+            .idle_timeout
+            .map_or(Tick::MAX, |limit| state.now + limit);
         match state.sessions.get_mut(&self.id) {
             Some(ends) => *ends = end,
             None => return error(StoreFault::Io),
@@ -141,8 +143,8 @@ impl Session for FakeSession {
         key.into()
     }
 
-    fn set_idle_limit(&mut self, limit: Option<Duration>) {
-        self.idle_limit = limit;
+    fn set_idle_timeout(&mut self, limit: Option<Duration>) {
+        self.idle_timeout = limit;
     }
 
     fn try_lock(&mut self, names: &[Bytes], _: Duration) -> Result<Vec<bool>, StoreError> {
@@ -204,7 +206,7 @@ impl Process {
         let mut engine = SessionLocks::new(FakeSession {
             server: server.clone(),
             id: 0,
-            idle_limit: None,
+            idle_timeout: None,
         });
         engine.open(LEASE).unwrap();
         Process {

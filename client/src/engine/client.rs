@@ -36,8 +36,8 @@ const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the prefix, the label, a timeout or a default option is invalid.
-pub fn open_with<B: Runtime, E: Engine>(
-    runtime: B,
+pub fn open_with<R: Runtime, E: Engine>(
+    runtime: R,
     config: &Config,
     engine: E,
 ) -> Result<(Locks, Driver), Error> {
@@ -131,11 +131,11 @@ impl<E: Engine> EngineClient<E> {
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
                 // If this attempt hangs, there must be time for another one before a held lock is lost.
                 let time_left = time_left.min(self.leases.max_connect_time(now));
-                let limit = self
+                let timeout = self
                     .settings
                     .connect_timeout
                     .min(time_left.max(MIN_JOB_TIMEOUT));
-                self.jobs.push(Job::Open, limit);
+                self.jobs.push(Job::Open, timeout);
             }
             EngineState::Open => {}
             EngineState::Closed(_) | EngineState::Opening => {
@@ -149,7 +149,7 @@ impl<E: Engine> EngineClient<E> {
             };
             if let Some(command) = self.leases.command(&op) {
                 let job = Job::Execute(op, Box::new(command.to_owned()));
-                self.jobs.push(job, self.time_limit(&op, now));
+                self.jobs.push(job, self.op_timeout(&op, now));
             }
         }
         // After a failure, queries wait until the store is open again.
@@ -167,26 +167,26 @@ impl<E: Engine> EngineClient<E> {
         }
     }
 
-    /// Returns the time limit for an operation.
-    fn time_limit(&self, op: &Op, now: Tick) -> Duration {
+    /// Returns the timeout for an operation.
+    fn op_timeout(&self, op: &Op, now: Tick) -> Duration {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
             // The command may run on the caller's own thread, so it must not block long past the caller's deadline.
             Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
-        let limit = time_left
+        let timeout = time_left
             .max(MIN_JOB_TIMEOUT)
             .min(self.leases.reply_timeout(op));
-        limit.min(self.job_timeout())
+        timeout.min(self.job_timeout())
     }
 
     /// Returns the longest time that any job may take. Jobs run one at a time, so a job that hangs delays all renewals.
     fn job_timeout(&self) -> Duration {
-        let limit = match self.leases.holds_any() {
+        let timeout = match self.leases.holds_any() {
             true => (self.shortest_give_up_after / 3).max(SHORT_LEASE_JOB_TIMEOUT),
             false => Duration::MAX,
         };
-        limit.min(self.settings.reply_timeout)
+        timeout.min(self.settings.reply_timeout)
     }
 
     /// Withdraws the jobs of cancelled operations. Jobs that have already started are not affected.
@@ -410,8 +410,8 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
     Some(match queries.step(id)? {
         QueryStep::Read { keys } => {
             let keys: Vec<Bytes> = keys.iter().map(|key| key[..].into()).collect();
-            Box::new(move |engine, limit| {
-                let key_infos = engine.inspect(&keys, limit)?;
+            Box::new(move |engine, timeout| {
+                let key_infos = engine.inspect(&keys, timeout)?;
                 let default_ttl = match engine.has_session_locks() {
                     true => Ttl::UntilSessionEnds,
                     false => Ttl::NeverExpires,
@@ -425,8 +425,8 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
         }
         QueryStep::Scan { start, .. } => {
             let start = Bytes::from(start);
-            Box::new(move |engine, limit| {
-                let keys = engine.list(&start, limit)?;
+            Box::new(move |engine, timeout| {
+                let keys = engine.list(&start, timeout)?;
                 Ok(Box::new(move |now, queries, _| {
                     queries.handle_page(now, id, 0, keys.iter().map(|key| &**key));
                 }))
@@ -443,8 +443,9 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 released_by.to_owned(),
                 expected_token.map(Bytes::from),
             );
-            Box::new(move |engine, limit| {
-                let token = engine.remove(&key, &released_by, expected_token.as_deref(), limit)?;
+            Box::new(move |engine, timeout| {
+                let token =
+                    engine.remove(&key, &released_by, expected_token.as_deref(), timeout)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
                         // The holder or some waiters may belong to this client. Notify them at once.
@@ -455,8 +456,8 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 }))
             })
         }
-        QueryStep::StoreInfo => Box::new(move |engine, limit| {
-            let facts = engine.facts(limit)?;
+        QueryStep::StoreInfo => Box::new(move |engine, timeout| {
+            let facts = engine.facts(timeout)?;
             Ok(Box::new(move |_, queries, _| {
                 let facts = facts.iter().map(|(name, value)| (&**name, &**value));
                 if let Some(store_facts) = queries.store_facts(id) {

@@ -17,41 +17,41 @@ pub use tenure_core::record::{Bytes, KeyInfo};
 ///
 /// Other clients must see either all changes of a step or none of them.
 ///
-/// The parameter `limit` says how long a call may take. While a call runs, the client cannot renew its locks.
+/// The parameter `timeout` says how long a call may take. While a call runs, the client cannot renew its locks.
 pub trait Engine: Send + 'static {
     /// Opens the store. After some errors, such as [`StoreFault::Io`], the client calls this method again. The store must then close its
     /// old connection or file before it opens a new one.
     ///
     /// # Errors
     /// Returns why the store cannot be opened. The text of the error should tell the user what to do.
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError>;
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError>;
 
     /// Returns the maximum number of commands that the client passes to one call of [`execute`](Engine::execute). Default: 1.
     fn max_batch(&self) -> usize {
         1
     }
 
-    /// Executes the commands in the given order, each as one atomic step. Returns one result for each command. `limit` is the approximate
-    /// time limit for each command.
+    /// Executes the commands in the given order, each as one atomic step. Returns one result for each command. `timeout` is the approximate
+    /// timeout for each command.
     ///
     /// An error means that the command was not executed, unless [`maybe_executed`](StoreError::maybe_executed) is set.
     fn execute(
         &mut self,
         commands: &[Command<'_>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Vec<Result<Reply<'static>, StoreError>>;
 
     /// Returns the state of each key, in the order of `keys`.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError>;
+    fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError>;
 
     /// Returns the keys that begin with `start` and whose locks are held.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError>;
+    fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError>;
 
     /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, removes the token only if it matches.
     ///
@@ -68,14 +68,14 @@ pub trait Engine: Send + 'static {
         key: &[u8],
         released_by: &str,
         expected_token: Option<&[u8]>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns facts about the store and its settings, as pairs of a name and a value. Default: none.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn facts(&mut self, _limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn facts(&mut self, _timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(Vec::new())
     }
 
@@ -88,7 +88,7 @@ pub trait Engine: Send + 'static {
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    fn changes(&mut self, _limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn changes(&mut self, _timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         Ok(None)
     }
 

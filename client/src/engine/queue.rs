@@ -22,7 +22,7 @@ use crate::machine::JobRunner;
 use crate::process::OwnerProcess;
 use crate::watchers;
 
-/// The time limit for jobs that could delay the renewal of a short lease. A lower limit would mistake a locked row for a broken connection.
+/// The timeout for jobs that could delay the renewal of a short lease. A lower limit would mistake a locked row for a broken connection.
 pub(super) const SHORT_LEASE_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The clock of the runtime.
@@ -79,7 +79,7 @@ pub(super) struct JobQueue<E> {
     owner_process: OwnerProcess,
 }
 
-/// Jobs in the order of execution, each with its time limit.
+/// Jobs in the order of execution, each with its timeout.
 type Jobs<E> = VecDeque<(Job<E>, Duration)>;
 
 /// The state of the queue. A thread locks this state only for a short time, and never while the engine executes a job.
@@ -117,8 +117,8 @@ impl<E: Engine> JobQueue<E> {
         (self.clock)()
     }
 
-    pub(super) fn push(&self, job: Job<E>, limit: Duration) {
-        lock(&self.state).jobs.push_back((job, limit));
+    pub(super) fn push(&self, job: Job<E>, timeout: Duration) {
+        lock(&self.state).jobs.push_back((job, timeout));
     }
 
     /// Removes and returns the jobs for which `matches` returns `true`. This does not affect jobs that have already started.
@@ -191,24 +191,24 @@ impl<E: Engine> JobQueue<E> {
             Err(_) => lock(&self.engine),
         };
         let engine = engine.as_mut()?;
-        let (job, limit) = lock(&self.state).jobs.pop_front()?;
+        let (job, timeout) = lock(&self.state).jobs.pop_front()?;
         // Read the clocks before the job runs. The client counts the lease from this reading, so a later reading would make the lease seem
         // longer than it is.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match job {
-            Job::Open => JobResult::Opened(catch_panic(|| engine.open(limit))),
+            Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),
             Job::CheckChanges => {
                 self.was_notified.store(false, Ordering::Release);
-                JobResult::ChangesChecked(catch_panic(|| engine.changes(limit)))
+                JobResult::ChangesChecked(catch_panic(|| engine.changes(timeout)))
             }
             Job::Execute(op, command) => {
                 let mut commands = vec![(op, command)];
                 if engine.max_batch() > 1 {
-                    self.fill_batch(&mut commands, engine.max_batch(), limit);
+                    self.fill_batch(&mut commands, engine.max_batch(), timeout);
                 }
-                JobResult::Executed(self.execute(engine, &commands, limit))
+                JobResult::Executed(self.execute(engine, &commands, timeout))
             }
-            Job::Query(id, query) => JobResult::Queried(id, catch_panic(|| query(engine, limit))),
+            Job::Query(id, query) => JobResult::Queried(id, catch_panic(|| query(engine, timeout))),
         };
         let polling_settings = engine.polling_settings();
         let mut state = lock(&self.state);
@@ -221,12 +221,17 @@ impl<E: Engine> JobQueue<E> {
     }
 
     /// Moves commands from the front of the queue into the batch `commands`, until the batch has `max_commands` entries. Stops early if the
-    /// next job is not a command, or if its time limit is shorter than `limit`.
-    fn fill_batch(&self, commands: &mut Vec<OpWithCommand>, max_commands: usize, limit: Duration) {
+    /// next job is not a command, or if its timeout is shorter than `timeout`.
+    fn fill_batch(
+        &self,
+        commands: &mut Vec<OpWithCommand>,
+        max_commands: usize,
+        timeout: Duration,
+    ) {
         let jobs = &mut lock(&self.state).jobs;
         while commands.len() < max_commands {
             match jobs.pop_front() {
-                Some((Job::Execute(op, command), job_limit)) if job_limit >= limit => {
+                Some((Job::Execute(op, command), job_timeout)) if job_timeout >= timeout => {
                     commands.push((op, command));
                 }
                 Some(job) => return jobs.push_front(job),
@@ -239,14 +244,14 @@ impl<E: Engine> JobQueue<E> {
         &self,
         engine: &mut E,
         commands: &[OpWithCommand],
-        limit: Duration,
+        timeout: Duration,
     ) -> Vec<OpWithReply> {
         let ops = commands.iter().map(|(op, _)| *op);
         let commands = commands
             .iter()
             .map(|(_, command)| command.borrow(&self.names));
         let commands: Vec<Command<'_>> = commands.collect();
-        let replies = catch_panic(|| Ok(engine.execute(&commands, limit)));
+        let replies = catch_panic(|| Ok(engine.execute(&commands, timeout)));
         let replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
         let missing_replies =
             std::iter::repeat_with(|| Err(engine_bug_error("it has not answered")));
@@ -390,8 +395,8 @@ mod tests {
         let mut queries = Queries::new(names, Duration::MAX);
         let query = Query::Inspect { name: b"a" };
         let id = queries.start_query(Tick::ZERO, &query).unwrap();
-        let query = |engine: &mut SlowEngine, limit| -> Result<QueryResultHandler, StoreError> {
-            engine.inspect(&[], limit)?;
+        let query = |engine: &mut SlowEngine, timeout| -> Result<QueryResultHandler, StoreError> {
+            engine.inspect(&[], timeout)?;
             Ok(Box::new(|_, _, _| ()))
         };
         jobs.push(Job::Query(id, Box::new(query)), Duration::MAX);

@@ -22,7 +22,7 @@ pub trait Session: Send + 'static {
     ///
     /// # Errors
     /// Returns an error if the session cannot be opened. The error message should tell the user what to do.
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError>;
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError>;
 
     /// Closes the session, if one is open, without waiting for the server.
     fn close(&mut self);
@@ -35,32 +35,37 @@ pub trait Session: Send + 'static {
 
     /// Sets how long the session can be idle before the server ends it. The new limit takes effect with the next statement. `None` removes
     /// the limit.
-    fn set_idle_limit(&mut self, limit: Option<Duration>);
+    fn set_idle_timeout(&mut self, timeout: Option<Duration>);
 
     /// Locks the names that are free, without waiting for names that are taken. Returns for each name whether this call has locked it.
     ///
     /// # Errors
     /// Returns an error if a statement failed. The server may have locked some of the names in spite of the error.
-    fn try_lock(&mut self, names: &[Self::Name], limit: Duration) -> Result<Vec<bool>, StoreError>;
+    fn try_lock(
+        &mut self,
+        names: &[Self::Name],
+        timeout: Duration,
+    ) -> Result<Vec<bool>, StoreError>;
 
     /// Unlocks these names. Ignores names that the session has not locked.
     ///
     /// # Errors
     /// Returns an error if a statement failed. Some of the names may then still be locked.
-    fn unlock(&mut self, names: &[Self::Name], limit: Duration) -> Result<(), StoreError>;
+    fn unlock(&mut self, names: &[Self::Name], timeout: Duration) -> Result<(), StoreError>;
 
     /// Returns which session has locked each of these names.
     ///
     /// # Errors
     /// Returns an error if the server did not reply. The engine also uses this method to check that the session is alive. So it must fail
     /// if the session has ended, even if `names` is empty.
-    fn owners(&mut self, names: &[Self::Name], limit: Duration) -> Result<Vec<Owner>, StoreError>;
+    fn owners(&mut self, names: &[Self::Name], timeout: Duration)
+    -> Result<Vec<Owner>, StoreError>;
 
     /// Returns facts about the server: see [`Engine::facts`](super::Engine::facts).
     ///
     /// # Errors
     /// Returns an error if the server does not report the facts.
-    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+    fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
     /// Gives the session its [`ChangeNotifier`]. The session should call the notifier when the server closes the connection. Default: the
     /// session ignores the notifier.

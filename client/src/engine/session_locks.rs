@@ -98,7 +98,7 @@ impl<S: Session> SessionLocks<S> {
     fn execute_group(
         &mut self,
         named_commands: &[NamedCommand<'_, S::Name>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Replies {
         let known_replies = named_commands
             .iter()
@@ -123,9 +123,9 @@ impl<S: Session> SessionLocks<S> {
                 .map(|index| named_commands[*index].clone())
                 .collect();
             let group_replies = match kind {
-                StatementKind::Release => self.release(&group, limit),
-                StatementKind::Renew => self.renew(&group, limit),
-                StatementKind::Acquire => self.acquire(&group, limit),
+                StatementKind::Release => self.release(&group, timeout),
+                StatementKind::Renew => self.renew(&group, timeout),
+                StatementKind::Acquire => self.acquire(&group, timeout),
             };
             for (index, reply) in indices.into_iter().zip(group_replies) {
                 replies[index] = Some(reply);
@@ -179,7 +179,7 @@ impl<S: Session> SessionLocks<S> {
     fn acquire(
         &mut self,
         named_commands: &[NamedCommand<'_, S::Name>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Replies {
         if let Some(error) = self.session_error() {
             return vec![Err(error); named_commands.len()];
@@ -196,8 +196,8 @@ impl<S: Session> SessionLocks<S> {
             };
             self.locked.insert(name.clone(), locked);
         }
-        self.set_idle_limit();
-        let granted = match self.lock(&names(named_commands), had_no_locks, limit) {
+        self.set_idle_timeout();
+        let granted = match self.lock(&names(named_commands), had_no_locks, timeout) {
             Ok(granted) => granted,
             Err(error) => return vec![Err(self.handle_error(error)); named_commands.len()],
         };
@@ -213,9 +213,9 @@ impl<S: Session> SessionLocks<S> {
         }
         let mut owners = Vec::new();
         if !refused.is_empty() {
-            self.set_idle_limit();
+            self.set_idle_timeout();
             // The holders are only informational. If the query fails, ignore the error and report the holders as unknown.
-            owners = self.session.owners(&refused, limit).unwrap_or_default();
+            owners = self.session.owners(&refused, timeout).unwrap_or_default();
         }
         let mut owners = owners.into_iter();
         let reply = |is_granted| match is_granted {
@@ -236,22 +236,26 @@ impl<S: Session> SessionLocks<S> {
         &mut self,
         names: &[S::Name],
         had_no_locks: bool,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
-        let locked = self.session.try_lock(names, limit);
+        let locked = self.session.try_lock(names, timeout);
         if locked.is_ok() || !had_no_locks || !self.session.has_ended() {
             return locked;
         }
         self.session.close();
-        self.session.open(limit)?;
-        self.session.try_lock(names, limit)
+        self.session.open(timeout)?;
+        self.session.try_lock(names, timeout)
     }
 
     /// Renews locks by asking the server whether this session still has them.
-    fn renew(&mut self, named_commands: &[NamedCommand<'_, S::Name>], limit: Duration) -> Replies {
+    fn renew(
+        &mut self,
+        named_commands: &[NamedCommand<'_, S::Name>],
+        timeout: Duration,
+    ) -> Replies {
         let now = self.session.now();
-        self.set_idle_limit();
-        let owners = match self.session.owners(&names(named_commands), limit) {
+        self.set_idle_timeout();
+        let owners = match self.session.owners(&names(named_commands), timeout) {
             Ok(owners) => owners,
             Err(error) => return self.replies_after_error(named_commands, error),
         };
@@ -275,7 +279,7 @@ impl<S: Session> SessionLocks<S> {
     fn release(
         &mut self,
         named_commands: &[NamedCommand<'_, S::Name>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Replies {
         let was_held = named_commands
             .iter()
@@ -290,19 +294,19 @@ impl<S: Session> SessionLocks<S> {
                 _ => false,
             });
         let was_held: Vec<bool> = was_held.collect();
-        match self.unlock(&names(named_commands), limit) {
+        match self.unlock(&names(named_commands), timeout) {
             Ok(()) => was_held.into_iter().map(released_reply).map(Ok).collect(),
             Err(error) => self.replies_after_error(named_commands, error),
         }
     }
 
-    fn unlock(&mut self, names: &[S::Name], limit: Duration) -> Result<(), StoreError> {
+    fn unlock(&mut self, names: &[S::Name], timeout: Duration) -> Result<(), StoreError> {
         let unlocked = names
             .iter()
             .filter_map(|name| self.locked.remove_entry(name));
         let unlocked: Vec<(S::Name, LockedName)> = unlocked.collect();
-        self.set_idle_limit();
-        let result = self.session.unlock(names, limit);
+        self.set_idle_timeout();
+        let result = self.session.unlock(names, timeout);
         match result {
             Ok(()) => {
                 let keys = unlocked.iter().map(|(_, locked)| &locked.key);
@@ -383,28 +387,28 @@ impl<S: Session> SessionLocks<S> {
     ///
     /// The session cannot time out before a lease ends. The lease starts when the client sends a statement, but the idle time starts later,
     /// when the server receives it.
-    fn set_idle_limit(&mut self) {
+    fn set_idle_timeout(&mut self) {
         let longest_lease = self.locked.values().map(|locked| locked.lease).max();
-        self.session.set_idle_limit(longest_lease);
+        self.session.set_idle_timeout(longest_lease);
     }
 
     /// Unlocks the names whose leases have ended, and returns the keys that waiting requests should try again. A key is returned if its
     /// lock is free, or if its last attempt is older than [`FORGET_AWAITED_KEY_AFTER`].
-    fn check_changes(&mut self, limit: Duration) -> Result<Vec<Bytes>, StoreError> {
+    fn check_changes(&mut self, timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
             (locked.held_until <= now).then(|| name.clone())
         };
         let expired: Vec<S::Name> = self.locked.iter().filter_map(expired_name).collect();
         if !expired.is_empty() {
-            self.unlock(&expired, limit)?;
+            self.unlock(&expired, timeout)?;
         }
         if self.awaited_keys.is_empty() && self.locked.is_empty() {
             return Ok(Vec::new());
         }
         let keys: Vec<Bytes> = self.awaited_keys.keys().cloned().collect();
         let names: Vec<S::Name> = keys.iter().map(|key| self.session.name(key)).collect();
-        let owners = self.session.owners(&names, limit)?;
+        let owners = self.session.owners(&names, timeout)?;
         let changed = keys.into_iter().zip(owners).filter(|(key, owner)| {
             let needs_retry = now >= self.awaited_keys[key] + FORGET_AWAITED_KEY_AFTER;
             needs_retry || *owner == Owner::Nobody
@@ -422,11 +426,11 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Returns which session has locked each of these names.
-    fn owners(&mut self, names: &[S::Name], limit: Duration) -> Result<Vec<Owner>, StoreError> {
+    fn owners(&mut self, names: &[S::Name], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
         match self.session_error() {
             Some(error) => Err(error),
             None => {
-                let owners = self.session.owners(names, limit);
+                let owners = self.session.owners(names, timeout);
                 owners.map_err(|error| self.handle_error(error))
             }
         }
@@ -434,9 +438,9 @@ impl<S: Session> SessionLocks<S> {
 }
 
 impl<S: Session> Engine for SessionLocks<S> {
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         if self.session_error.is_some() {
-            self.session.open(limit)?;
+            self.session.open(timeout)?;
             self.session_error = None;
             self.lost_keys.clear();
         }
@@ -447,7 +451,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         MAX_NAMES_PER_STATEMENT
     }
 
-    fn execute(&mut self, commands: &[Command<'_>], limit: Duration) -> Replies {
+    fn execute(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
         let mut replies = Vec::with_capacity(commands.len());
         while replies.len() < commands.len() {
             let mut names_in_group = HashSet::new();
@@ -457,7 +461,7 @@ impl<S: Session> Engine for SessionLocks<S> {
             let named_commands =
                 named_commands.take_while(|(name, _)| names_in_group.insert(name.clone()));
             let named_commands: Vec<NamedCommand<'_, S::Name>> = named_commands.collect();
-            replies.extend(self.execute_group(&named_commands, limit));
+            replies.extend(self.execute_group(&named_commands, timeout));
         }
         let now = self.session.now();
         for (command, reply) in commands.iter().zip(&replies) {
@@ -482,10 +486,10 @@ impl<S: Session> Engine for SessionLocks<S> {
         replies
     }
 
-    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+    fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         let now = self.session.now();
         let names: Vec<S::Name> = keys.iter().map(|key| self.session.name(key)).collect();
-        let owners = self.owners(&names, limit)?;
+        let owners = self.owners(&names, timeout)?;
         let key_info = |(name, owner)| match (self.locked.get(name), owner) {
             (Some(locked), Owner::ThisSession) => KeyInfo {
                 tokens: vec![locked.token.clone()],
@@ -511,9 +515,9 @@ impl<S: Session> Engine for SessionLocks<S> {
         key: &[u8],
         _: &str,
         _: Option<&[u8]>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        let text = match self.owners(&[self.session.name(key)], limit)?.pop() {
+        let text = match self.owners(&[self.session.name(key)], timeout)?.pop() {
             Some(Owner::OtherSession {
                 kill_session_sql, ..
             }) => {
@@ -529,19 +533,19 @@ impl<S: Session> Engine for SessionLocks<S> {
         Err(StoreError::new(StoreFault::Unsupported, text))
     }
 
-    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         if let Some(error) = self.session_error() {
             return Err(error);
         }
-        let mut facts = self.session.facts(limit)?;
+        let mut facts = self.session.facts(timeout)?;
         facts.push((b"locks".as_slice().into(), b"session".as_slice().into()));
         Ok(facts)
     }
 
-    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         let mut changed = Vec::new();
         if self.session_error.is_none() {
-            match self.check_changes(limit) {
+            match self.check_changes(timeout) {
                 Ok(free) => changed = free,
                 Err(error) => _ = self.handle_error(error),
             }

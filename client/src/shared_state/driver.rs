@@ -53,9 +53,9 @@ pub struct Driver {
 }
 
 impl Driver {
-    pub(crate) fn new<M: Machine, B: Runtime>(
-        shared: Arc<Shared<M, B>>,
-        shared_for_replicated_locks: Option<Arc<Shared<M, B>>>,
+    pub(crate) fn new<M: Machine, R: Runtime>(
+        shared: Arc<Shared<M, R>>,
+        shared_for_replicated_locks: Option<Arc<Shared<M, R>>>,
         blocking_reader: BlockingReader,
     ) -> Driver {
         Driver {
@@ -98,8 +98,8 @@ impl Future for Driver {
 
 opaque_debug! { Driver }
 
-fn create_driver_future<M: Machine, B: Runtime>(
-    shared: Arc<Shared<M, B>>,
+fn create_driver_future<M: Machine, R: Runtime>(
+    shared: Arc<Shared<M, R>>,
 ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
     Box::pin(ConnectionDriver {
         shared,
@@ -110,16 +110,16 @@ fn create_driver_future<M: Machine, B: Runtime>(
 }
 
 /// The driver of one connection.
-struct ConnectionDriver<M: Machine, B: Runtime> {
-    shared: Arc<Shared<M, B>>,
+struct ConnectionDriver<M: Machine, R: Runtime> {
+    shared: Arc<Shared<M, R>>,
     /// `None` until the first poll, because the timer must be created inside the runtime.
-    timer: Option<Pin<Box<B::Timer>>>,
+    timer: Option<Pin<Box<R::Timer>>>,
     reusable_buffers: ReusableBuffers,
     /// Whether the driver has already yielded for the current batch. It yields once, to let other tasks add their requests.
     has_yielded: bool,
 }
 
-impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
+impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
     /// Runs the driver once. Returns `Ready` when the client has ended.
     fn run_once(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let ConnectionDriver {
@@ -155,9 +155,9 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
     }
 
     fn run_rounds(
-        shared: &Shared<M, B>,
+        shared: &Shared<M, R>,
         state: &mut ClientState<M>,
-        timer: &mut Pin<Box<B::Timer>>,
+        timer: &mut Pin<Box<R::Timer>>,
         wakers: &mut Vec<Waker>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
@@ -217,7 +217,7 @@ impl<M: Machine, B: Runtime> ConnectionDriver<M, B> {
     }
 }
 
-impl<M: Machine, B: Runtime> Future for ConnectionDriver<M, B> {
+impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -236,7 +236,7 @@ impl<M: Machine, B: Runtime> Future for ConnectionDriver<M, B> {
     }
 }
 
-impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
+impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
     fn drop(&mut self) {
         if self.shared.is_forked() {
             return self.shared.leak();
@@ -255,7 +255,7 @@ impl<M: Machine, B: Runtime> Drop for ConnectionDriver<M, B> {
     }
 }
 
-impl<M: Machine, B: Runtime> Shared<M, B> {
+impl<M: Machine, R: Runtime> Shared<M, R> {
     /// Blocks until a file or a database has executed the last releases.
     pub(super) fn wait_for_last_jobs(&self) {
         let Some(job_runner) = &self.job_runner else {

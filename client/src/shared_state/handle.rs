@@ -24,8 +24,8 @@ use crate::watchers::WaitReason;
 const SECRETS_PER_READ: usize = 16;
 
 /// The [`Store`] implementation that [`Locks`](crate::Locks) and its guards use. Dropping the handle closes the client and ends the driver.
-pub(crate) struct Handle<M: Machine, B: Runtime> {
-    pub(crate) shared: Arc<Shared<M, B>>,
+pub(crate) struct Handle<M: Machine, R: Runtime> {
+    pub(crate) shared: Arc<Shared<M, R>>,
     pub(crate) store_for_replicated_locks: Option<StoreForReplicatedLocks>,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct StoreForReplicatedLocks {
     pub(crate) is_used: Arc<AtomicBool>,
 }
 
-impl<M: Machine, B: Runtime> Handle<M, B> {
+impl<M: Machine, R: Runtime> Handle<M, R> {
     fn is_forked(&self) -> bool {
         self.shared.is_forked()
     }
@@ -75,7 +75,7 @@ impl<M: Machine, B: Runtime> Handle<M, B> {
     }
 }
 
-impl<M: Machine, B: Runtime> Drop for Handle<M, B> {
+impl<M: Machine, R: Runtime> Drop for Handle<M, R> {
     fn drop(&mut self) {
         if self.is_forked() {
             return self.shared.leak();
@@ -96,7 +96,7 @@ impl<M: Machine, B: Runtime> Drop for Handle<M, B> {
     }
 }
 
-impl<M: Machine, B: Runtime> Store for Handle<M, B> {
+impl<M: Machine, R: Runtime> Store for Handle<M, R> {
     fn forked_error(&self) -> Option<Error> {
         self.is_forked().then(|| Error::Forked {
             process: self.shared.owner_process.id(),

@@ -172,15 +172,15 @@ impl Lease {
     }
 
     /// Sets the reply timeout for every operation except renewals. Default: 5 s.
-    pub fn with_reply_timeout(mut self, limit: Duration) -> Lease {
-        self.settings.reply_timeout_ms = millis(limit);
+    pub fn with_reply_timeout(mut self, timeout: Duration) -> Lease {
+        self.settings.reply_timeout_ms = millis(timeout);
         self
     }
 
     /// Sets the longest delay between two attempts of a waiter that gets notifications. Values below 400 ms are raised to 400 ms. Default:
     /// [`DEFAULT_MAX_POLL_INTERVAL`], 10 s.
-    pub fn with_max_poll_interval(mut self, limit: Duration) -> Lease {
-        self.settings.max_poll_interval_ms = millis(limit.max(waiting::MAX_BACKOFF));
+    pub fn with_max_poll_interval(mut self, interval: Duration) -> Lease {
+        self.settings.max_poll_interval_ms = millis(interval.max(waiting::MAX_BACKOFF));
         self
     }
 

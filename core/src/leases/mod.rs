@@ -218,8 +218,8 @@ impl LeaseTable {
 
     /// Sets the longest delay between two attempts of a waiter that gets notifications. Values below 400 ms are raised to 400 ms. Default:
     /// 10 s.
-    pub fn with_max_poll_interval(mut self, limit: Duration) -> LeaseTable {
-        self.max_poll_interval = limit;
+    pub fn with_max_poll_interval(mut self, interval: Duration) -> LeaseTable {
+        self.max_poll_interval = interval;
         self
     }
 

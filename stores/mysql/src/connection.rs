@@ -12,7 +12,7 @@ use mysql_async::{Conn, Opts, Row};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::time::timeout;
+use tokio::time;
 
 use crate::error;
 
@@ -50,8 +50,8 @@ enum SessionState {
 }
 
 impl DatabaseConnection {
-    /// Connects within `limit`.
-    pub(crate) fn open(server: &Opts, limit: Duration) -> Result<DatabaseConnection, StoreError> {
+    /// Connects within `timeout`.
+    pub(crate) fn open(server: &Opts, timeout: Duration) -> Result<DatabaseConnection, StoreError> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -59,11 +59,11 @@ impl DatabaseConnection {
                 let text = format!("allow this process to open more files; {error}");
                 StoreError::new(StoreFault::Io, text)
             })?;
-        let connect = async { timeout(limit, Conn::new(server.clone())).await };
+        let connect = async { time::timeout(timeout, Conn::new(server.clone())).await };
         let session = match drive(&runtime, connect) {
             Ok(Ok(conn)) => Ok(SessionState::Idle(conn)),
             Ok(Err(error)) => Err(error::of(&error)),
-            Err(_) => Err(error::connect_timed_out(limit)),
+            Err(_) => Err(error::connect_timed_out(timeout)),
         };
         let mut connection = DatabaseConnection {
             runtime: Some(runtime),
@@ -96,8 +96,8 @@ impl DatabaseConnection {
     }
 
     /// Executes the statements of a message. Returns the rows of the last statement that has any.
-    pub(crate) fn query(&mut self, limit: Duration, sql: String) -> RowsResult {
-        let until = Instant::now() + limit;
+    pub(crate) fn query(&mut self, timeout: Duration, sql: String) -> RowsResult {
+        let until = Instant::now() + timeout;
         if let SessionState::Busy(_) = self.session {
             let earlier = self.wait(until);
             if earlier.is_none() {
@@ -105,7 +105,7 @@ impl DatabaseConnection {
                 let total_wait = Some(self.used_at.elapsed()).filter(|wait| *wait > MAX_ROW_WAIT);
                 return Err(StoreError {
                     maybe_executed: false,
-                    ..error::no_answer(total_wait.unwrap_or(limit))
+                    ..error::no_answer(total_wait.unwrap_or(timeout))
                 });
             }
         }
@@ -115,7 +115,7 @@ impl DatabaseConnection {
         };
         self.used_at = Instant::now();
         self.wait(until)
-            .unwrap_or_else(|| Err(error::no_answer(limit)))
+            .unwrap_or_else(|| Err(error::no_answer(timeout)))
     }
 
     /// Waits for the reply to the last message. `None` if it does not arrive in time.
@@ -125,7 +125,7 @@ impl DatabaseConnection {
             return None;
         };
         let left = until.saturating_duration_since(Instant::now());
-        let (conn, answer) = drive(runtime, async { timeout(left, exchange).await }).ok()?;
+        let (conn, answer) = drive(runtime, async { time::timeout(left, exchange).await }).ok()?;
         self.used_at = Instant::now();
         self.session = conn.map_or(SessionState::Closed, SessionState::Idle);
         Some(answer)
@@ -139,7 +139,8 @@ impl Drop for DatabaseConnection {
         };
         match mem::replace(&mut self.session, SessionState::Closed) {
             SessionState::Idle(conn) => {
-                let disconnect = async { timeout(DISCONNECT_TIMEOUT, conn.disconnect()).await };
+                let disconnect =
+                    async { time::timeout(DISCONNECT_TIMEOUT, conn.disconnect()).await };
                 let _ = drive(&runtime, disconnect);
             }
             busy => {
@@ -211,14 +212,14 @@ mod tests {
     use super::*;
     use crate::common::on_both;
 
-    const LIMIT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
     fn error_in_any_statement_is_reported_and_rolls_back_the_transaction() {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
-            let mut connection = DatabaseConnection::open(&url, LIMIT).unwrap();
-            let mut query = |sql: &str| connection.query(LIMIT, sql.to_owned());
+            let mut connection = DatabaseConnection::open(&url, TIMEOUT).unwrap();
+            let mut query = |sql: &str| connection.query(TIMEOUT, sql.to_owned());
             query("create table kept (id int primary key)").unwrap();
             for wrong in ["select 1; select nothing", "do 1; select nothing; select 1"] {
                 assert!(query(wrong).is_err());

@@ -41,7 +41,7 @@ fn of_server(error: &ServerError) -> StoreError {
         1205 => (StoreFault::Busy, LOCKED),
         1969 | 3024 => (
             StoreFault::Busy,
-            "raise the time limit for statements, or check why the server is slow",
+            "raise the timeout for statements, or check why the server is slow",
         ),
         1213 => (StoreFault::Busy, "try again"),
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
@@ -131,13 +131,13 @@ pub(crate) fn is_undone(error: &StoreError) -> bool {
 }
 
 /// Returns the error for a missing reply. The server may still execute the statement.
-pub(crate) fn no_answer(limit: Duration) -> StoreError {
-    let (fault, advice) = match limit < SHORT_TIMEOUT {
+pub(crate) fn no_answer(timeout: Duration) -> StoreError {
+    let (fault, advice) = match timeout < SHORT_TIMEOUT {
         true => (StoreFault::Busy, LOCKED),
         false => (StoreFault::Io, "check that the server is running"),
     };
     let text =
-        format!("{advice}, or check whether the server is overloaded; no reply within {limit:?}");
+        format!("{advice}, or check whether the server is overloaded; no reply within {timeout:?}");
     StoreError {
         maybe_executed: true,
         ..StoreError::new(fault, text)
@@ -145,9 +145,9 @@ pub(crate) fn no_answer(limit: Duration) -> StoreError {
 }
 
 /// Returns the error for an attempt to connect that has timed out.
-pub(crate) fn connect_timed_out(limit: Duration) -> StoreError {
+pub(crate) fn connect_timed_out(timeout: Duration) -> StoreError {
     let text =
-        format!("check that the server is running and can be reached; no reply within {limit:?}");
+        format!("check that the server is running and can be reached; no reply within {timeout:?}");
     StoreError::new(StoreFault::Io, text)
 }
 

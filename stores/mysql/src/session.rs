@@ -18,7 +18,7 @@ use crate::table::{Hex, number, value};
 /// The longest name that the server accepts, in UTF-16 units.
 const MAX_NAME_LENGTH: usize = 64;
 /// How long the server keeps an idle session without locks, in seconds. Windows does not allow a higher value.
-const IDLE_LIMIT: u128 = 2_147_483;
+const IDLE_TIMEOUT: u128 = 2_147_483;
 
 const GREETING: &str = "select connection_id(), cast(@@global.read_only as char), version()";
 
@@ -81,7 +81,7 @@ pub(crate) struct LockSession {
     connection: Result<DatabaseConnection, StoreError>,
     /// Whether the server ignores the case of a name. MySQL does, MariaDB does not.
     ignores_case: bool,
-    idle_limit: Option<Duration>,
+    idle_timeout: Option<Duration>,
     clock: Clock,
 }
 
@@ -91,7 +91,7 @@ impl LockSession {
             server,
             connection: Err(error::closed()),
             ignores_case: false,
-            idle_limit: None,
+            idle_timeout: None,
             clock: Clock::new(),
         }
     }
@@ -99,25 +99,25 @@ impl LockSession {
     /// Evaluates an expression for each name. The result is one row, which begins with the id of the session.
     fn query(
         &mut self,
-        limit: Duration,
+        timeout: Duration,
         names: &[SessionLockName],
         expression: impl Fn(&str) -> String,
     ) -> Result<Row, StoreError> {
-        let idle_limit = self
-            .idle_limit
-            .map(|limit| limit.as_millis().div_ceil(1_000));
-        let idle_limit = idle_limit.unwrap_or(IDLE_LIMIT);
+        let idle_timeout = self
+            .idle_timeout
+            .map(|timeout| timeout.as_millis().div_ceil(1_000));
+        let idle_timeout = idle_timeout.unwrap_or(IDLE_TIMEOUT);
         let columns = names.iter().map(|name| {
             let name = format!("_utf8mb4 {}", Hex(name.text.as_bytes()));
             format!(", {}", expression(&name))
         });
         let columns: String = columns.collect();
         let sql = format!(
-            "set session wait_timeout = {idle_limit}; select connection_id(){columns}, cast(@@global.read_only as char)"
+            "set session wait_timeout = {idle_timeout}; select connection_id(){columns}, cast(@@global.read_only as char)"
         );
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
         let mut row = connection
-            .query(limit, sql)?
+            .query(timeout, sql)?
             .pop()
             .ok_or_else(error::closed)?;
         if error::is_set(value(&mut row, 1 + names.len())) {
@@ -135,9 +135,9 @@ impl Session for LockSession {
     /// The database driver does not report the end of the connection, so the engine checks often.
     const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
-        let until = Instant::now() + limit;
-        let mut connection = DatabaseConnection::open(&self.server, limit)?;
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
+        let until = Instant::now() + timeout;
+        let mut connection = DatabaseConnection::open(&self.server, timeout)?;
         let announced = connection.id();
         let left = until.saturating_duration_since(Instant::now());
         let mut greeting = connection.query(left, GREETING.to_owned())?;
@@ -176,17 +176,17 @@ impl Session for LockSession {
         SessionLockName { text, ignores_case }
     }
 
-    fn set_idle_limit(&mut self, limit: Option<Duration>) {
-        self.idle_limit = limit;
+    fn set_idle_timeout(&mut self, timeout: Option<Duration>) {
+        self.idle_timeout = timeout;
     }
 
     fn try_lock(
         &mut self,
         names: &[SessionLockName],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
         // The server would grant a lock to the same session twice, and it may treat two names as the same.
-        let mut row = self.query(limit, names, |name| {
+        let mut row = self.query(timeout, names, |name| {
             format!("if(is_used_lock({name}) = connection_id(), 0, get_lock({name}, 0))")
         })?;
         Ok((1..=names.len())
@@ -194,17 +194,17 @@ impl Session for LockSession {
             .collect())
     }
 
-    fn unlock(&mut self, names: &[SessionLockName], limit: Duration) -> Result<(), StoreError> {
-        let unlocked = self.query(limit, names, |name| format!("release_lock({name})"));
+    fn unlock(&mut self, names: &[SessionLockName], timeout: Duration) -> Result<(), StoreError> {
+        let unlocked = self.query(timeout, names, |name| format!("release_lock({name})"));
         unlocked.map(drop)
     }
 
     fn owners(
         &mut self,
         names: &[SessionLockName],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Owner>, StoreError> {
-        let mut row = self.query(limit, names, |name| format!("is_used_lock({name})"))?;
+        let mut row = self.query(timeout, names, |name| format!("is_used_lock({name})"))?;
         let own = number(&mut row, 0);
         let owner = |at| match number(&mut row, at) {
             0 => Owner::Nobody,
@@ -217,9 +217,9 @@ impl Session for LockSession {
         Ok((1..=names.len()).map(owner).collect())
     }
 
-    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
-        let mut rows = connection.query(limit, GREETING.to_owned())?;
+        let mut rows = connection.query(timeout, GREETING.to_owned())?;
         let version: Option<String> = rows.first_mut().and_then(|row| value(row, 2));
         let version = version.unwrap_or_default().into_bytes();
         Ok(vec![(b"version".as_slice().into(), version.into())])

@@ -334,13 +334,13 @@ mod tests {
     use tenure_client::engine::ServerClock;
     use tenure_core::config::Sharing;
 
-    const LIMIT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
     /// One holder, which has a permit of a lock that at most two can share.
     const ONE_HOLDER: &str =
         "insert into tenure_locks (name, token, until_us) values ('lock', '*', 1 << 60);
         insert into tenure_holders values ('lock', 'holder', 1 << 60, 2)";
     const WAITER: Waiter = Waiter {
-        lease: LIMIT,
+        lease: TIMEOUT,
         waited: Duration::ZERO,
         sharing: Sharing::Limited(2),
     };
@@ -348,9 +348,9 @@ mod tests {
     fn with_table(server: &Server, test: impl Fn(&mut Table<'_>)) {
         let url = crate::server(&server.url()).unwrap();
         let mut table = Table {
-            connection: &mut DatabaseConnection::open(&url, LIMIT).unwrap(),
+            connection: &mut DatabaseConnection::open(&url, TIMEOUT).unwrap(),
             clock: &ServerClock::default(),
-            limit: LIMIT,
+            timeout: TIMEOUT,
         };
         table.prepare().unwrap();
         test(&mut table);
@@ -381,7 +381,7 @@ mod tests {
                     let request = AttemptParameters {
                         key: b"lock",
                         token,
-                        ttl_us: micros(LIMIT),
+                        ttl_us: micros(TIMEOUT),
                         floor: None,
                         sharing: WAITER.sharing,
                         waiter: Some((waiting, WAITER)),

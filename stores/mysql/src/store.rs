@@ -51,22 +51,22 @@ impl MySql {
         }
     }
 
-    fn table(&mut self, limit: Duration) -> Result<Table<'_>, StoreError> {
+    fn table(&mut self, timeout: Duration) -> Result<Table<'_>, StoreError> {
         Ok(Table {
             connection: open_connection(&mut self.connection)?,
             clock: &self.clock,
-            limit,
+            timeout,
         })
     }
 
     /// Executes statements, and closes the connection if it has failed.
     fn query<T>(
         &mut self,
-        limit: Duration,
+        timeout: Duration,
         is_repeatable: bool,
         query: impl Fn(&mut Table<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let result = self.query_or_reconnect(limit, is_repeatable, query);
+        let result = self.query_or_reconnect(timeout, is_repeatable, query);
         result.inspect_err(|error| self.handle_error(error))
     }
 
@@ -83,17 +83,17 @@ impl MySql {
     /// once, and repeated if necessary. Before other statements, an empty one tests the connection.
     fn query_or_reconnect<T>(
         &mut self,
-        limit: Duration,
+        timeout: Duration,
         is_repeatable: bool,
         query: impl Fn(&mut Table<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let until = Instant::now() + limit;
+        let until = Instant::now() + timeout;
         let left = || until.saturating_duration_since(Instant::now());
         let is_idle = self
             .connection
             .as_ref()
             .is_ok_and(DatabaseConnection::is_idle);
-        let mut table = self.table(limit)?;
+        let mut table = self.table(timeout)?;
         if is_repeatable || !is_idle {
             let answer = query(&mut table);
             if answer.is_ok() || !is_idle || table.connection.is_open() {
@@ -118,9 +118,9 @@ impl MySql {
     fn execute_one(
         &mut self,
         command: &Command<'_>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Reply<'static>, StoreError> {
-        let until = Instant::now() + limit;
+        let until = Instant::now() + timeout;
         // A release that is executed twice would report that the lock was lost.
         let is_repeatable = !matches!(command.action, Action::Release { .. });
         let mut maybe_executed = false;
@@ -154,7 +154,7 @@ impl MySql {
     fn renew(
         &mut self,
         commands: &[Command<'_>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<HashSet<Bytes>, StoreError> {
         let renewals = commands.iter().map(|command| Renewal {
             key: command.key.into(),
@@ -163,7 +163,7 @@ impl MySql {
         });
         let renewals: Vec<Renewal> = renewals.collect();
         let is_shared = commands.iter().any(|command| command.sharing.is_shared());
-        self.query(limit, true, |table| match is_shared {
+        self.query(timeout, true, |table| match is_shared {
             true => shared::renew(table, &renewals),
             false => table.renew(&renewals),
         })
@@ -172,23 +172,23 @@ impl MySql {
     fn execute_group(
         &mut self,
         group: &[Command<'_>],
-        limit: Duration,
+        timeout: Duration,
         replies: &mut Vec<Result<Reply<'static>, StoreError>>,
     ) {
         // A renewal must wait long enough to tell a locked row from a broken connection, even if its lease is short.
-        let limit = match group.iter().all(is_renewal) {
-            true => limit.max(MAX_ROW_WAIT),
-            false => limit,
+        let timeout = match group.iter().all(is_renewal) {
+            true => timeout.max(MAX_ROW_WAIT),
+            false => timeout,
         };
         let renewed = match group.len() {
             0 | 1 => Ok(HashSet::new()),
-            _ => self.renew(group, limit),
+            _ => self.renew(group, timeout),
         };
         match renewed {
             Ok(renewed) => replies.extend(group.iter().map(|command| {
                 if !renewed.contains(&new_token(command)) {
                     // Execute this renewal alone. Its reply says why the lock is no longer held.
-                    return self.execute_one(command, limit);
+                    return self.execute_one(command, timeout);
                 }
                 let reply = Reply::Granted { fence: None };
                 self.watch.handle_reply(command, &reply);
@@ -197,12 +197,12 @@ impl MySql {
             // One locked row makes the whole statement fail. Renew the other locks one by one, without waiting for the locked rows again.
             Err(error) if error.fault == StoreFault::Busy => {
                 let keys: Vec<&[u8]> = group.iter().map(|command| command.key).collect();
-                let unlocked = self.query(limit, true, |table| table.unlocked_rows(&keys));
+                let unlocked = self.query(timeout, true, |table| table.unlocked_rows(&keys));
                 // After a deadlock, rows are locked only for a moment.
                 let unlocked = unlocked.ok().filter(|_| !error::is_undone(&error));
                 replies.extend(group.iter().map(|command| match &unlocked {
                     Some(unlocked) if !unlocked.contains(command.key) => Err(error.clone()),
-                    _ => self.execute_one(command, limit),
+                    _ => self.execute_one(command, timeout),
                 }));
             }
             Err(error) => replies.extend(group.iter().map(|_| Err(error.clone()))),
@@ -221,11 +221,11 @@ fn open_connection(
 }
 
 impl Engine for MySql {
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let started_at = Instant::now();
         self.connection = Err(error::closed());
-        self.connection = DatabaseConnection::open(&self.server, limit);
-        let left = limit.saturating_sub(started_at.elapsed());
+        self.connection = DatabaseConnection::open(&self.server, timeout);
+        let left = timeout.saturating_sub(started_at.elapsed());
         let prepared = self.table(left)?.prepare();
         if let Err(error) = &prepared {
             self.connection = Err(error.clone());
@@ -240,12 +240,12 @@ impl Engine for MySql {
     fn execute(
         &mut self,
         commands: &[Command<'_>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Vec<Result<Reply<'static>, StoreError>> {
         self.until_sweep = self.until_sweep.checked_sub(1).unwrap_or(SWEEP_EVERY);
         if self.until_sweep == 0 {
             // If this fails, a later call deletes the rows.
-            let _ = self.query(limit, true, |table| table.sweep());
+            let _ = self.query(timeout, true, |table| table.sweep());
         }
         let mut replies = Vec::with_capacity(commands.len());
         // Commands for the same key must be executed one after the other.
@@ -256,13 +256,13 @@ impl Engine for MySql {
             is_renewal(one) && is_renewal(other) && is_alike && keys.insert(other.key.to_vec())
         };
         for group in commands.chunk_by(joins) {
-            self.execute_group(group, limit, &mut replies);
+            self.execute_group(group, timeout, &mut replies);
         }
         replies
     }
 
-    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-        let (mut states, holders) = self.query(limit, true, |table| {
+    fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        let (mut states, holders) = self.query(timeout, true, |table| {
             let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
             let states = table.inspect(&keys, "false")?;
             let mut several = states.iter().filter(|(_, state, _)| state.is_shared());
@@ -292,8 +292,8 @@ impl Engine for MySql {
         Ok(keys.iter().map(info).collect())
     }
 
-    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError> {
-        self.query(limit, true, |table| table.list(start))
+    fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
+        self.query(timeout, true, |table| table.list(start))
     }
 
     fn remove(
@@ -301,10 +301,10 @@ impl Engine for MySql {
         key: &[u8],
         by: &str,
         expected_token: Option<&[u8]>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         let by = format!("{by}.");
-        self.query(limit, false, |table| {
+        self.query(timeout, false, |table| {
             let by = by.as_bytes();
             match table.remove(key, by, expected_token)? {
                 None => shared::remove(table, key, by, expected_token),
@@ -313,7 +313,7 @@ impl Engine for MySql {
         })
     }
 
-    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         let (keys, admits) = self.watch.locks_to_check();
         if keys.is_empty() {
             return Ok(None);
@@ -321,7 +321,7 @@ impl Engine for MySql {
         let mut table = Table {
             connection: open_connection(&mut self.connection)?,
             clock: &self.clock,
-            limit,
+            timeout,
         };
         let states = table.inspect(&keys, &admits);
         let states = states.inspect_err(|error| self.handle_error(error))?;
@@ -335,8 +335,8 @@ impl Engine for MySql {
         }
     }
 
-    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.query(limit, true, |table| table.facts())
+    fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.query(timeout, true, |table| table.facts())
     }
 
     fn unix_time_us(&self) -> u64 {

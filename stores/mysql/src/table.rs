@@ -109,11 +109,11 @@ pub(crate) fn columns(now: &str) -> String {
     format!("l.token, l.until_us, l.fence, if(l.note_until_us > {now}, l.note, null), {now}")
 }
 
-/// A connection on which statements are executed, with a time limit for each.
+/// A connection on which statements are executed, with a timeout for each.
 pub(crate) struct Table<'a> {
     pub(crate) connection: &'a mut DatabaseConnection,
     pub(crate) clock: &'a ServerClock,
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Table<'_> {
@@ -385,7 +385,7 @@ impl Table<'_> {
 
     pub(crate) fn query(&mut self, sql: String) -> Result<Vec<Row>, StoreError> {
         self.clock.handle_sent();
-        self.connection.query(self.limit, sql)
+        self.connection.query(self.timeout, sql)
     }
 }
 
@@ -468,20 +468,22 @@ mod tests {
     use super::*;
     use crate::common::on_both;
 
-    const LIMIT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
     fn sweep_deletes_rows_that_are_no_longer_needed() {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
             let mut table = Table {
-                connection: &mut DatabaseConnection::open(&url, LIMIT).unwrap(),
+                connection: &mut DatabaseConnection::open(&url, TIMEOUT).unwrap(),
                 clock: &ServerClock::default(),
-                limit: LIMIT,
+                timeout: TIMEOUT,
             };
             table.prepare().unwrap();
             for (key, floor) in [("held", None), ("free", None), ("fenced", Some(0))] {
-                table.acquire(key.as_bytes(), b"me", LIMIT, floor).unwrap();
+                table
+                    .acquire(key.as_bytes(), b"me", TIMEOUT, floor)
+                    .unwrap();
             }
             for key in [b"free".as_slice(), b"fenced"] {
                 let tokens = [b"me".as_slice().into()];

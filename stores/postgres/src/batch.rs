@@ -44,7 +44,7 @@ impl Postgres {
     pub(crate) fn execute_together(
         &self,
         commands: &[Command<'_>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Vec<Option<Result<Reply<'static>, StoreError>>> {
         let mut replies: Vec<_> = commands.iter().map(|_| None).collect();
         for (is_one, execute) in KINDS {
@@ -52,7 +52,7 @@ impl Postgres {
             if chosen.len() < 2 {
                 continue;
             }
-            let mut done: HashMap<Bytes, Reply<'static>> = match execute(self, &chosen, limit) {
+            let mut done: HashMap<Bytes, Reply<'static>> = match execute(self, &chosen, timeout) {
                 Ok(done) => done.into_iter().collect(),
                 // One locked row delays all of them. Executed alone, the others succeed.
                 Err(error) if error.fault == StoreFault::Busy => continue,
@@ -73,7 +73,7 @@ impl Postgres {
     }
 
     /// Acquires locks that are not fair. Omits keys that other clients have changed at the same time.
-    pub(crate) fn acquire(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
+    pub(crate) fn acquire(&self, commands: &[&Command<'_>], timeout: Duration) -> KeyedReplies {
         let awaited = &self.listener.awaited;
         let wanted = commands.iter().map(|command| {
             awaited.add(command.key, None);
@@ -85,10 +85,10 @@ impl Postgres {
             }
         });
         let wanted: Vec<Acquisition> = wanted.collect();
-        let mut acquired = self.table(limit)?.acquire(&wanted)?;
+        let mut acquired = self.table(timeout)?.acquire(&wanted)?;
         let is_granted = |acquired: &Acquired| matches!(acquired, Acquired::Granted { .. });
         let is_refused = !acquired.iter().all(|(_, acquired)| is_granted(acquired));
-        if is_refused && self.subscribe_to_releases(limit)? {
+        if is_refused && self.subscribe_to_releases(timeout)? {
             acquired.retain(|(_, acquired)| is_granted(acquired));
         }
         let replies = acquired.into_iter().map(|(key, acquired)| {
@@ -117,7 +117,7 @@ impl Postgres {
     }
 
     /// Releases locks that are not fair. Omits keys that have none of the tokens.
-    pub(crate) fn release(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
+    pub(crate) fn release(&self, commands: &[&Command<'_>], timeout: Duration) -> KeyedReplies {
         let mut releases = Vec::with_capacity(commands.len());
         for command in commands {
             if let Action::Release {
@@ -141,27 +141,31 @@ impl Postgres {
                 }));
             }
         }
-        let done = self.table(limit)?.release(&releases)?;
+        let done = self.table(timeout)?.release(&releases)?;
         let reply = |(key, was_held, note)| (key, released(was_held, note));
         Ok(done.into_iter().map(reply).collect())
     }
 
     /// Renews locks. Omits keys that have another token, or whose row is locked by another transaction.
-    fn renew(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
+    fn renew(&self, commands: &[&Command<'_>], timeout: Duration) -> KeyedReplies {
         let renewals = commands.iter().map(|command| Renewal {
             key: command.key.to_vec(),
             token: new_token(command),
             ttl: command.ttl,
         });
         let renewals: Vec<Renewal> = renewals.collect();
-        let renewed = self.table(limit)?.renew(&renewals)?;
+        let renewed = self.table(timeout)?.renew(&renewals)?;
         Ok(renewed.into_iter().map(granted).collect())
     }
 
     /// Renews shared locks, and replaces their tokens if necessary. Omits keys that no longer have the token.
-    pub(crate) fn renew_shared(&self, commands: &[&Command<'_>], limit: Duration) -> KeyedReplies {
-        let connection = self.table(limit)?.connection;
-        let renewed = shared::renew(connection, limit, commands)?;
+    pub(crate) fn renew_shared(
+        &self,
+        commands: &[&Command<'_>],
+        timeout: Duration,
+    ) -> KeyedReplies {
+        let connection = self.table(timeout)?.connection;
+        let renewed = shared::renew(connection, timeout, commands)?;
         Ok(renewed.into_iter().map(granted).collect())
     }
 }

@@ -10,7 +10,7 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::{Builder, Runtime};
-use tokio::time::timeout;
+use tokio::time;
 #[cfg(feature = "tls")]
 use tokio_postgres::config::SslMode;
 use tokio_postgres::config::{LoadBalanceHosts, TargetSessionAttrs};
@@ -61,11 +61,11 @@ pub(crate) struct Listener {
 }
 
 impl DatabaseConnection {
-    /// Connects within `limit`.
+    /// Connects within `timeout`.
     pub(crate) fn open(
         address: &mut Address,
         listener: Listener,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<DatabaseConnection, StoreError> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -82,17 +82,17 @@ impl DatabaseConnection {
         let host_count = server.get_hosts().len().max(server.get_hostaddrs().len());
         if host_count > 1 {
             // An unreachable host must not use up the time for the other hosts.
-            let configured = server.get_connect_timeout().copied().unwrap_or(limit);
-            server.connect_timeout(configured.min(limit / host_count as u32));
+            let configured = server.get_connect_timeout().copied().unwrap_or(timeout);
+            server.connect_timeout(configured.min(timeout / host_count as u32));
         }
         let listener = (listener, sender);
         let connected = match server.get_ssl_mode() {
             #[cfg(feature = "tls")]
             SslMode::Require => {
                 let tls = crate::tls::connector(&address.tls)?;
-                runtime.run(limit, connect(server, tls, listener))
+                runtime.run(timeout, connect(server, tls, listener))
             }
-            _ => runtime.run(limit, connect(server, NoTls, listener)),
+            _ => runtime.run(timeout, connect(server, NoTls, listener)),
         };
         if connected.is_err()
             && address.server.get_target_session_attrs() == TargetSessionAttrs::ReadWrite
@@ -125,18 +125,18 @@ impl DatabaseConnection {
     }
 
     /// Returns how many milliseconds a statement may wait for a row that another transaction has locked.
-    pub(crate) fn lock_timeout_ms(&self, limit: Duration) -> u128 {
+    pub(crate) fn lock_timeout_ms(&self, timeout: Duration) -> u128 {
         let longest = match self.was_blocked {
             true => SHORT_LOCK_TIMEOUT,
             false => MAX_LOCK_TIMEOUT,
         };
-        (limit / 4 * 3).min(longest).as_millis().max(1)
+        (timeout / 4 * 3).min(longest).as_millis().max(1)
     }
 
     /// Executes a statement and returns its rows.
     pub(crate) fn query(
         &self,
-        limit: Duration,
+        timeout: Duration,
         sql: &'static str,
         params: Vec<Param>,
     ) -> Result<Vec<Row>, StoreError> {
@@ -146,7 +146,7 @@ impl DatabaseConnection {
             prepared.statement((runtime, &self.client), sql, types)
         });
         let shared = Arc::new((statement, params));
-        self.run(limit, |client| {
+        self.run(timeout, |client| {
             let shared = Arc::clone(&shared);
             async move {
                 let (statement, params) = &*shared;
@@ -167,11 +167,11 @@ impl DatabaseConnection {
     /// Executes several statements in one round trip, as one transaction.
     pub(crate) fn message(
         &self,
-        limit: Duration,
+        timeout: Duration,
         sql: String,
     ) -> Result<Vec<SimpleQueryMessage>, StoreError> {
         let sql: Arc<str> = sql.into();
-        self.run(limit, |client| {
+        self.run(timeout, |client| {
             let sql = Arc::clone(&sql);
             async move { client.simple_query(&sql).await }
         })
@@ -193,7 +193,7 @@ impl DatabaseConnection {
     /// Executes a statement, and repeats it if the server has rolled it back because of another one.
     fn run<T, F>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         statement: impl Fn(Arc<Client>) -> F,
     ) -> Result<T, StoreError>
     where
@@ -206,7 +206,7 @@ impl DatabaseConnection {
                 ..error::closed()
             });
         }
-        let until = Instant::now() + limit;
+        let until = Instant::now() + timeout;
         let mut tries = 1;
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -225,7 +225,7 @@ impl OwnRuntime {
     /// Runs a future on the thread of the connection, and waits for it.
     fn run<T: Send + 'static>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, StoreError> {
         let Some(runtime) = &self.0 else {
@@ -233,10 +233,10 @@ impl OwnRuntime {
         };
         let (sender, receiver) = mpsc::channel();
         runtime.spawn(async move {
-            let _ = sender.send(timeout(limit, work).await);
+            let _ = sender.send(time::timeout(timeout, work).await);
         });
         match receiver.recv() {
-            Ok(done) => done.map_err(|_| error::no_answer(limit)),
+            Ok(done) => done.map_err(|_| error::no_answer(timeout)),
             Err(_) => Err(error::closed()),
         }
     }

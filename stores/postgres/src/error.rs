@@ -74,8 +74,8 @@ pub(crate) fn is_undone(error: &Error) -> bool {
 }
 
 /// Returns the error for a missing reply. The server may still execute the statement.
-pub(crate) fn no_answer(limit: Duration) -> StoreError {
-    let text = format!("check whether the server is overloaded; no reply within {limit:?}");
+pub(crate) fn no_answer(timeout: Duration) -> StoreError {
+    let text = format!("check whether the server is overloaded; no reply within {timeout:?}");
     StoreError {
         maybe_executed: true,
         ..StoreError::new(StoreFault::Io, text)

@@ -79,7 +79,7 @@ const RELEASE: &str = concat!(
 /// Acquires the lock if it is the turn of this request. Otherwise adds the request to the queue.
 pub(crate) fn acquire(
     connection: &DatabaseConnection,
-    limit: Duration,
+    timeout: Duration,
     command: &Command<'_>,
     attempt: u32,
     queue: QueueOptions,
@@ -107,7 +107,7 @@ pub(crate) fn acquire(
         true => &[LOCK, shared::REMOVE_OVER, shared::ACQUIRE],
         false => &[LOCK, ACQUIRE],
     };
-    let rows = execute(connection, limit, statements, &values)?;
+    let rows = execute(connection, timeout, statements, &values)?;
     let Some(row) = rows.last() else {
         return Ok(AttemptOutcome::Refused {
             state: KeyRow::default(),
@@ -136,7 +136,7 @@ pub(crate) fn acquire(
 /// the other holders. Returns which of the attempts held the lock, and the note of a forced release.
 pub(crate) fn release(
     connection: &DatabaseConnection,
-    limit: Duration,
+    timeout: Duration,
     command: &Command<'_>,
     attempts: &[u32],
     next: Option<&(Tokens<'_>, Waiter)>,
@@ -154,7 +154,7 @@ pub(crate) fn release(
         number("LEASE", waiter.map(|waiter| micros(waiter.lease))),
         number("MOST", waiter.map(|waiter| waiter.sharing.max_holders())),
     ];
-    let release = |statements: &[_]| execute(connection, limit, statements, &values);
+    let release = |statements: &[_]| execute(connection, timeout, statements, &values);
     let of_several = [LOCK, shared::REMOVE_LEAVING, shared::RELEASE];
     let mut rows = match command.sharing.is_shared() {
         true => release(&of_several)?,

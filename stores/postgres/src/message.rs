@@ -20,11 +20,11 @@ pub(crate) const LOCK: &str = "insert into tenure_locks as l (key) values (KEY) 
 /// plans the statement only once.
 pub(crate) fn execute(
     connection: &DatabaseConnection,
-    limit: Duration,
+    timeout: Duration,
     statements: &[&'static str],
     values: &[Parameter],
 ) -> Result<Vec<SimpleQueryRow>, StoreError> {
-    let lock_timeout = connection.lock_timeout_ms(limit);
+    let lock_timeout = connection.lock_timeout_ms(timeout);
     // Without statistics, the planner overestimates these statements. It would then compile them for seconds, while the row is locked.
     let mut sql = format!(
         "set transaction isolation level read committed; set local jit = off; set local lock_timeout = {lock_timeout}"
@@ -56,7 +56,7 @@ pub(crate) fn execute(
         let _ = write!(sql, "execute {name} ({})", values.join(","));
         names.push((prepared, *statement, name));
     }
-    let messages = connection.message(limit, sql)?;
+    let messages = connection.message(timeout, sql)?;
     for (prepared, statement, name) in names {
         prepared.keep_name(statement, name);
     }

@@ -25,7 +25,7 @@ const GREETING: &str =
 const VERSION: &str = "select current_setting('server_version')";
 
 /// Sets how long the server waits for the next statement. Each statement contains this.
-macro_rules! idle_limit {
+macro_rules! idle_timeout {
     () => {
         "set_config('idle_session_timeout', $2, false)"
     };
@@ -33,12 +33,12 @@ macro_rules! idle_limit {
 
 const LOCK: &str = concat!(
     "select id, pg_try_advisory_lock(id), ",
-    idle_limit!(),
+    idle_timeout!(),
     " from unnest($1) id"
 );
 const UNLOCK: &str = concat!(
     "select id, pg_advisory_unlock(id), ",
-    idle_limit!(),
+    idle_timeout!(),
     " from unnest($1) id"
 );
 /// Selects the owners of locks. The server stores an id as two halves.
@@ -48,7 +48,7 @@ const OWNERS: &str = concat!(
         and database = (select oid from pg_database where datname = current_database()))
     select l.id, l.pid, l.pid = pg_backend_pid(), (select application_name from pg_stat_get_activity(l.pid) limit 1)
     from (select ",
-    idle_limit!(),
+    idle_timeout!(),
     ") s left join l on l.id = any($1)"
 );
 
@@ -68,7 +68,7 @@ pub(crate) struct LockSession {
     address: Address,
     /// The connection, or the reason why there is none.
     connection: Result<DatabaseConnection, StoreError>,
-    idle_limit: Option<Duration>,
+    idle_timeout: Option<Duration>,
     change_notifier: ChangeNotifier,
     clock: Clock,
 }
@@ -82,7 +82,7 @@ impl LockSession {
         LockSession {
             address,
             connection: Err(error::closed()),
-            idle_limit: None,
+            idle_timeout: None,
             change_notifier: ChangeNotifier::new(|| ()),
             clock: Clock::new(),
         }
@@ -92,12 +92,12 @@ impl LockSession {
         &self,
         sql: &'static str,
         ids: &[i64],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Row>, StoreError> {
         // 0 means that there is no limit. It is also used for leases of more than 24 days, for which the server has no value.
         let ms = self
-            .idle_limit
-            .map(|limit| limit.as_micros().div_ceil(1_000));
+            .idle_timeout
+            .map(|timeout| timeout.as_micros().div_ceil(1_000));
         let ms = ms.and_then(|ms| i32::try_from(ms).ok()).unwrap_or(0);
         let params: Vec<Param> = vec![
             (Box::new(ids.to_vec()), Type::INT8_ARRAY),
@@ -106,20 +106,20 @@ impl LockSession {
         self.connection
             .as_ref()
             .map_err(Clone::clone)?
-            .query(limit, sql, params)
+            .query(timeout, sql, params)
     }
 }
 
 impl Session for LockSession {
     type Name = i64;
 
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
-        let until = Instant::now() + limit;
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
+        let until = Instant::now() + timeout;
         let listener = Listener {
             awaited: Arc::default(),
             change_notifier: self.change_notifier.clone(),
         };
-        let mut connection = DatabaseConnection::open(&mut self.address, listener, limit)?;
+        let mut connection = DatabaseConnection::open(&mut self.address, listener, timeout)?;
         let left = until.saturating_duration_since(Instant::now());
         let rows = connection.query(left, GREETING, Vec::new())?;
         let greeting = rows.first().ok_or_else(error::closed)?;
@@ -155,21 +155,21 @@ impl Session for LockSession {
         lock_id(key)
     }
 
-    fn set_idle_limit(&mut self, limit: Option<Duration>) {
-        self.idle_limit = limit;
+    fn set_idle_timeout(&mut self, timeout: Option<Duration>) {
+        self.idle_timeout = timeout;
     }
 
-    fn try_lock(&mut self, ids: &[i64], limit: Duration) -> Result<Vec<bool>, StoreError> {
-        let rows = self.query(LOCK, ids, limit)?;
+    fn try_lock(&mut self, ids: &[i64], timeout: Duration) -> Result<Vec<bool>, StoreError> {
+        let rows = self.query(LOCK, ids, timeout)?;
         let locked: HashMap<i64, bool> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         Ok(ids.iter().map(|id| locked.get(id) == Some(&true)).collect())
     }
 
-    fn unlock(&mut self, ids: &[i64], limit: Duration) -> Result<(), StoreError> {
-        self.query(UNLOCK, ids, limit).map(drop)
+    fn unlock(&mut self, ids: &[i64], timeout: Duration) -> Result<(), StoreError> {
+        self.query(UNLOCK, ids, timeout).map(drop)
     }
 
-    fn owners(&mut self, ids: &[i64], limit: Duration) -> Result<Vec<Owner>, StoreError> {
+    fn owners(&mut self, ids: &[i64], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
         if ids.is_empty() {
             // The connection reports its own end, so the server need not be asked.
             return match self.has_ended() {
@@ -177,16 +177,16 @@ impl Session for LockSession {
                 false => Ok(Vec::new()),
             };
         }
-        let rows = self.query(OWNERS, ids, limit)?;
+        let rows = self.query(OWNERS, ids, timeout)?;
         let owner = |row: &Row| Some((row.get::<_, Option<i64>>(0)?, owner(row)));
         let mut owners: HashMap<i64, Owner> = rows.iter().filter_map(owner).collect();
         let owner = |id| owners.remove(id).unwrap_or(Owner::Nobody);
         Ok(ids.iter().map(owner).collect())
     }
 
-    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let connection = self.connection.as_ref().map_err(Clone::clone)?;
-        let rows = connection.query(limit, VERSION, Vec::new())?;
+        let rows = connection.query(timeout, VERSION, Vec::new())?;
         let fact = |row: &Row| {
             let version: &str = row.get(0);
             (

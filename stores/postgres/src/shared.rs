@@ -178,7 +178,7 @@ const FORCE_RELEASE: &str = concat!(
 /// different key.
 pub(crate) fn renew(
     connection: &DatabaseConnection,
-    limit: Duration,
+    timeout: Duration,
     commands: &[&Command<'_>],
 ) -> Result<Vec<Bytes>, StoreError> {
     let attempts = commands.iter().map(|command| match command.action {
@@ -195,14 +195,14 @@ pub(crate) fn renew(
         list("NEW", new.iter().map(|token| token.as_bytes())),
         numbers("TTLS", commands.iter().map(|command| micros(command.ttl))),
     ];
-    let rows = execute(connection, limit, &[LOCK_ALL, RENEW], &values)?;
+    let rows = execute(connection, timeout, &[LOCK_ALL, RENEW], &values)?;
     Ok(rows.iter().filter_map(|row| hex(row.get(0))).collect())
 }
 
 /// Releases a key by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
 pub(crate) fn remove(
     connection: &DatabaseConnection,
-    limit: Duration,
+    timeout: Duration,
     key: &[u8],
     by: &str,
     expected_token: Option<&[u8]>,
@@ -213,6 +213,6 @@ pub(crate) fn remove(
         bytes("NOTE", Some(note.as_bytes())),
         bytes("ONLY", expected_token),
     ];
-    let rows = execute(connection, limit, &[LOCK, FORCE_RELEASE], &values)?;
+    let rows = execute(connection, timeout, &[LOCK, FORCE_RELEASE], &values)?;
     Ok(rows.first().and_then(|row| hex(row.get(0))))
 }

@@ -66,12 +66,12 @@ impl Postgres {
         }
     }
 
-    pub(crate) fn table(&self, limit: Duration) -> Result<Table<'_>, StoreError> {
+    pub(crate) fn table(&self, timeout: Duration) -> Result<Table<'_>, StoreError> {
         match &self.connection {
             Ok(connection) => Ok(Table {
                 connection,
                 clock: &self.clock,
-                limit,
+                timeout,
             }),
             Err(error) => Err(StoreError {
                 maybe_executed: false,
@@ -81,14 +81,14 @@ impl Postgres {
     }
 
     /// Connects, creates the tables if they are missing, and subscribes to notifications.
-    fn connect(&mut self, limit: Duration) -> Result<DatabaseConnection, StoreError> {
-        let until = Instant::now() + limit;
+    fn connect(&mut self, timeout: Duration) -> Result<DatabaseConnection, StoreError> {
+        let until = Instant::now() + timeout;
         let mut connection =
-            DatabaseConnection::open(&mut self.address, self.listener.clone(), limit)?;
+            DatabaseConnection::open(&mut self.address, self.listener.clone(), timeout)?;
         let table = Table {
             connection: &connection,
             clock: &self.clock,
-            limit: until.saturating_duration_since(Instant::now()),
+            timeout: until.saturating_duration_since(Instant::now()),
         };
         let greeting = table.greet()?;
         if greeting.is_read_only {
@@ -121,20 +121,20 @@ impl Postgres {
     /// Runs `query`, and closes the connection if it has failed.
     fn query<T>(
         &mut self,
-        limit: Duration,
+        timeout: Duration,
         query: impl FnOnce(Table<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let result = query(self.table(limit)?);
+        let result = query(self.table(timeout)?);
         result.inspect_err(|error| self.handle_error(error))
     }
 
     /// Subscribes to notifications of releases after a lock was refused. Returns whether the subscription is new. Then a release may have
     /// been missed since the refusal, so the lock must be checked again.
-    pub(crate) fn subscribe_to_releases(&self, limit: Duration) -> Result<bool, StoreError> {
+    pub(crate) fn subscribe_to_releases(&self, timeout: Duration) -> Result<bool, StoreError> {
         let is_new = match self.is_pooled {
             true => Ok(false),
             false => self
-                .table(limit)
+                .table(timeout)
                 .and_then(|table| table.set_release_subscription(true)),
         };
         // The commands before it were executed.
@@ -147,9 +147,9 @@ impl Postgres {
     fn execute_one(
         &self,
         command: &Command<'_>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Reply<'static>, StoreError> {
-        let until = Instant::now() + limit;
+        let until = Instant::now() + timeout;
         for _ in 0..TRIES {
             let left = until.saturating_duration_since(Instant::now());
             if let Some(reply) = self.try_to_execute(command, left)? {
@@ -166,9 +166,9 @@ impl Postgres {
     fn try_to_execute(
         &self,
         command: &Command<'_>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Reply<'static>>, StoreError> {
-        let table = self.table(limit)?;
+        let table = self.table(timeout)?;
         let Command {
             key,
             tokens,
@@ -180,12 +180,12 @@ impl Postgres {
             fence: floor.map(|_| unsigned(fence)),
         };
         Ok(match command.action {
-            Action::Acquire { queue: None, .. } => match self.acquire(&[command], limit)?.pop() {
+            Action::Acquire { queue: None, .. } => match self.acquire(&[command], timeout)?.pop() {
                 Some((_, reply)) => Some(reply),
                 None => {
                     let state = table.read(key, None)?;
                     match state.until_us > state.now_us {
-                        true if self.subscribe_to_releases(limit)? => None,
+                        true if self.subscribe_to_releases(timeout)? => None,
                         true => Some(Reply::Refused(key_state(state, |_| false))),
                         false => fence_error(&state, floor),
                     }
@@ -194,9 +194,9 @@ impl Postgres {
             Action::Acquire {
                 attempt,
                 queue: Some(queue),
-            } => self.acquire_fair(command, attempt, queue, limit)?,
+            } => self.acquire_fair(command, attempt, queue, timeout)?,
             Action::Swap { .. } if command.sharing.is_shared() => {
-                match self.renew_shared(&[command], limit)?.pop() {
+                match self.renew_shared(&[command], timeout)?.pop() {
                     Some((_, reply)) => Some(reply),
                     None => Some(Reply::Refused(key_state_for_other(
                         table.read(key, None)?,
@@ -243,7 +243,7 @@ impl Postgres {
                     } => {
                         let (place, note) = fair::release(
                             table.connection,
-                            limit,
+                            timeout,
                             command,
                             attempts,
                             next.as_ref(),
@@ -254,12 +254,12 @@ impl Postgres {
                         )
                     }
                     AfterRelease::Delete | AfterRelease::KeepTaken(_) => {
-                        let mut reply = self.release(&[command], limit)?.pop();
+                        let mut reply = self.release(&[command], timeout)?.pop();
                         if reply.is_none() && self.has_lost_reply {
                             // A release cannot see a grant that is not committed yet. Locking the row waits for that commit.
                             let values = [message::bytes("KEY", Some(key))];
-                            message::execute(table.connection, limit, &[message::LOCK], &values)?;
-                            reply = self.release(&[command], limit)?.pop();
+                            message::execute(table.connection, timeout, &[message::LOCK], &values)?;
+                            reply = self.release(&[command], timeout)?.pop();
                         }
                         match reply {
                             Some((_, reply)) => reply,
@@ -284,14 +284,14 @@ impl Postgres {
         command: &Command<'_>,
         attempt: u32,
         queue: QueueOptions,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Reply<'static>>, StoreError> {
-        let table = self.table(limit)?;
+        let table = self.table(timeout)?;
         let waiting = command.tokens.waiter_token();
         let awaited = &self.listener.awaited;
         awaited.add(command.key, Some(waiting.as_bytes()));
         Ok(
-            match fair::acquire(table.connection, limit, command, attempt, queue)? {
+            match fair::acquire(table.connection, timeout, command, attempt, queue)? {
                 AttemptOutcome::Granted { fence } => {
                     awaited.remove(command.key, Some(waiting.as_bytes()));
                     Some(Reply::Granted {
@@ -299,7 +299,7 @@ impl Postgres {
                     })
                 }
                 AttemptOutcome::NoFence(state) => fence_error(&state, command.fence),
-                AttemptOutcome::Refused { .. } if self.subscribe_to_releases(limit)? => None,
+                AttemptOutcome::Refused { .. } if self.subscribe_to_releases(timeout)? => None,
                 AttemptOutcome::Refused { state, is_full } => {
                     let found = key_state(state, |_| false);
                     Some(match is_full {
@@ -313,11 +313,11 @@ impl Postgres {
 }
 
 impl Engine for Postgres {
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         // Close the old connection first.
         self.connection = Err(error::closed());
-        self.connection = self.connect(limit);
-        self.table(limit).map(drop)
+        self.connection = self.connect(timeout);
+        self.table(timeout).map(drop)
     }
 
     fn max_batch(&self) -> usize {
@@ -327,15 +327,15 @@ impl Engine for Postgres {
     fn execute(
         &mut self,
         commands: &[Command<'_>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Vec<Result<Reply<'static>, StoreError>> {
         let mut replies = Vec::with_capacity(commands.len());
         while replies.len() < commands.len() {
             let rest = &commands[replies.len()..];
             let together = &rest[..batch::independent(rest)];
-            let done = self.execute_together(together, limit);
+            let done = self.execute_together(together, timeout);
             for (command, done) in together.iter().zip(done) {
-                let reply = done.unwrap_or_else(|| self.execute_one(command, limit));
+                let reply = done.unwrap_or_else(|| self.execute_one(command, timeout));
                 if let Err(error) = &reply {
                     self.handle_error(error);
                     self.set_blocked(error.fault == StoreFault::Busy);
@@ -348,14 +348,14 @@ impl Engine for Postgres {
             Some(left) => self.until_sweep = left,
             None => {
                 self.until_sweep = SWEEP_EVERY;
-                let _ = self.table(limit).map(|table| table.sweep());
+                let _ = self.table(timeout).map(|table| table.sweep());
             }
         }
         replies
     }
 
-    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-        let states = self.query(limit, |table| table.inspect(keys))?;
+    fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        let states = self.query(timeout, |table| table.inspect(keys))?;
         let info = |(state, tokens): (KeyRow, Vec<Bytes>)| KeyInfo {
             remaining: state.remaining().filter(|_| !tokens.is_empty()),
             fence: (state.fence > 0).then(|| unsigned(state.fence)),
@@ -364,8 +364,8 @@ impl Engine for Postgres {
         Ok(states.into_iter().map(info).collect())
     }
 
-    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError> {
-        self.query(limit, |table| table.list(start))
+    fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
+        self.query(timeout, |table| table.list(start))
     }
 
     fn remove(
@@ -373,22 +373,22 @@ impl Engine for Postgres {
         key: &[u8],
         by: &str,
         expected_token: Option<&[u8]>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        self.query(limit, |table| {
-            shared::remove(table.connection, limit, key, by, expected_token)
+        self.query(timeout, |table| {
+            shared::remove(table.connection, timeout, key, by, expected_token)
         })
     }
 
-    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let mut facts = self.query(limit, |table| table.facts())?;
+    fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let mut facts = self.query(timeout, |table| table.facts())?;
         let notifies: &[u8] = if self.is_pooled { b"no" } else { b"yes" };
         facts.push((b"notifications".as_slice().into(), notifies.into()));
         Ok(facts)
     }
 
-    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
-        let table = self.table(limit)?;
+    fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+        let table = self.table(timeout)?;
         // A request that still waits for one of these keys makes a new attempt, and is then recorded again.
         let mut changed = self.listener.awaited.take_inactive();
         while let Some(key) = table.connection.next_change()? {
@@ -396,9 +396,9 @@ impl Engine for Postgres {
         }
         let keys = self.listener.awaited.all();
         if keys.is_empty() {
-            self.query(limit, |table| table.set_release_subscription(false))?;
+            self.query(timeout, |table| table.set_release_subscription(false))?;
         } else if self.is_pooled {
-            changed.extend(self.query(limit, |table| table.freed(keys))?);
+            changed.extend(self.query(timeout, |table| table.freed(keys))?);
             let awaited = &self.listener.awaited;
             changed.iter().for_each(|key| awaited.remove_all(key));
         }

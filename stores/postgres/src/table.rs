@@ -317,11 +317,11 @@ pub(crate) enum Acquired {
     Refused(KeyRow),
 }
 
-/// A connection on which statements are executed, with a time limit for each.
+/// A connection on which statements are executed, with a timeout for each.
 pub(crate) struct Table<'a> {
     pub(crate) connection: &'a DatabaseConnection,
     pub(crate) clock: &'a ServerClock,
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Table<'_> {
@@ -346,7 +346,7 @@ impl Table<'_> {
             return Ok(());
         }
         let create = format!("{ONE_AT_A_TIME}{USE_EXISTING_SCHEMA}{CREATE_TABLES}");
-        let created = self.connection.message(self.limit, create);
+        let created = self.connection.message(self.timeout, create);
         created.map(drop).map_err(|error| match error.fault {
             StoreFault::Denied => {
                 let advice = "create the tables as another user, with the SQL from `tenure schema` or tenure_postgres::CREATE_TABLES";
@@ -360,7 +360,7 @@ impl Table<'_> {
     /// Subscribes to notifications of forced releases.
     pub(crate) fn listen(&self) -> Result<(), StoreError> {
         self.connection
-            .message(self.limit, LISTEN.to_owned())
+            .message(self.timeout, LISTEN.to_owned())
             .map(drop)
     }
 
@@ -375,7 +375,7 @@ impl Table<'_> {
         } else {
             UNSUBSCRIBE_FROM_RELEASES
         };
-        self.connection.message(self.limit, sql.to_owned())?;
+        self.connection.message(self.timeout, sql.to_owned())?;
         hears.store(wanted, Ordering::Relaxed);
         Ok(true)
     }
@@ -527,18 +527,18 @@ impl Table<'_> {
         state
     }
 
-    /// Returns how long a statement may wait for a locked row. This is shorter than the client's time limit, so that the server can still
+    /// Returns how long a statement may wait for a locked row. This is shorter than the client's timeout, so that the server can still
     /// reply.
     fn lock_timeout(&self) -> Param {
         (
-            Box::new(self.connection.lock_timeout_ms(self.limit).to_string()),
+            Box::new(self.connection.lock_timeout_ms(self.timeout).to_string()),
             Type::TEXT,
         )
     }
 
     fn query(&self, sql: &'static str, params: Vec<Param>) -> Result<Vec<Row>, StoreError> {
         self.clock.handle_sent();
-        self.connection.query(self.limit, sql, params)
+        self.connection.query(self.timeout, sql, params)
     }
 }
 

@@ -51,10 +51,10 @@ pub(crate) struct OpenFile {
 }
 
 /// Opens the file. Creates the file and its tables if they are missing.
-pub(crate) fn open(path: &Path, table: &Table, limit: Duration) -> Result<OpenFile, StoreError> {
-    let until = Instant::now() + limit;
+pub(crate) fn open(path: &Path, table: &Table, timeout: Duration) -> Result<OpenFile, StoreError> {
+    let until = Instant::now() + timeout;
     loop {
-        match try_open(path, table, limit) {
+        match try_open(path, table, timeout) {
             // The first client creates the tables. Some of these steps fail at once if another client uses the file.
             Err(error) if error.fault == StoreFault::Busy && Instant::now() < until => {
                 std::thread::sleep(RETRY_DELAY);
@@ -64,7 +64,7 @@ pub(crate) fn open(path: &Path, table: &Table, limit: Duration) -> Result<OpenFi
     }
 }
 
-fn try_open(path: &Path, table: &Table, limit: Duration) -> Result<OpenFile, StoreError> {
+fn try_open(path: &Path, table: &Table, timeout: Duration) -> Result<OpenFile, StoreError> {
     create(path)?;
     refuse_network(path)?;
     let identity = Identity::at(path).ok_or_else(|| {
@@ -74,11 +74,11 @@ fn try_open(path: &Path, table: &Table, limit: Duration) -> Result<OpenFile, Sto
         );
         StoreError::new(StoreFault::Io, text)
     })?;
-    let opened = Opened::new(identity, limit)?;
+    let opened = Opened::new(identity, timeout)?;
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let conn = Connection::open_with_flags(path, flags)
         .map_err(|error| error::of_opening(&error, path))?;
-    set_up(&conn, table, limit).map_err(|error| match error {
+    set_up(&conn, table, timeout).map_err(|error| match error {
         SetupError::Sqlite(error) => error::of_opening(&error, path),
         SetupError::Other(error) => error,
     })?;
@@ -100,12 +100,12 @@ impl From<rusqlite::Error> for SetupError {
     }
 }
 
-fn set_up(conn: &Connection, table: &Table, limit: Duration) -> Result<(), SetupError> {
+fn set_up(conn: &Connection, table: &Table, timeout: Duration) -> Result<(), SetupError> {
     let unusable = |text: &str| SetupError::Other(StoreError::new(StoreFault::Unusable, text));
     conn.set_prepared_statement_cache_capacity(STATEMENTS);
     // Without this setting, SQLite plans some statements again for each value, which takes ten times as long as executing them.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-    conn.busy_timeout(limit)?;
+    conn.busy_timeout(timeout)?;
     if conn.is_readonly("main")? {
         let text = "give this user write access to the file and its directory";
         return Err(SetupError::Other(StoreError::new(StoreFault::Denied, text)));

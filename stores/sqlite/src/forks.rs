@@ -21,9 +21,9 @@ pub(crate) struct Opened(Identity, u32);
 
 impl Opened {
     /// Records the file. Call this before the file is opened.
-    pub(crate) fn new(identity: Identity, limit: Duration) -> Result<Opened, StoreError> {
+    pub(crate) fn new(identity: Identity, timeout: Duration) -> Result<Opened, StoreError> {
         let process = std::process::id();
-        with_open(limit, |open| {
+        with_open(timeout, |open| {
             if open
                 .iter()
                 .any(|(file, whose)| *file == identity && *whose != process)
@@ -47,12 +47,12 @@ impl Drop for Opened {
     }
 }
 
-/// Changes the list of open files. In a forked process its mutex may stay locked forever, so this waits at most for `limit`.
+/// Changes the list of open files. In a forked process its mutex may stay locked forever, so this waits at most for `timeout`.
 fn with_open<T>(
-    limit: Duration,
+    timeout: Duration,
     change: impl FnOnce(&mut Vec<(Identity, u32)>) -> T,
 ) -> Result<T, StoreError> {
-    let until = Instant::now() + limit;
+    let until = Instant::now() + timeout;
     loop {
         match OPEN.try_lock() {
             Ok(mut open) => return Ok(change(&mut open)),

@@ -38,7 +38,7 @@ struct Open {
     file: OpenFile,
     /// The value of `data_version` when it was last read. SQLite changes it when another connection writes.
     version: i64,
-    limit: Duration,
+    timeout: Duration,
     writes: u32,
     /// The database file is known to have at least this many pages.
     pages: Cell<i64>,
@@ -188,14 +188,14 @@ impl Sqlite {
         }
     }
 
-    fn prepare(&mut self, limit: Duration) -> Result<(), StoreError> {
+    fn prepare(&mut self, timeout: Duration) -> Result<(), StoreError> {
         self.check_identity()?;
         if let Some(open) = &mut self.open {
-            if open.limit != limit {
+            if open.timeout != timeout {
                 let conn = &open.file.conn;
-                conn.busy_timeout(limit)
+                conn.busy_timeout(timeout)
                     .map_err(|error| error::of(&error, &self.path))?;
-                open.limit = limit;
+                open.timeout = timeout;
             }
             open.writes += 1;
             if open.writes % SWEEP_EVERY == 0 {
@@ -214,9 +214,9 @@ fn version(conn: &Connection) -> rusqlite::Result<i64> {
 }
 
 impl Engine for Sqlite {
-    fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         self.open = None;
-        let file = file::open(&self.path, &self.table, limit)
+        let file = file::open(&self.path, &self.table, timeout)
             .inspect_err(|error| self.open_error = Some(error.clone()))?;
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
         let _ = self.table.sweep(&file.conn, self.now());
@@ -228,7 +228,7 @@ impl Engine for Sqlite {
         self.open = Some(Open {
             file,
             version,
-            limit,
+            timeout,
             writes: 0,
             pages: Cell::new(0),
         });
@@ -238,17 +238,17 @@ impl Engine for Sqlite {
     fn execute(
         &mut self,
         commands: &[Command<'_>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Vec<Result<Reply<'static>, StoreError>> {
         let execute = |command| {
-            self.prepare(limit)?;
+            self.prepare(timeout)?;
             Sqlite::execute(self, command)
         };
         commands.iter().map(execute).collect()
     }
 
-    fn inspect(&mut self, keys: &[Bytes], limit: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-        self.prepare(limit)?;
+    fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        self.prepare(timeout)?;
         let inspect_key = |conn: &Connection, key: &Bytes, now: Now| {
             Ok(self.table.load(conn, key, None)?.inspect(now.us))
         };
@@ -259,8 +259,8 @@ impl Engine for Sqlite {
         })
     }
 
-    fn list(&mut self, start: &[u8], limit: Duration) -> Result<Vec<Bytes>, StoreError> {
-        self.prepare(limit)?;
+    fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
+        self.prepare(timeout)?;
         self.read(|conn, now| self.table.list(conn, start, now))
     }
 
@@ -269,22 +269,22 @@ impl Engine for Sqlite {
         key: &[u8],
         by: &str,
         expected_token: Option<&[u8]>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        self.prepare(limit)?;
+        self.prepare(timeout)?;
         self.write(|conn, now| {
             let remove = |record: &mut Record| record.remove(now.us, by, expected_token);
             self.table.update(conn, key, None, remove)
         })
     }
 
-    fn facts(&mut self, limit: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.prepare(limit)?;
+    fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.prepare(timeout)?;
         Ok(facts(self.conn()?, &self.path, self.now()))
     }
 
-    fn changes(&mut self, limit: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
-        self.prepare(limit)?;
+    fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+        self.prepare(timeout)?;
         let version = self.read(|conn, _| version(conn))?;
         let was = match &mut self.open {
             Some(open) => std::mem::replace(&mut open.version, version),
@@ -311,8 +311,8 @@ mod tests {
         let path = folder.path().join("no/such/locks.db");
         let clocks: (WallClock, fn() -> Option<Uptime>) = (Box::new(|| 0), || None);
         let mut store = Sqlite::new(&path, None, clocks);
-        let limit = Duration::from_secs(1);
-        let error = store.open(limit).unwrap_err();
-        assert_eq!(store.prepare(limit), Err(error));
+        let timeout = Duration::from_secs(1);
+        let error = store.open(timeout).unwrap_err();
+        assert_eq!(store.prepare(timeout), Err(error));
     }
 }
