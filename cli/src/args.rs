@@ -92,7 +92,7 @@ pub(crate) struct RunArgs {
     /// Whether this run is `tenure lead`, which waits until this host leads. If the lock is lost, `tenure lead` waits again, and then
     /// starts the command again.
     #[arg(skip)]
-    pub(crate) is_lead: bool,
+    pub(crate) is_leader_mode: bool,
 
     /// Command to run, without a shell
     #[arg(required = true, trailing_var_arg = true, value_names = ["COMMAND", "ARGS"])]
@@ -338,14 +338,14 @@ impl RunArgs {
     /// Returns these arguments, marked as the arguments of `tenure lead`.
     pub(crate) fn into_lead_args(self: Box<Self>) -> RunArgs {
         RunArgs {
-            is_lead: true,
+            is_leader_mode: true,
             ..*self
         }
     }
 
     pub(crate) fn wait_limit(&self) -> WaitLimit {
         match self.no_wait {
-            _ if self.is_lead => WaitLimit::Forever,
+            _ if self.is_leader_mode => WaitLimit::Forever,
             true => WaitLimit::NoWait,
             false => self.wait,
         }

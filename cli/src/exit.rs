@@ -33,7 +33,7 @@ pub(crate) const NOT_FOUND: u8 = 127;
 
 /// How the `tenure` process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum ProcessEnd {
     /// `tenure` exits with this status.
     Status(u8),
     /// `tenure` terminates itself with this signal. The signal either killed the command or was sent to `tenure`.
@@ -55,11 +55,11 @@ pub(crate) struct ExitError {
     pub(crate) text: String,
 }
 
-impl Ending {
+impl ProcessEnd {
     /// Returns the exit status that a shell shows in `$?`.
     pub(crate) fn status(self) -> u8 {
         match self {
-            Ending::Status(status) => status,
+            ProcessEnd::Status(status) => status,
             _ => u8::try_from(128 + self.signal().unwrap_or_default()).unwrap_or(u8::MAX),
         }
     }
@@ -67,15 +67,15 @@ impl Ending {
     /// Returns the signal that ends this process, or `None` if the process exits with a status.
     pub(crate) fn signal(self) -> Option<i32> {
         match self {
-            Ending::Status(_) => None,
-            Ending::Signal(signal) => Some(signal),
-            Ending::KeyboardSignal(signal) => Some(signal.as_raw()),
+            ProcessEnd::Status(_) => None,
+            ProcessEnd::Signal(signal) => Some(signal),
+            ProcessEnd::KeyboardSignal(signal) => Some(signal.as_raw()),
         }
     }
 
     /// Ends this process.
     pub(crate) fn exit_process(self) -> ! {
-        if let Ending::KeyboardSignal(signal) = self {
+        if let ProcessEnd::KeyboardSignal(signal) = self {
             // Ctrl-C should also stop a shell script that called `tenure`. A shell stops its script only if it receives INT and its child
             // is killed by INT. So send the signal to the process group, which contains both the shell and `tenure`.
             let _ = kill_current_process_group(signal);
@@ -152,9 +152,9 @@ mod tests {
 
     #[test]
     fn exit_status_for_a_signal_is_128_plus_its_number() {
-        assert_eq!(Ending::Signal(15).status(), 143);
-        assert_eq!(Ending::Signal(SIGKILL).status(), 137);
-        assert_eq!(Ending::KeyboardSignal(Signal::INT).status(), 130);
-        assert_eq!(Ending::Status(3).status(), 3);
+        assert_eq!(ProcessEnd::Signal(15).status(), 143);
+        assert_eq!(ProcessEnd::Signal(SIGKILL).status(), 137);
+        assert_eq!(ProcessEnd::KeyboardSignal(Signal::INT).status(), 130);
+        assert_eq!(ProcessEnd::Status(3).status(), 3);
     }
 }

@@ -70,7 +70,7 @@ pub(crate) fn inherited_limits(name: &[u8], inspection: &Inspection) -> Vec<Opti
 pub(crate) fn list_for_command<'a>(locks: impl Iterator<Item = &'a Lock>, limit: u32) -> String {
     let entry = |lock: &Lock| {
         let token = lock.token()?;
-        let hash = fingerprint(lock.name(), public_part_of(token.as_str())?);
+        let hash = fingerprint(lock.name(), token_without_secret(token.as_str())?);
         Some(format!("{hash} {hash}/{limit}"))
     };
     let new_entries = locks.filter_map(entry);
@@ -83,7 +83,7 @@ fn inherited_list() -> String {
 }
 
 /// Returns the public part of a token. The token is `tn1:LETTER:TIME:LABEL.SECRET.SECRET`, and its public part is `TIME:LABEL`.
-fn public_part_of(token: &str) -> Option<&str> {
+fn token_without_secret(token: &str) -> Option<&str> {
     let (_, from_letter) = token.split_once(':')?;
     let (_, from_time) = from_letter.split_once(':')?;
     let (without_last_secret, _) = from_time.rsplit_once('.')?;
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn lock_fingerprint_depends_on_name_and_token() {
         let public_part =
-            public_part_of("tn1:m:1796000000123:a.b@web-1:17.00ff.0000000001").unwrap();
+            token_without_secret("tn1:m:1796000000123:a.b@web-1:17.00ff.0000000001").unwrap();
         assert_eq!(public_part, "1796000000123:a.b@web-1:17");
         assert_eq!(
             fingerprint(b"a", public_part),

@@ -8,7 +8,7 @@ use tenure::{Inspection, Removed, Warning};
 
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
-use crate::text::{raw_label, readable, readable_label};
+use crate::text::{escape_unprintable, raw_label, readable_label};
 
 /// The name of a lock, and what the store reports about the lock.
 pub(crate) struct LockStatus<'a> {
@@ -44,7 +44,7 @@ impl LockStatus<'_> {
         let mut add_line = |key: &str, value: &str| {
             let _ = writeln!(text, "{key:<8} {value}");
         };
-        add_line("Name:", &readable(self.name));
+        add_line("Name:", &escape_unprintable(self.name));
         let Some(inspection) = self.inspection else {
             add_line("State:", self.state().name());
             return text;
@@ -113,7 +113,7 @@ impl LockStatus<'_> {
         let warnings = inspection.map_or(&[][..], |inspection| &inspection.warnings);
         notes.extend(warnings.iter().map(|warning| warning_name(*warning)));
         [
-            readable(self.name),
+            escape_unprintable(self.name),
             inspection.map_or(String::new(), |inspection| {
                 let holder = readable_label(inspection.label.as_deref());
                 match inspection.others.len() {

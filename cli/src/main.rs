@@ -32,7 +32,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use args::{Args, StoreArgs, Subcommand};
 use clap::error::ErrorKind;
-use exit::{Ending, ExitError};
+use exit::{ExitError, ProcessEnd};
 use store::SelectedStore;
 
 fn main() {
@@ -41,10 +41,12 @@ fn main() {
         eprintln!("tenure: internal error: {panic}");
     }));
     let ending = catch_unwind(AssertUnwindSafe(run_subcommand));
-    ending.unwrap_or(Ending::Status(exit::BUG)).exit_process()
+    ending
+        .unwrap_or(ProcessEnd::Status(exit::BUG))
+        .exit_process()
 }
 
-fn run_subcommand() -> Ending {
+fn run_subcommand() -> ProcessEnd {
     let arguments: Vec<_> = std::env::args_os().collect();
     match Args::from_command_line(&arguments) {
         Ok(args) => match args.subcommand {
@@ -70,16 +72,16 @@ fn run_subcommand() -> Ending {
                 ));
             }
             match error.use_stderr() {
-                true => Ending::Status(exit::USAGE),
-                false => Ending::Status(exit::SUCCESS),
+                true => ProcessEnd::Status(exit::USAGE),
+                false => ProcessEnd::Status(exit::SUCCESS),
             }
         }
     }
 }
 
 /// Returns the exit status for the result of a subcommand. Prints the error if the subcommand has failed.
-fn report_result(result: Result<u8, ExitError>) -> Ending {
-    Ending::Status(result.unwrap_or_else(|failure| {
+fn report_result(result: Result<u8, ExitError>) -> ProcessEnd {
+    ProcessEnd::Status(result.unwrap_or_else(|failure| {
         eprintln!("tenure: {failure}");
         failure.status
     }))

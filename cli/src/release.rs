@@ -14,7 +14,7 @@ use crate::exit::{self, ExitError};
 use crate::lock_status::{Availability, LockStatus, released_lock_json};
 use crate::print::{print, print_json};
 use crate::store::SelectedStore;
-use crate::text::{readable, readable_label};
+use crate::text::{escape_unprintable, readable_label};
 
 /// Release a lock that another process holds
 #[derive(Debug, clap::Args)]
@@ -136,7 +136,7 @@ fn ask_for_confirmation() -> bool {
 fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
     let text = match &args.token_env {
         Some(variable) => env::var(variable).map_err(|_| {
-            let variable = readable(variable.as_bytes());
+            let variable = escape_unprintable(variable.as_bytes());
             ExitError::usage(format!("the variable {variable} does not contain a token"))
         })?,
         None => {
@@ -155,7 +155,7 @@ fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
 
 impl ReleaseResult {
     fn text(&self, name: &[u8]) -> String {
-        let name = readable(name);
+        let name = escape_unprintable(name);
         match self {
             ReleaseResult::Released(removed) => {
                 let mut removed = removed.clone();

@@ -28,9 +28,9 @@ use tenure::blocking::Attempt;
 use tenure::{Error, Inspection, LockOptions, Lost, Released, Wait};
 
 use crate::args::{RunArgs, WaitLimit};
-use crate::exit::{self, Ending, ExitError};
+use crate::exit::{self, ExitError, ProcessEnd};
 use crate::store::SelectedStore;
-use crate::text::readable;
+use crate::text::escape_unprintable;
 use events::EventLog;
 use messages::Messages;
 use store_observer::StoreObserver;
@@ -77,7 +77,7 @@ impl CleanupResult {
 
 /// How a run ended. `reason` is reported in the `exit` event.
 struct RunResult {
-    ending: Ending,
+    ending: ProcessEnd,
     reason: &'static str,
     /// Whether `tenure lead` must wait for the lock again. True if the lock was lost while the command ran and no signal has asked `tenure`
     /// to exit.
@@ -95,7 +95,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// command. In that case, the lock should still be released.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
-pub(crate) fn run(args: &RunArgs) -> Ending {
+pub(crate) fn run(args: &RunArgs) -> ProcessEnd {
     let messages = Messages::start(args);
     let result = EventLog::open(args).map(|event_log| {
         let result = run_with_lock(args, &messages, &event_log).unwrap_or_else(|failure| {
@@ -132,10 +132,10 @@ fn run_with_lock(
     }
     loop {
         let result = run_once(args, messages, event_log, &store, (&sender, &inbox))?;
-        if !(args.is_lead && result.should_lead_again) {
+        if !(args.is_leader_mode && result.should_lead_again) {
             return Ok(result);
         }
-        let name = readable(args.name.as_bytes());
+        let name = escape_unprintable(args.name.as_bytes());
         messages.print(&format!("waiting to lead `{name}` again"));
         (sender, inbox) = replace_channel(&signal_sender, &inbox);
     }
@@ -263,7 +263,7 @@ fn lock_options(args: &RunArgs) -> LockOptions {
         options = options.max_waiters(count);
     }
     // `tenure lead` always requests a fencing token, so that each new leader gets a higher token than the previous leader.
-    if args.fenced || args.is_lead {
+    if args.fenced || args.is_leader_mode {
         options = options.fenced();
     }
     if args.shared {
@@ -286,7 +286,7 @@ fn process_start_error(error: &std::io::Error) -> ExitError {
 impl RunResult {
     fn from_signal(signal: i32) -> RunResult {
         RunResult {
-            ending: Ending::Signal(signal),
+            ending: ProcessEnd::Signal(signal),
             reason: "signal",
             should_lead_again: false,
         }
@@ -296,7 +296,7 @@ impl RunResult {
 impl From<ExitError> for RunResult {
     fn from(failure: ExitError) -> RunResult {
         RunResult {
-            ending: Ending::Status(failure.status),
+            ending: ProcessEnd::Status(failure.status),
             reason: failure.reason,
             should_lead_again: false,
         }
@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_signals_reach_the_next_term() {
+    fn only_signals_are_kept_when_the_leader_starts_again() {
         let (old_sender, old_inbox) = channel();
         let signal_sender = Mutex::new(old_sender.clone());
         let send_events = |signal| {

@@ -15,7 +15,7 @@ use tenure::{Config, Observer};
 
 use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
-use crate::text::readable;
+use crate::text::escape_unprintable;
 use setting::{StoreSource, find_setting};
 
 /// The store that this run uses. The URL can contain a password, so the URL is never printed, and this type does not implement `Debug`.
@@ -128,7 +128,10 @@ impl SelectedStore {
         };
         let location = if let Some(path) = self.config.file() {
             let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-            format!("the file {}", readable(path.as_os_str().as_encoded_bytes()))
+            format!(
+                "the file {}",
+                escape_unprintable(path.as_os_str().as_encoded_bytes())
+            )
         } else if let Some(url) = self.config.database() {
             format!("the database {url}")
         } else {

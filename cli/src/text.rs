@@ -3,7 +3,7 @@
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 /// Converts bytes into one line that is safe to print on a terminal. Escapes control characters, invalid UTF-8 and Unicode direction marks.
-pub(crate) fn readable(bytes: &[u8]) -> String {
+pub(crate) fn escape_unprintable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -27,7 +27,10 @@ fn is_printable(c: char) -> bool {
 /// Returns the label of a holder as readable text. `escaped` is the percent-encoded label from the library.
 pub(crate) fn readable_label(escaped: Option<&str>) -> String {
     let label = escaped.map(unescape);
-    label.map_or_else(|| "an unknown holder".to_owned(), |label| readable(&label))
+    label.map_or_else(
+        || "an unknown holder".to_owned(),
+        |label| escape_unprintable(&label),
+    )
 }
 
 /// Returns the label of a holder without any escaping, for JSON.
@@ -76,7 +79,7 @@ mod tests {
     #[test]
     fn only_unprintable_characters_are_escaped() {
         for text in ["größe 42", "it's \"a\\b\"", "注文:1", "e\u{301}"] {
-            assert_eq!(readable(text.as_bytes()), text);
+            assert_eq!(escape_unprintable(text.as_bytes()), text);
         }
         for (bytes, shown) in [
             (&b"a\x1b[31m\n"[..], r"a\u{1b}[31m\n"),
@@ -86,7 +89,7 @@ mod tests {
             ),
             (b"a\xff\xc3", r"a\xff\xc3"),
         ] {
-            assert_eq!(readable(bytes), shown);
+            assert_eq!(escape_unprintable(bytes), shown);
         }
     }
 

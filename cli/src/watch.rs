@@ -21,7 +21,7 @@ use crate::lock_status::LockStatus;
 use crate::output::Timestamp;
 use crate::print::{Color, print, print_json};
 use crate::store::SelectedStore;
-use crate::text::{cut_to_width, raw_label, readable, readable_label};
+use crate::text::{cut_to_width, escape_unprintable, raw_label, readable_label};
 
 /// Show locks as they are acquired and released
 #[derive(Debug, clap::Args)]
@@ -196,7 +196,7 @@ struct Change {
     /// The name of the lock, and its current or last holder.
     lock: Option<(Box<[u8]>, Inspection)>,
     /// Why the store cannot be reached.
-    why: Option<String>,
+    reason: Option<String>,
 }
 
 impl ChangeTracker {
@@ -277,12 +277,12 @@ impl Change {
         }
     }
 
-    fn for_store(event: &'static str, why: Option<String>) -> Change {
+    fn for_store(event: &'static str, reason: Option<String>) -> Change {
         Change {
             event,
             at: SystemTime::now(),
             lock: None,
-            why,
+            reason,
         }
     }
 
@@ -290,10 +290,10 @@ impl Change {
         let mut text = format!("{} {:<8}", Timestamp(self.at), self.event);
         if let Some((name, inspection)) = &self.lock {
             let holders = holders(inspection).join(", ");
-            text += &format!(" {} {holders}", readable(name));
+            text += &format!(" {} {holders}", escape_unprintable(name));
         }
-        if let Some(why) = &self.why {
-            text += &format!(" {why}");
+        if let Some(reason) = &self.reason {
+            text += &format!(" {reason}");
         }
         format!("{}\n", text.trim_end())
     }
@@ -315,8 +315,8 @@ impl Change {
         }
         json.insert("event".into(), self.event.into());
         json.insert("at".into(), format!("{:#}", Timestamp(self.at)).into());
-        if let Some(why) = &self.why {
-            json.insert("why".into(), why.as_str().into());
+        if let Some(reason) = &self.reason {
+            json.insert("why".into(), reason.as_str().into());
         }
         Value::Object(json)
     }

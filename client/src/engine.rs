@@ -59,7 +59,7 @@ mod session;
 mod session_locks;
 
 pub use tenure_core::store::{
-    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, Tokens, Waiter,
+    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, TokenFactory, Waiter,
 };
 
 pub use crate::clock_comparison::ClockStep;

@@ -29,11 +29,11 @@ use crate::token::OwnerToken;
 ///
 /// # Dropping the last handle
 ///
-/// Every `Locks`, [`Lock`] and [`Held`](crate::Held) is a handle to the client. With `tenure-smol` and `tenure-blocking`, a background thread may still have
-/// releases to send when the process is about to exit. For this reason, dropping the last handle blocks until the releases are
-/// certain to reach the server. The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. With a file or a
-/// database, a command that has started can still take its full reply timeout. To avoid blocking a thread
-/// of your executor, [`close`](Locks::close) the client first.
+/// Every `Locks`, [`Lock`] and [`Held`](crate::Held) is a handle to the client. With `tenure-smol` and `tenure-blocking`, a background
+/// thread may still have releases to send when the process is about to exit. For this reason, dropping the last handle blocks until the
+/// releases are certain to reach the server. The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. With a
+/// file or a database, a command that has started can still take its full reply timeout. To avoid blocking a thread of your executor,
+/// [`close`](Locks::close) the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;

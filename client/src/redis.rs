@@ -131,7 +131,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
             let recv_space = self.redis.recv_space();
             let read = match &mut cx {
                 Some(cx) => stream.poll_read(cx, recv_space),
-                None => would_block_to_pending(stream.try_read(recv_space)),
+                None => io_result_to_poll(stream.try_read(recv_space)),
             };
             let Poll::Ready(read) = read else {
                 return received;
@@ -234,7 +234,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     }
 }
 
-fn would_block_to_pending(read: io::Result<usize>) -> Poll<io::Result<usize>> {
+fn io_result_to_poll(read: io::Result<usize>) -> Poll<io::Result<usize>> {
     match read.as_ref().map_err(io::Error::kind) {
         Err(io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Poll::Pending,
         _ => Poll::Ready(read),

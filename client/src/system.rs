@@ -108,18 +108,18 @@ impl<R: RunningClock> Clock<R> {
         } else {
             detected
         };
-        self.monotonic_tick(elapsed + suspension)
+        self.to_monotonic_tick(elapsed + suspension)
     }
 
     /// Returns the current time, but includes only the suspensions that [`now`](Clock::now) has already detected. This method is faster
     /// than `now`, and is meant for [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
     pub fn now_for_sending(&self) -> Tick {
         let elapsed = micros(self.running.elapsed());
-        self.monotonic_tick(elapsed + self.detected_suspension.load(Ordering::Relaxed))
+        self.to_monotonic_tick(elapsed + self.detected_suspension.load(Ordering::Relaxed))
     }
 
     /// Converts `now` to a [`Tick`]. The result never decreases, even if several threads read the clock at the same time.
-    fn monotonic_tick(&self, now: u64) -> Tick {
+    fn to_monotonic_tick(&self, now: u64) -> Tick {
         let latest = self.latest.load(Ordering::Relaxed);
         if now > latest {
             self.latest.fetch_max(now, Ordering::Relaxed);

@@ -243,7 +243,7 @@ impl Process {
     }
 
     fn holds(&self, id: LeaseId) -> bool {
-        self.leases.holds_at(id, self.now())
+        self.leases.is_held_at(id, self.now())
     }
 
     /// Executes all commands that are due.
@@ -462,7 +462,7 @@ fn commands_of_the_same_kind_share_one_sql_statement() {
     assert_eq!(execute(leases), 1);
     held.iter().for_each(|id| leases.renew_now(now, *id));
     assert_eq!(execute(leases), 1);
-    assert!(held.iter().all(|id| leases.holds_at(*id, now)));
+    assert!(held.iter().all(|id| leases.is_held_at(*id, now)));
     held.iter().for_each(|id| leases.release(now, *id));
     assert_eq!(execute(leases), 1);
     assert!(server.state().locked.is_empty());

@@ -44,8 +44,8 @@ pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
 pub use query_exchange::QueryExchange;
 pub use scripts::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, MINIMUM_HOLD, RELEASE, RENEW,
-    RENEW_SHARED, Script, ScriptForm,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD,
+    RENEW, RENEW_SHARED, Script, ScriptForm,
 };
 use scripts::{CachedScripts, may_have_written};
 
@@ -107,7 +107,7 @@ enum Tracking {
 
 /// What a reply of the server means for the operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ReplyMeaning {
+pub(crate) enum ParsedReply {
     /// The operation is complete, and this is its result.
     Reply(Reply<'static>),
     /// The operation is not complete. Send these commands next.
@@ -188,7 +188,7 @@ impl Capabilities {
     }
 
     fn script(&self, op: &Op) -> CommandForm {
-        CommandForm::Script(self.scripts.how_to_send(Script::of(op)))
+        CommandForm::Script(self.scripts.form_for(Script::of(op)))
     }
 
     /// Handles an error reply and remembers what the server does not support.
@@ -200,12 +200,12 @@ impl Capabilities {
         op: &Op,
         error: ServerError,
         maybe_executed: bool,
-    ) -> ReplyMeaning {
+    ) -> ParsedReply {
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
         let server_failure = |maybe_executed| failed_reply(Failure::Server(error), maybe_executed);
         match (form, error) {
             (CommandForm::Script(ScriptForm::Sha), ServerError::NoScript) => {
-                return ReplyMeaning::Resend(CommandForm::Script(ScriptForm::Text));
+                return ParsedReply::Resend(CommandForm::Script(ScriptForm::Text));
             }
             (CommandForm::Script(_), _) => {
                 return server_failure(maybe_executed || may_have_written(error));
@@ -227,7 +227,7 @@ impl Capabilities {
             (CommandForm::SetGet | CommandForm::Set, ServerError::OutOfMemory)
                 if matches!(op.kind, OpKind::Renew { .. }) =>
             {
-                return ReplyMeaning::Resend(self.script(op));
+                return ParsedReply::Resend(self.script(op));
             }
             // The command is unknown or denied, so release locks with a script from now on. This branch also runs if the key is not a
             // string, because Redis reports that with the same error code.
@@ -238,15 +238,15 @@ impl Capabilities {
                 self.native_release_command = None;
             }
             (CommandForm::SetGet | CommandForm::Set, ServerError::WrongType) if is_acquire => {
-                return ReplyMeaning::Resend(CommandForm::ReadType);
+                return ParsedReply::Resend(CommandForm::ReadType);
             }
             (CommandForm::ReadToken, ServerError::WrongType) => {
-                return ReplyMeaning::Resend(CommandForm::ReadType);
+                return ParsedReply::Resend(CommandForm::ReadType);
             }
             // The key is no longer a string, so the holder's token is gone. Read the key again, and also check whether the lock was
             // released by force.
             (CommandForm::ReadAndSubscribe, ServerError::WrongType) => {
-                return ReplyMeaning::Resend(CommandForm::ReadNoteAndToken);
+                return ParsedReply::Resend(CommandForm::ReadNoteAndToken);
             }
             // The key is not a string, so it cannot contain a token of this request. There is nothing to release.
             (CommandForm::Delex | CommandForm::Delifeq, ServerError::WrongType) => {
@@ -275,7 +275,7 @@ impl Capabilities {
             }
             _ => return server_failure(maybe_executed),
         }
-        ReplyMeaning::Resend(self.form(op))
+        ParsedReply::Resend(self.form(op))
     }
 }
 
@@ -307,19 +307,19 @@ impl CommandForm {
     }
 }
 
-fn refused_reply(holder: KeyHolder<'static>) -> ReplyMeaning {
-    ReplyMeaning::Reply(Reply::Refused(KeyState::new(holder)))
+fn refused_reply(holder: KeyHolder<'static>) -> ParsedReply {
+    ParsedReply::Reply(Reply::Refused(KeyState::new(holder)))
 }
 
-fn released_reply(was_held: bool) -> ReplyMeaning {
-    ReplyMeaning::Reply(Reply::Released {
+fn released_reply(was_held: bool) -> ParsedReply {
+    ParsedReply::Reply(Reply::Released {
         was_held,
         force_release_note: None,
     })
 }
 
-fn failed_reply(failure: Failure, maybe_executed: bool) -> ReplyMeaning {
-    ReplyMeaning::Reply(Reply::Failed {
+fn failed_reply(failure: Failure, maybe_executed: bool) -> ParsedReply {
+    ParsedReply::Reply(Reply::Failed {
         failure,
         // The text is empty because it was passed to the lease table earlier, as a `ReplyPart`.
         text: Cow::default(),

@@ -56,7 +56,7 @@
 //!
 //! // The lock is held, and has to be renewed in about 6 s.
 //! assert!(matches!(leases.poll_event().unwrap().kind, EventKind::Acquired { .. }));
-//! assert!(leases.holds_at(lock, now));
+//! assert!(leases.is_held_at(lock, now));
 //! assert!(matches!(leases.deadline(), Deadline::At(_, DeadlineReason::RenewDue)));
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```

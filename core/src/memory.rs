@@ -196,7 +196,7 @@ mod tests {
         for index in 0..10 * MIN_RECORDS_FOR_SWEEP {
             let lease = Duration::from_millis(20);
             let id = process.request_fair(now, &format!("name {index}"), lease, Wait::Now);
-            assert!(process.leases.holds_at(id, now));
+            assert!(process.leases.is_held_at(id, now));
             process.leases.abandon(now, id);
             now = now + Duration::from_millis(1);
         }
@@ -214,10 +214,10 @@ mod tests {
         let waiter = process.request_fair(now, "a", lease, Wait::Forever);
         now = now + lease;
         let single_attempt = process.request_fair(now, "a", lease, Wait::Now);
-        assert!(!process.leases.holds_at(single_attempt, now));
-        assert!(process.leases.holds_at(waiter, now));
+        assert!(!process.leases.is_held_at(single_attempt, now));
+        assert!(process.leases.is_held_at(waiter, now));
         let single_attempt = process.request_fair(now, "a", lease, Wait::Now);
-        assert!(!process.leases.holds_at(single_attempt, now));
+        assert!(!process.leases.is_held_at(single_attempt, now));
     }
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
         }
         process.leases.provide_random(Some([2; 16]));
         process.execute(now);
-        assert!(process.leases.holds_at(holder, now));
+        assert!(process.leases.is_held_at(holder, now));
         assert_eq!(process.holder_count(now), 1);
         process.leases.release(now, holder);
         process.execute(now);

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn name_of_decodes_only_lock_keys() {
+    fn only_lock_keys_are_decoded_to_names() {
         let names = Names::new("lock:", "me").unwrap();
         let mut key = Vec::new();
         for name in ["a", "{a}", "%7Ba%7D", "a*?[x]\\", "\0\u{ff}"] {

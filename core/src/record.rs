@@ -20,7 +20,7 @@ use crate::time::micros;
 
 /// A force-release note is kept for the remaining time of the removed lease, but at least one minute and at most 30 days. These are the two
 /// limits, in microseconds.
-const NOTE_LIFETIME_LIMITS_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
+const NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
 /// The maximum number of waiters that one command admits to a shared lock.
 const MAX_ADMITTED_WAITERS: usize = 100;
@@ -96,12 +96,12 @@ impl Record {
             Action::Acquire {
                 attempt,
                 queue: Some(queue),
-            } => self.acquire_in_order(now, command, attempt, queue),
+            } => self.acquire_fair(now, command, attempt, queue),
             Action::Swap {
                 old_attempt: old,
                 new_attempt: new,
             } => match self.holder_index(tokens.token(old).as_bytes()) {
-                None => Reply::Refused(self.state_for_non_holder(now, command)),
+                None => Reply::Refused(self.state_if_token_is_missing(now, command)),
                 Some(at) if command.sharing.is_shared() => {
                     self.holders[at] = new_holder(now, command, new);
                     Reply::Granted { fence: None }
@@ -111,7 +111,7 @@ impl Record {
             Action::Read { attempt } => {
                 let own_token = tokens.token(attempt);
                 Reply::Refused(match self.holder_index(own_token.as_bytes()) {
-                    None => self.state_for_non_holder(now, command),
+                    None => self.state_if_token_is_missing(now, command),
                     own_index => self.state(now, own_index),
                 })
             }
@@ -157,7 +157,7 @@ impl Record {
         let note = [released_by.as_bytes(), b".", removed_token].concat();
         self.force_release_note = Some((
             note.into(),
-            now + remaining.clamp(NOTE_LIFETIME_LIMITS_US.0, NOTE_LIFETIME_LIMITS_US.1),
+            now + remaining.clamp(NOTE_TTL_RANGE_US.0, NOTE_TTL_RANGE_US.1),
         ));
         Some(first.token.clone())
     }
@@ -207,7 +207,7 @@ impl Record {
 
     /// Grants the lock if it is reserved for this request. Also grants it if there is room for another holder and no waiter is ahead in the
     /// queue. Otherwise the request joins the queue, unless the queue is full or the request is a single attempt.
-    fn acquire_in_order(
+    fn acquire_fair(
         &mut self,
         now: u64,
         command: &Command<'_>,
@@ -433,7 +433,7 @@ impl Record {
     }
 
     /// Returns the state of the lock for a request whose token was not found.
-    fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
+    fn state_if_token_is_missing(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
             // The holders of a shared lock do not replace each other, so report a missing token as gone, not as replaced.
             true => KeyState {

@@ -438,7 +438,7 @@ impl RedisClient {
                     // Only a successful write shows that the server can grant leases. A replica answers reads, but refuses writes.
                     let is_write = || match reply.tag {
                         RequestTag::Lease(exchange)
-                            if reply.remaining_replies < exchange.extra_replies() =>
+                            if reply.remaining_replies < exchange.extra_reply_count() =>
                         {
                             false
                         }
@@ -521,7 +521,7 @@ impl RedisClient {
     }
 
     fn wants_to_send(&self) -> bool {
-        self.leases.may_have_ops()
+        self.leases.has_queued_ops()
             || self.queries.has_ready_queries()
             || !self.server_checks.pending_sections.is_empty()
     }

@@ -50,7 +50,7 @@ pub struct Command<'a> {
     /// The key of the lock.
     pub key: &'a [u8],
     /// Creates the tokens that the store has to write, compare or delete.
-    pub tokens: Tokens<'a>,
+    pub tokens: TokenFactory<'a>,
     /// The TTL for the token that the store writes.
     pub ttl: Duration,
     /// If set, the store creates a [fencing token](crate::fence) greater than this number, in the same atomic step as the grant. All
@@ -105,8 +105,8 @@ pub enum Action<'a> {
 pub enum AfterRelease<'a> {
     /// Deletes the key.
     Delete,
-    /// Keeps the key taken for this duration, by replacing the holder's token with [`Tokens::placeholder`]. If the key contains only a
-    /// leftover token from an unanswered attempt, the store deletes the key instead.
+    /// Keeps the key taken for this duration, by replacing the holder's token with [`TokenFactory::placeholder`]. If the key contains only
+    /// a leftover token from an unanswered attempt, the store deletes the key instead.
     KeepTaken(Duration),
     /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. Also removes the releasing request from the
     /// queue.
@@ -115,7 +115,7 @@ pub enum AfterRelease<'a> {
         waiter_lease: Duration,
         /// The next request of the same process that waits for this lock. It joins the store's queue, or keeps its place if it is already
         /// queued.
-        next_request: Option<(Tokens<'a>, Waiter)>,
+        next_request: Option<(TokenFactory<'a>, Waiter)>,
     },
 }
 
@@ -128,7 +128,7 @@ pub struct QueueOptions {
     pub max_waiters: Option<u32>,
 }
 
-/// A waiter in the queue of a fair lock. [`Tokens::waiter_token`] identifies it.
+/// A waiter in the queue of a fair lock. [`TokenFactory::waiter_token`] identifies it.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
     /// How long the waiter keeps its place in the queue after its last attempt. This is also how long the key stays reserved for the waiter
@@ -142,7 +142,7 @@ pub struct Waiter {
 
 /// Creates the tokens of one request.
 #[derive(Clone, Copy)]
-pub struct Tokens<'a> {
+pub struct TokenFactory<'a> {
     pub(crate) names: &'a Names,
     pub(crate) requested_at_ms: u64,
     pub(crate) secret: &'a [u8; 16],
@@ -231,11 +231,15 @@ pub enum ReplyPart<'a> {
     ErrorText(&'a [u8]),
 }
 
-impl<'a> Tokens<'a> {
+impl<'a> TokenFactory<'a> {
     /// Creates the tokens for a request with the given secret. Use this only to test a store. Outside tests, the lease table creates the
     /// tokens.
-    pub const fn new(names: &'a Names, secret: &'a [u8; 16], newest_attempt: u32) -> Tokens<'a> {
-        Tokens {
+    pub const fn new(
+        names: &'a Names,
+        secret: &'a [u8; 16],
+        newest_attempt: u32,
+    ) -> TokenFactory<'a> {
+        TokenFactory {
             names,
             requested_at_ms: 0,
             secret,
@@ -310,9 +314,9 @@ impl From<FenceFault> for Reply<'_> {
 }
 
 // The `Debug` output omits the secret.
-impl core::fmt::Debug for Tokens<'_> {
+impl core::fmt::Debug for TokenFactory<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.debug_struct("Tokens")
+        f.debug_struct("TokenFactory")
             .field("label", &self.names.label())
             .field("newest", &self.newest_attempt)
             .finish_non_exhaustive()
@@ -323,7 +327,7 @@ impl core::fmt::Debug for Tokens<'_> {
 #[derive(Clone, Debug)]
 pub struct OwnedCommand {
     key: Box<[u8]>,
-    tokens: OwnedTokens,
+    tokens: OwnedTokenFactory,
     ttl: Duration,
     fence: Option<u64>,
     sharing: Sharing,
@@ -331,11 +335,11 @@ pub struct OwnedCommand {
     /// The action, with its two borrowed fields left empty. Owned copies of them are stored in `attempts` and `next_request` below.
     action: Action<'static>,
     attempts: Box<[u32]>,
-    next_request: Option<(OwnedTokens, Waiter)>,
+    next_request: Option<(OwnedTokenFactory, Waiter)>,
 }
 
 #[derive(Clone)]
-struct OwnedTokens {
+struct OwnedTokenFactory {
     requested_at_ms: u64,
     secret: [u8; 16],
     rotated_secrets: Box<[(u32, [u8; 16])]>,
@@ -428,9 +432,9 @@ impl OwnedCommand {
     }
 }
 
-impl Tokens<'_> {
-    fn to_owned(self) -> OwnedTokens {
-        OwnedTokens {
+impl TokenFactory<'_> {
+    fn to_owned(self) -> OwnedTokenFactory {
+        OwnedTokenFactory {
             requested_at_ms: self.requested_at_ms,
             secret: *self.secret,
             rotated_secrets: self.rotated_secrets.into(),
@@ -440,9 +444,9 @@ impl Tokens<'_> {
     }
 }
 
-impl OwnedTokens {
-    fn borrow<'a>(&'a self, names: &'a Names) -> Tokens<'a> {
-        Tokens {
+impl OwnedTokenFactory {
+    fn borrow<'a>(&'a self, names: &'a Names) -> TokenFactory<'a> {
+        TokenFactory {
             names,
             requested_at_ms: self.requested_at_ms,
             secret: &self.secret,
@@ -454,9 +458,9 @@ impl OwnedTokens {
 }
 
 // The `Debug` output omits the secret.
-impl core::fmt::Debug for OwnedTokens {
+impl core::fmt::Debug for OwnedTokenFactory {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.debug_struct("OwnedTokens")
+        f.debug_struct("OwnedTokenFactory")
             .field("newest", &self.newest_attempt)
             .finish_non_exhaustive()
     }

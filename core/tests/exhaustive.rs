@@ -579,7 +579,7 @@ impl World {
 
     /// Checks the rules that must be true in every state.
     fn check(&self) -> CheckResult {
-        let is_held = |client: &Client| client.lease.holds_at(self.now);
+        let is_held = |client: &Client| client.lease.is_held_at(self.now);
         if self.has_lost_data {
             // If the server has lost its data, two clients can hold the lock.
             return Ok(());
@@ -740,7 +740,7 @@ impl Client {
     }
 
     fn check_op(&mut self, kind: OpKind, attempts_to_clear: &[u32]) -> CheckResult {
-        let only_clean_up_allowed = self.has_dropped_guard
+        let allows_only_cleanup = self.has_dropped_guard
             || self.has_released
             || self.request_failures + self.ended_locks > 0;
         match kind {
@@ -750,7 +750,7 @@ impl Client {
                 return Err("cleared before the guard was gone".to_owned());
             }
             OpKind::Release => self.released_attempts.extend(attempts_to_clear),
-            _ if only_clean_up_allowed => return Err(format!("{kind:?} after the end")),
+            _ if allows_only_cleanup => return Err(format!("{kind:?} after the end")),
             OpKind::Renew { attempt }
             | OpKind::Acquire { attempt }
             | OpKind::Adopt { attempt, .. }

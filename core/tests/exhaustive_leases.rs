@@ -589,7 +589,7 @@ impl World {
                         && command.request != request
                         && leases
                             .lease(command.op.id)
-                            .is_some_and(|lease| lease.awaits(command.op.seq))
+                            .is_some_and(|lease| lease.awaits_reply(command.op.seq))
                 });
                 if others_acquire {
                     return Err("two of one process make attempts at once".to_owned());
@@ -616,7 +616,7 @@ impl World {
             .enumerate()
             .filter_map(|(index, caller)| {
                 let leases = &self.processes[REQUESTS[index].0].leases;
-                let id = caller.id.filter(|id| leases.holds_at(*id, self.now))?;
+                let id = caller.id.filter(|id| leases.is_held_at(*id, self.now))?;
                 Some((index, leases.lease(id)?.valid_until()?))
             });
         let held_locks: Vec<(usize, Tick)> = held_locks.collect();
@@ -751,7 +751,7 @@ impl Caller {
     }
 
     fn check_op(&self, kind: OpKind) -> CheckResult {
-        let only_clean_up_allowed = self.has_dropped_guard
+        let allows_only_cleanup = self.has_dropped_guard
             || self.has_released
             || self.request_failures + self.ended_locks > 0;
         match kind {
@@ -762,7 +762,7 @@ impl Caller {
                 Err("cleared before the guard was gone".to_owned())
             }
             OpKind::Release => Ok(()),
-            _ if only_clean_up_allowed => Err(format!("{kind:?} after the end")),
+            _ if allows_only_cleanup => Err(format!("{kind:?} after the end")),
             _ => Ok(()),
         }
     }

@@ -136,7 +136,7 @@ pub fn lease_ops(data: &[u8]) {
                 let (op, sent_at) = ops.remove(usize::from(arg >> 4) % ops.len());
                 let is_awaited = leases
                     .lease(op.id)
-                    .is_some_and(|lease| lease.awaits(op.seq));
+                    .is_some_and(|lease| lease.awaits_reply(op.seq));
                 let outcome = outcome(op.kind, arg & 15, sent_at);
                 leases.handle_outcome(now, op.id, op.seq, outcome);
                 let model = models.get_mut(&op.id.to_bits()).expect("known");
@@ -168,7 +168,7 @@ pub fn lease_ops(data: &[u8]) {
             let valid = model.valid_until.is_some_and(|until| now < until);
             let held = model.acquired == 1 && valid && !model.is_over;
             assert_eq!(
-                leases.holds_at(*id, now),
+                leases.is_held_at(*id, now),
                 held,
                 "{id:?} at {now:?}: {leases:?}"
             );
@@ -178,8 +178,8 @@ pub fn lease_ops(data: &[u8]) {
                     leases.lease(*id).and_then(|lease| lease.valid_until()),
                     Some(until)
                 );
-                assert!(leases.holds_at(*id, until - Duration::from_micros(1)));
-                assert!(!leases.holds_at(*id, until));
+                assert!(leases.is_held_at(*id, until - Duration::from_micros(1)));
+                assert!(!leases.is_held_at(*id, until));
             }
         }
         ids.retain(|id| leases.lease(*id).is_some());

@@ -137,7 +137,7 @@ impl Process {
     }
 
     fn holds(&self, id: LeaseId) -> bool {
-        self.redis.leases().holds_at(id, self.now())
+        self.redis.leases().is_held_at(id, self.now())
     }
 }
 

@@ -10,16 +10,16 @@ use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait, waitpid};
 
 use super::supervise::Supervisor;
 use crate::args::RunArgs;
-use crate::exit::{CANNOT_RUN, Ending, ExitError, NOT_FOUND, OS_ERROR};
+use crate::exit::{CANNOT_RUN, ExitError, NOT_FOUND, OS_ERROR, ProcessEnd};
 use crate::inherited_locks;
 use crate::store::SelectedStore;
-use crate::text::readable;
+use crate::text::escape_unprintable;
 
 /// A change in the state of a child process.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ProcessChange {
     /// The process has exited, or was killed by a signal.
-    Ended(Pid, Ending),
+    Ended(Pid, ProcessEnd),
     /// The process was suspended by the signal with this number.
     Stopped(Pid, i32),
 }
@@ -65,7 +65,7 @@ pub(super) fn spawn(
         command.process_group(group.as_raw_nonzero().get());
     }
     let child = command.spawn().map_err(|error| {
-        let program = readable(program.as_bytes());
+        let program = escape_unprintable(program.as_bytes());
         spawn_error(&error, &program, args)
     })?;
     Ok(Pid::from_child(&child))
@@ -97,10 +97,10 @@ impl ProcessChange {
     fn from_status(process: Pid, status: WaitStatus) -> Option<ProcessChange> {
         if let Some(code) = status.exit_status() {
             let code = u8::try_from(code).unwrap_or(u8::MAX);
-            return Some(ProcessChange::Ended(process, Ending::Status(code)));
+            return Some(ProcessChange::Ended(process, ProcessEnd::Status(code)));
         }
         if let Some(signal) = status.terminating_signal() {
-            return Some(ProcessChange::Ended(process, Ending::Signal(signal)));
+            return Some(ProcessChange::Ended(process, ProcessEnd::Signal(signal)));
         }
         let signal = status.stopping_signal()?;
         Some(ProcessChange::Stopped(process, signal))
@@ -123,7 +123,7 @@ fn spawn_error(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
         ),
         _ if error.kind() == ErrorKind::NotFound => {
             // Show the lock name too. If the user forgot to give one, the first word of the command was used as the lock name.
-            let name = readable(args.name.as_bytes());
+            let name = escape_unprintable(args.name.as_bytes());
             let text = format!("command `{program}` was not found (the lock is `{name}`)");
             ExitError::new(NOT_FOUND, "not-found", text)
         }

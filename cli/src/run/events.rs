@@ -11,7 +11,7 @@ use super::{FLUSH_TIMEOUT, RunResult, signals};
 use crate::args::RunArgs;
 use crate::exit::{CANNOT_WRITE, ExitError};
 use crate::output::{JsonObject, LineWriter, Timestamp};
-use crate::text::readable;
+use crate::text::escape_unprintable;
 
 /// Writes the events of a run. The first event is `acquired` or `refused`, unless the run fails earlier. The last event is `exit`.
 ///
@@ -32,7 +32,7 @@ impl EventLog {
             (None, None) => None,
         };
         let destination = match (&args.events, args.events_fd) {
-            (Some(path), _) => readable(path.as_os_str().as_bytes()),
+            (Some(path), _) => escape_unprintable(path.as_os_str().as_bytes()),
             (None, number) => format!("descriptor {}", number.unwrap_or_default()),
         };
         let writer = file.map(|file| file.and_then(LineWriter::start));

@@ -14,10 +14,10 @@ use super::RunResult;
 use super::events::EventLog;
 use super::messages::Messages;
 use crate::args::RunArgs;
-use crate::exit::{Ending, ExitError, UNAVAILABLE};
+use crate::exit::{ExitError, ProcessEnd, UNAVAILABLE};
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
-use crate::text::{raw_label, readable, readable_label};
+use crate::text::{escape_unprintable, raw_label, readable_label};
 
 /// How long to wait for the store's reply about the current holder.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ impl Refusal {
         let held_for = holder_info.since.and_then(|since| since.elapsed().ok());
         let held_for = held_for.unwrap_or_default();
         let is_stale = args.stale_after.is_some_and(|limit| held_for > limit);
-        let name = readable(name.as_bytes());
+        let name = escape_unprintable(name.as_bytes());
         let advice = match self {
             // The minimum hold time keeps the lock taken for longer than `RECOMMENDED_WAIT`, so `--wait 30s` would not help.
             Refusal::HeldByOther(_)
@@ -140,7 +140,7 @@ pub(super) fn report_nested_run(
     messages: &Messages,
     event_log: &EventLog,
 ) -> RunResult {
-    let name = readable(name.as_bytes());
+    let name = escape_unprintable(name.as_bytes());
     let text = format!(
         "this process already runs under `{name}` and would wait for itself; use another name for the inner run"
     );
@@ -171,7 +171,7 @@ fn print_refusal(args: &RunArgs, messages: &Messages, text: &str) {
 
 fn refused_result(args: &RunArgs) -> RunResult {
     RunResult {
-        ending: Ending::Status(args.conflict_exit_code),
+        ending: ProcessEnd::Status(args.conflict_exit_code),
         reason: "refused",
         should_lead_again: false,
     }

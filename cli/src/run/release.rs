@@ -12,7 +12,7 @@ use super::messages::Messages;
 use super::{CleanupResult, RunEvent};
 use crate::args::RunArgs;
 use crate::output::format_duration;
-use crate::text::readable;
+use crate::text::escape_unprintable;
 
 /// Releases all locks at the same time, so that no release waits for the reply to another one. Sends each result as an event.
 pub(super) fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<RunEvent>) {
@@ -53,7 +53,10 @@ pub(super) fn report_releases(
             Some(Err(error)) => error.to_string(),
             None => "the store did not confirm the release".to_owned(),
         };
-        let (name, lease) = (readable(name.as_bytes()), format_duration(args.lease));
+        let (name, lease) = (
+            escape_unprintable(name.as_bytes()),
+            format_duration(args.lease),
+        );
         messages.print(&format!(
             "`{name}` was not released and stays taken for up to {lease}: {why}"
         ));

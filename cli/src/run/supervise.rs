@@ -24,10 +24,10 @@ use super::{
     CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_start_error, run_cleanup, signals,
 };
 use crate::args::{OnLost, RunArgs};
-use crate::exit::{Ending, ExitError};
+use crate::exit::{ExitError, ProcessEnd};
 use crate::output::format_duration;
 use crate::store::SelectedStore;
-use crate::text::{readable, readable_label};
+use crate::text::{escape_unprintable, readable_label};
 
 /// The acquired locks, and everything that is needed to run a command under these locks.
 pub(super) struct Supervisor<'a> {
@@ -44,7 +44,7 @@ pub(super) struct Supervisor<'a> {
 
 /// How a command ended.
 struct FinishedCommand {
-    ending: Ending,
+    ending: ProcessEnd,
     /// `false` if a signal or a loss prevented the start of the command.
     was_started: bool,
     /// The names of the locks whose loss was reported.
@@ -63,7 +63,7 @@ struct RunningCommand<'a> {
     /// The signals that `tenure` has sent to the group.
     sent_signals: Vec<i32>,
     /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
-    command_ending: Option<Ending>,
+    command_end: Option<ProcessEnd>,
     /// The names of the locks whose loss was reported.
     lost_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
@@ -116,7 +116,7 @@ impl Supervisor<'_> {
         });
         self.event_log.check_writable()?;
         if self.args.verbose {
-            let name = readable(self.args.name.as_bytes());
+            let name = escape_unprintable(self.args.name.as_bytes());
             self.messages.print_verbose(&format!("acquired `{name}`"));
         }
         let mut guard_process =
@@ -153,7 +153,7 @@ impl Supervisor<'_> {
                 RunEvent::Signal(signal) => {
                     return Ok(FinishedCommand {
                         was_started: false,
-                        ending: Ending::Signal(signal),
+                        ending: ProcessEnd::Signal(signal),
                         lost_names: Vec::new(),
                         shutdown_requested: true,
                     });
@@ -162,7 +162,7 @@ impl Supervisor<'_> {
                     self.report_loss(&name, &lost, None, "the command was not started");
                     return Ok(FinishedCommand {
                         was_started: false,
-                        ending: Ending::Status(self.args.lost_exit_code),
+                        ending: ProcessEnd::Status(self.args.lost_exit_code),
                         lost_names: vec![name],
                         shutdown_requested: false,
                     });
@@ -184,7 +184,7 @@ impl Supervisor<'_> {
             command,
             group: command_group.map_or(Group::CommandOnly, Group::Whole),
             sent_signals: Vec::new(),
-            command_ending: None,
+            command_end: None,
             lost_names: Vec::new(),
             shutdown_requested: false,
             store_problem: None,
@@ -238,7 +238,8 @@ impl Supervisor<'_> {
                 && !lost_names.contains(name)
             {
                 has_late_loss = true;
-                let (readable_name, cause) = (readable(name.as_bytes()), describe_loss(lost));
+                let (readable_name, cause) =
+                    (escape_unprintable(name.as_bytes()), describe_loss(lost));
                 messages.print(&format!(
                     "`{readable_name}` was lost before the command ended: {cause}"
                 ));
@@ -257,7 +258,7 @@ impl Supervisor<'_> {
         }
         if lock_was_lost || has_late_loss {
             return RunResult {
-                ending: Ending::Status(args.lost_exit_code),
+                ending: ProcessEnd::Status(args.lost_exit_code),
                 reason: "lost",
                 // A late loss does not restart the command, because the command had already finished when `tenure` noticed the loss.
                 should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
@@ -280,7 +281,7 @@ impl Supervisor<'_> {
         store_problem: Option<&str>,
         consequence: &str,
     ) {
-        let readable_name = readable(name.as_bytes());
+        let readable_name = escape_unprintable(name.as_bytes());
         let window = self.lock.stop_window(lost);
         let cause = match (&lost.cause, store_problem) {
             (Cause::Expired { .. }, Some(why)) => format!("{}: {why}", describe_loss(lost)),
@@ -308,9 +309,9 @@ fn describe_loss(lost: &Lost) -> String {
 
 impl RunningCommand<'_> {
     /// Handles events until the command has ended. If the whole group must end, also waits for the other processes.
-    fn supervise(&mut self) -> Ending {
+    fn supervise(&mut self) -> ProcessEnd {
         loop {
-            if let Some(ending) = self.command_ending
+            if let Some(ending) = self.command_end
                 && self.can_stop_waiting()
             {
                 return ending;
@@ -331,7 +332,7 @@ impl RunningCommand<'_> {
     /// Waits for the next event. Returns `Timeout` when it is time to send KILL, or to check whether the processes have ended.
     fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
         let inbox = self.supervisor.inbox;
-        let timeout = match (self.kill_at, self.command_ending, self.killed_at) {
+        let timeout = match (self.kill_at, self.command_end, self.killed_at) {
             (Some(_), Some(_), _) | (_, _, Some(_)) => Some(GROUP_POLL_INTERVAL),
             (Some(at), None, None) => Some(at.saturating_duration_since(Instant::now())),
             (None, _, None) => None,
@@ -366,14 +367,14 @@ impl RunningCommand<'_> {
             match change {
                 ProcessChange::Ended(process, ending) if process == self.command => {
                     let ending = self.choose_how_to_exit(ending);
-                    self.command_ending = Some(ending);
-                    self.shutdown_requested |= matches!(ending, Ending::KeyboardSignal(_));
+                    self.command_end = Some(ending);
+                    self.shutdown_requested |= matches!(ending, ProcessEnd::KeyboardSignal(_));
                     // If the command was ended by `tenure` or from the keyboard (Ctrl-C), end the rest of its process group too. The other
                     // processes received the same signal, but may have ignored it.
                     let ended_on_request = match ending {
-                        Ending::Signal(signal) => self.sent_signals.contains(&signal),
-                        Ending::KeyboardSignal(_) => true,
-                        Ending::Status(_) => false,
+                        ProcessEnd::Signal(signal) => self.sent_signals.contains(&signal),
+                        ProcessEnd::KeyboardSignal(_) => true,
+                        ProcessEnd::Status(_) => false,
                     };
                     if self.supervisor.args.end_group || ended_on_request || self.kill_at.is_some()
                     {
@@ -401,19 +402,19 @@ impl RunningCommand<'_> {
     ///
     /// - If the command was ended from the keyboard (Ctrl-C), `tenure` also sends the signal to its own process group.
     /// - If the command ignored INT and was then killed, `tenure` terminates itself with INT instead of KILL.
-    fn choose_how_to_exit(&self, ending: Ending) -> Ending {
+    fn choose_how_to_exit(&self, ending: ProcessEnd) -> ProcessEnd {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
-        let command_has_terminal = terminal.is_some_and(Terminal::is_handed_over);
+        let command_has_terminal = terminal.is_some_and(Terminal::is_given_to_command);
         match ending {
-            Ending::Signal(SIGINT) if command_has_terminal && !was_sent(SIGINT) => {
-                Ending::KeyboardSignal(Signal::INT)
+            ProcessEnd::Signal(SIGINT) if command_has_terminal && !was_sent(SIGINT) => {
+                ProcessEnd::KeyboardSignal(Signal::INT)
             }
-            Ending::Signal(SIGQUIT) if command_has_terminal && !was_sent(SIGQUIT) => {
-                Ending::KeyboardSignal(Signal::QUIT)
+            ProcessEnd::Signal(SIGQUIT) if command_has_terminal && !was_sent(SIGQUIT) => {
+                ProcessEnd::KeyboardSignal(Signal::QUIT)
             }
-            Ending::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
-                Ending::Signal(SIGINT)
+            ProcessEnd::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
+                ProcessEnd::Signal(SIGINT)
             }
             _ => ending,
         }
@@ -445,7 +446,7 @@ impl RunningCommand<'_> {
     }
 
     fn send_signal(&self, signal: Signal) {
-        let command = self.command_ending.is_none().then_some(self.command);
+        let command = self.command_end.is_none().then_some(self.command);
         self.group.send_signal(command, signal);
     }
 

@@ -11,7 +11,7 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 pub(super) struct Terminal {
     device: File,
     /// Whether `tenure` has given the terminal to another process group.
-    is_handed_over: bool,
+    is_given_to_command: bool,
 }
 
 impl Terminal {
@@ -24,7 +24,7 @@ impl Terminal {
             .ok()?;
         Some(Terminal {
             device,
-            is_handed_over: false,
+            is_given_to_command: false,
         })
     }
 
@@ -38,13 +38,13 @@ impl Terminal {
 
     /// Makes `group` the foreground process group of the terminal. Does nothing if `tenure` itself is in the background.
     pub(super) fn hand_over(&mut self, group: Pid) {
-        if !self.is_handed_over && self.is_tenure_in_foreground() {
-            self.is_handed_over = tcsetpgrp(&self.device, group).is_ok();
+        if !self.is_given_to_command && self.is_tenure_in_foreground() {
+            self.is_given_to_command = tcsetpgrp(&self.device, group).is_ok();
         }
     }
 
-    pub(super) fn is_handed_over(&self) -> bool {
-        self.is_handed_over
+    pub(super) fn is_given_to_command(&self) -> bool {
+        self.is_given_to_command
     }
 
     /// Returns whether `tenure` is in the foreground process group of the terminal.
@@ -54,10 +54,10 @@ impl Terminal {
 
     /// Takes the terminal back, if it was handed over.
     pub(super) fn take_back(&mut self) {
-        if !self.is_handed_over {
+        if !self.is_given_to_command {
             return;
         }
-        self.is_handed_over = false;
+        self.is_given_to_command = false;
         // `tenure` is in the background now, so `tcsetpgrp` would suspend it with SIGTTOU. Block that signal during the call.
         let mask = SigSet::from(NixSignal::SIGTTOU);
         let _ = mask.thread_block();

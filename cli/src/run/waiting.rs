@@ -18,7 +18,7 @@ use super::{RunEvent, lock_options, process_start_error};
 use crate::args::{RunArgs, WaitLimit};
 use crate::exit::ExitError;
 use crate::inherited_locks;
-use crate::text::readable;
+use crate::text::escape_unprintable;
 
 /// How the wait for the locks ended.
 pub(super) enum WaitResult {
@@ -117,7 +117,7 @@ fn acquire_one(
     let (mut store_problem, mut reason_not_granted) = (None, None);
     // Store problems are normally reported when the wait times out. With `--wait forever` there is no timeout, so report them at once.
     let reports_store_problem = shows_messages || args.wait_limit() == WaitLimit::Forever;
-    let readable_name = readable(name.as_bytes());
+    let readable_name = escape_unprintable(name.as_bytes());
     loop {
         let event = match first_query_at {
             Some(at) => inbox.recv_timeout(at.saturating_duration_since(Instant::now())),

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::args::StoreArgs;
 use crate::exit::ExitError;
-use crate::text::readable;
+use crate::text::escape_unprintable;
 
 /// The setting that selects the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, StoreSour
         // The folder in `TENURE_CONFIG_DIR` does not exist, so its path is probably misspelt. Report an error instead of ignoring the
         // settings.
         Some(folder) if !Path::new(&folder).is_dir() => {
-            let folder = readable(folder.as_bytes());
+            let folder = escape_unprintable(folder.as_bytes());
             let text = format!(
                 "TENURE_CONFIG_DIR names {folder}, which is not a directory; correct it, or unset it for {MACHINE_SETTINGS_FOLDER}"
             );
@@ -85,7 +85,7 @@ fn non_empty_variable(name: &str) -> Result<Option<OsString>, ExitError> {
 
 /// Reads the URL from a file. Ignores blank lines and comments.
 fn read_url(path: &Path) -> Result<String, ExitError> {
-    let readable_path = readable(path.as_os_str().as_encoded_bytes());
+    let readable_path = escape_unprintable(path.as_os_str().as_encoded_bytes());
     let text = fs::read_to_string(path).map_err(|error| {
         ExitError::usage(format!(
             "{readable_path} contains the URL of the store, but cannot be read: {error}; allow this user to read it, or use --store URL"
@@ -109,7 +109,9 @@ impl fmt::Display for StoreSource {
         match self {
             StoreSource::CommandLine => f.write_str("--store"),
             StoreSource::Environment => f.write_str("TENURE_STORE"),
-            StoreSource::File(path) => f.write_str(&readable(path.as_os_str().as_encoded_bytes())),
+            StoreSource::File(path) => {
+                f.write_str(&escape_unprintable(path.as_os_str().as_encoded_bytes()))
+            }
             StoreSource::Default => f.write_str("default"),
         }
     }

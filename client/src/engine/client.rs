@@ -182,7 +182,7 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns the longest time that any job may take. Jobs run one at a time, so a job that hangs delays all renewals.
     fn job_timeout(&self) -> Duration {
-        let timeout = match self.leases.holds_any() {
+        let timeout = match self.leases.holds_any_lock() {
             true => (self.shortest_give_up_after / 3).max(SHORT_LEASE_JOB_TIMEOUT),
             false => Duration::MAX,
         };
@@ -207,7 +207,7 @@ impl<E: Engine> EngineClient<E> {
         let can_check = is_enabled && self.connection == EngineState::Open;
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
         let checks_without_waiters =
-            self.leases.holds_any() || self.polling_settings.checks_while_idle;
+            self.leases.holds_any_lock() || self.polling_settings.checks_while_idle;
         let interval = match (self.leases.has_refused_waiters(), checks_without_waiters) {
             (true, _) => self.polling_settings.interval_while_waiting,
             (false, true) => self
@@ -294,7 +294,7 @@ impl<E: Engine> EngineClient<E> {
         self.failures = 0;
         if let (Reply::Granted { .. }, Some(lease)) = (&reply, self.leases.lease(op.id)) {
             let give_up_after = lease.timing().give_up_after();
-            if !self.leases.holds_any() || give_up_after < self.shortest_give_up_after {
+            if !self.leases.holds_any_lock() || give_up_after < self.shortest_give_up_after {
                 self.shortest_give_up_after = give_up_after;
             }
         }

@@ -164,7 +164,7 @@ impl ChangeNotifier {
     }
 
     /// Returns whether both notifiers belong to the same store.
-    pub(super) fn belongs_to_same_store(&self, other: &ChangeNotifier) -> bool {
+    pub(super) fn is_same_notifier(&self, other: &ChangeNotifier) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }

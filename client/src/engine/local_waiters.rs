@@ -53,7 +53,7 @@ pub(super) fn wake_next(change_notifier: &ChangeNotifier, key: &[u8]) {
     };
     let is_next = |entry: &WaitingClient| {
         *entry.key == *key
-            && !entry.change_notifier.belongs_to_same_store(change_notifier)
+            && !entry.change_notifier.is_same_notifier(change_notifier)
             && entry.process.is_current()
     };
     let next = waiting.iter().position(is_next);
@@ -66,6 +66,6 @@ pub(super) fn wake_next(change_notifier: &ChangeNotifier, key: &[u8]) {
 
 impl WaitingClient {
     fn matches(&self, change_notifier: &ChangeNotifier, key: &[u8]) -> bool {
-        *self.key == *key && self.change_notifier.belongs_to_same_store(change_notifier)
+        *self.key == *key && self.change_notifier.is_same_notifier(change_notifier)
     }
 }

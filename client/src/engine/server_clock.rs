@@ -36,7 +36,8 @@ impl ServerClock {
     pub fn handle_reply(&self, server_us: i64) {
         let least = server_us - self.local_us();
         let most = server_us - self.sent_us.get();
-        self.offset.set(self.offset.get().after((least, most)));
+        self.offset
+            .set(self.offset.get().with_measurement((least, most)));
     }
 
     /// Returns Unix time in microseconds.
@@ -51,7 +52,7 @@ impl ServerClock {
 
 impl ClockOffset {
     /// Returns the new estimate after a reply with this range.
-    fn after(self, (least, most): (i64, i64)) -> ClockOffset {
+    fn with_measurement(self, (least, most): (i64, i64)) -> ClockOffset {
         let Some((known_least, known_most)) = self.bounds else {
             return ClockOffset {
                 estimate: most,
@@ -83,18 +84,18 @@ mod tests {
     #[test]
     fn s12_slow_replies_are_not_mistaken_for_a_clock_change() {
         // The first answer took 50 ms, the others 1 ms or a second.
-        let mut offset = ClockOffset::default().after((HOUR, HOUR + 50_000));
+        let mut offset = ClockOffset::default().with_measurement((HOUR, HOUR + 50_000));
         let estimate = offset.estimate;
         for bounds in [
             (HOUR + 9_000, HOUR + 10_000),
             (HOUR - 900_000, HOUR + 100_000),
         ] {
-            offset = offset.after(bounds);
+            offset = offset.with_measurement(bounds);
             assert_eq!(offset.estimate, estimate);
         }
         for set_to in [3 * HOUR, HOUR] {
             let was = offset;
-            offset = offset.after((set_to + 9_000, set_to + 10_000));
+            offset = offset.with_measurement((set_to + 9_000, set_to + 10_000));
             assert!((offset.estimate - was.estimate).abs() >= 2 * HOUR - 2_000);
         }
     }

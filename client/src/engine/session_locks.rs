@@ -19,10 +19,10 @@ const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 ///
 /// The engine does not know when a request stops waiting, so it removes the key after this time. It also reports the key as changed, which
 /// makes any waiting request try again. If that attempt is refused, the key is added again.
-const FORGET_AWAITED_KEY_AFTER: Duration = Duration::from_secs(5);
+const AWAITED_KEY_LIFETIME: Duration = Duration::from_secs(5);
 /// How long the engine keeps reporting lost locks after a session has ended. The engine reports their keys as changed. The client then
 /// checks each key, finds that the lock is lost, and notifies the holder.
-const REPORT_LOSSES_FOR: Duration = Duration::from_secs(5);
+const LOSS_REPORT_PERIOD: Duration = Duration::from_secs(5);
 
 /// An [`Engine`] whose locks belong to one [`Session`].
 ///
@@ -59,7 +59,7 @@ struct LockedName {
 }
 
 /// The name of a lock, and a command for it.
-type NamedCommand<'a, N> = (N, &'a Command<'a>);
+type CommandWithLockName<'a, N> = (N, &'a Command<'a>);
 type Replies = Vec<Result<Reply<'static>, StoreError>>;
 
 /// The kind of SQL statement that a command needs.
@@ -97,12 +97,12 @@ impl<S: Session> SessionLocks<S> {
     /// Executes a group of commands in which no lock name occurs twice. All commands of the same kind share one statement.
     fn execute_group(
         &mut self,
-        named_commands: &[NamedCommand<'_, S::Name>],
+        named_commands: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
         let known_replies = named_commands
             .iter()
-            .map(|named_command| self.reply_without_statement(named_command).map(Ok));
+            .map(|named_command| self.reply_from_local_state(named_command).map(Ok));
         let mut replies: Vec<Option<Result<_, StoreError>>> = known_replies.collect();
         // Release locks first, so that waiting clients can acquire them earlier.
         for kind in [
@@ -118,7 +118,7 @@ impl<S: Session> SessionLocks<S> {
             if indices.is_empty() {
                 continue;
             }
-            let group: Vec<NamedCommand<'_, S::Name>> = indices
+            let group: Vec<CommandWithLockName<'_, S::Name>> = indices
                 .iter()
                 .map(|index| named_commands[*index].clone())
                 .collect();
@@ -135,9 +135,9 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Returns whether the name is recorded in `locked` with the token of this attempt. The server may not have confirmed the lock.
-    fn has_token_of_attempt(
+    fn is_locked_by_attempt(
         &self,
-        (name, command): &NamedCommand<'_, S::Name>,
+        (name, command): &CommandWithLockName<'_, S::Name>,
         attempt: u32,
     ) -> bool {
         let token = command.tokens.token(attempt);
@@ -146,9 +146,9 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Returns the reply to a command if the engine knows the reply without asking the server.
-    fn reply_without_statement(
+    fn reply_from_local_state(
         &self,
-        named_command: &NamedCommand<'_, S::Name>,
+        named_command: &CommandWithLockName<'_, S::Name>,
     ) -> Option<Reply<'static>> {
         let (name, command) = named_command;
         let locked = self.locked.get(name);
@@ -156,11 +156,11 @@ impl<S: Session> SessionLocks<S> {
             Action::Acquire { .. } if locked.is_none() => None,
             Action::Swap {
                 old_attempt: old, ..
-            } if self.has_token_of_attempt(named_command, old) => None,
+            } if self.is_locked_by_attempt(named_command, old) => None,
             Action::Release { attempts, .. } => {
                 match attempts
                     .iter()
-                    .any(|attempt| self.has_token_of_attempt(named_command, *attempt))
+                    .any(|attempt| self.is_locked_by_attempt(named_command, *attempt))
                 {
                     true => None,
                     false => Some(released_reply(false)),
@@ -178,7 +178,7 @@ impl<S: Session> SessionLocks<S> {
 
     fn acquire(
         &mut self,
-        named_commands: &[NamedCommand<'_, S::Name>],
+        named_commands: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
         if let Some(error) = self.session_error() {
@@ -250,7 +250,7 @@ impl<S: Session> SessionLocks<S> {
     /// Renews locks by asking the server whether this session still has them.
     fn renew(
         &mut self,
-        named_commands: &[NamedCommand<'_, S::Name>],
+        named_commands: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
         let now = self.session.now();
@@ -278,7 +278,7 @@ impl<S: Session> SessionLocks<S> {
 
     fn release(
         &mut self,
-        named_commands: &[NamedCommand<'_, S::Name>],
+        named_commands: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
         let was_held = named_commands
@@ -290,7 +290,7 @@ impl<S: Session> SessionLocks<S> {
                     ..
                 } => attempts[..held_lock_attempt_count]
                     .iter()
-                    .any(|attempt| self.has_token_of_attempt(named_command, *attempt)),
+                    .any(|attempt| self.is_locked_by_attempt(named_command, *attempt)),
                 _ => false,
             });
         let was_held: Vec<bool> = was_held.collect();
@@ -321,12 +321,12 @@ impl<S: Session> SessionLocks<S> {
     /// lock is no longer held. Otherwise, each command fails with the error.
     fn replies_after_error(
         &mut self,
-        named_commands: &[NamedCommand<'_, S::Name>],
+        named_commands: &[CommandWithLockName<'_, S::Name>],
         error: StoreError,
     ) -> Replies {
         let error = self.handle_error(error);
         let reply = |named_command| {
-            self.reply_without_statement(named_command)
+            self.reply_from_local_state(named_command)
                 .ok_or_else(|| error.clone())
         };
         named_commands.iter().map(reply).collect()
@@ -353,7 +353,7 @@ impl<S: Session> SessionLocks<S> {
         let locked = self.locked.drain().map(|(_, locked)| locked);
         let held_locks = locked.filter(|locked| locked.held_until > now);
         self.lost_keys.extend(held_locks.map(|locked| locked.key));
-        self.report_losses_until = now + REPORT_LOSSES_FOR;
+        self.report_losses_until = now + LOSS_REPORT_PERIOD;
         self.session_error = Some(StoreError {
             fault: match error.fault {
                 StoreFault::Busy | StoreFault::Full => StoreFault::Io,
@@ -393,7 +393,7 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Unlocks the names whose leases have ended, and returns the keys that waiting requests should try again. A key is returned if its
-    /// lock is free, or if its last attempt is older than [`FORGET_AWAITED_KEY_AFTER`].
+    /// lock is free, or if its last attempt is older than [`AWAITED_KEY_LIFETIME`].
     fn check_changes(&mut self, timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -410,7 +410,7 @@ impl<S: Session> SessionLocks<S> {
         let names: Vec<S::Name> = keys.iter().map(|key| self.session.name(key)).collect();
         let owners = self.session.owners(&names, timeout)?;
         let changed = keys.into_iter().zip(owners).filter(|(key, owner)| {
-            let needs_retry = now >= self.awaited_keys[key] + FORGET_AWAITED_KEY_AFTER;
+            let needs_retry = now >= self.awaited_keys[key] + AWAITED_KEY_LIFETIME;
             needs_retry || *owner == Owner::Nobody
         });
         let changed: Vec<Bytes> = changed.map(|(key, _)| key).collect();
@@ -460,7 +460,7 @@ impl<S: Session> Engine for SessionLocks<S> {
                 remaining_commands.map(|command| (self.session.name(command.key), command));
             let named_commands =
                 named_commands.take_while(|(name, _)| names_in_group.insert(name.clone()));
-            let named_commands: Vec<NamedCommand<'_, S::Name>> = named_commands.collect();
+            let named_commands: Vec<CommandWithLockName<'_, S::Name>> = named_commands.collect();
             replies.extend(self.execute_group(&named_commands, timeout));
         }
         let now = self.session.now();
@@ -588,7 +588,7 @@ impl<S: Session> Drop for SessionLocks<S> {
     }
 }
 
-fn names<N: Clone>(named_commands: &[NamedCommand<'_, N>]) -> Vec<N> {
+fn names<N: Clone>(named_commands: &[CommandWithLockName<'_, N>]) -> Vec<N> {
     named_commands
         .iter()
         .map(|(name, _)| name.clone())

@@ -195,7 +195,7 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
             let requested_wake_time = std::mem::replace(&mut state.requested_wake_time, Tick::MAX);
             let due = deadline.min(requested_wake_time);
             let mut due = due.min(state.watchers.take_due_wakers(now, wakers));
-            if state.machine.leases().holds_any() {
+            if state.machine.leases().holds_any_lock() {
                 due = due.min(now + CLOCK_CHECK_INTERVAL);
             }
             // If the timer is already set to an earlier time, do not reset it. An early wake-up costs only one extra check, and most

@@ -118,7 +118,7 @@ impl<S: Stream> TlsStream<S> {
     fn fill_buffer(
         &mut self,
         bytes: &mut [u8],
-        mut cx: MaybeContext<'_, '_>,
+        mut cx: OptionalContext<'_, '_>,
     ) -> Poll<io::Result<usize>> {
         let mut filled = 0;
         loop {
@@ -151,7 +151,7 @@ impl<S: Stream> TlsStream<S> {
     }
 
     /// Reads once from the inner stream.
-    fn read_tls(&mut self, cx: MaybeContext<'_, '_>) -> Poll<io::Result<usize>> {
+    fn read_tls(&mut self, cx: OptionalContext<'_, '_>) -> Poll<io::Result<usize>> {
         let mut reader = StreamReader {
             stream: &mut self.stream,
             cx,
@@ -165,7 +165,7 @@ impl<S: Stream> TlsStream<S> {
     }
 
     /// Reads at most once from the inner stream, and decrypts the data.
-    fn receive(&mut self, cx: MaybeContext<'_, '_>) -> Poll<io::Result<()>> {
+    fn receive(&mut self, cx: OptionalContext<'_, '_>) -> Poll<io::Result<()>> {
         ready!(self.read_tls(cx))?;
         let processed = self.tls.process_new_packets();
         // Send the replies that the TLS protocol requires. If the inner stream does not accept these replies now, the driver sends them
@@ -220,12 +220,12 @@ impl<S: Stream> Stream for TlsStream<S> {
 }
 
 /// The task to be woken when data arrives. `None` if no task waits.
-type MaybeContext<'a, 'b> = Option<&'a mut Context<'b>>;
+type OptionalContext<'a, 'b> = Option<&'a mut Context<'b>>;
 
 /// Lets rustls read from the inner stream.
 struct StreamReader<'a, 'b, S> {
     stream: &'a mut S,
-    cx: MaybeContext<'a, 'b>,
+    cx: OptionalContext<'a, 'b>,
     /// Whether the last read found no data. A `WouldBlock` error alone does not show this, because the inner stream can also return that
     /// error for other reasons.
     pending: bool,

@@ -8,7 +8,7 @@ use super::{CommandForm, Exchange, confirm};
 use crate::config::Sharing;
 use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, QUEUE_SUFFIX, WAITER_LEASES_SUFFIX};
 use crate::resp::Arg;
-use crate::store::{Action, AfterRelease, Command, Tokens, Waiter};
+use crate::store::{Action, AfterRelease, Command, TokenFactory, Waiter};
 use crate::time::micros;
 
 /// `CLIENT CACHING YES` makes the next command subscribe to changes of the keys that it reads.
@@ -214,7 +214,7 @@ fn script_arguments(
                 token,
                 ms,
                 entry,
-                waiting_us(queue_options.waiter),
+                waited_us(queue_options.waiter),
                 fence_above,
             ]);
             // The last arguments are optional, so the client omits them if the request does not use them.
@@ -268,7 +268,7 @@ fn script_arguments(
                         waiter_leases,
                         Arg::Bytes(&leaving_entry),
                     ]);
-                    args.extend([joining_entry, waiting_us(next.map(|(_, waiter)| waiter))]);
+                    args.extend([joining_entry, waited_us(next.map(|(_, waiter)| waiter))]);
                 }
                 AfterRelease::Delete => return,
             }
@@ -286,7 +286,7 @@ fn script_arguments(
 
 /// Returns a request's queue entry: `<lease> <token>`, or `<lease> <token> <limit>` for a shared lock. `<lease>` is the waiter lease in
 /// milliseconds. When the server hands the lock over to this request, it writes `<token>` to the lock's key.
-fn queue_entry(tokens: Tokens<'_>, lease: Duration, sharing: Sharing) -> Vec<u8> {
+fn queue_entry(tokens: TokenFactory<'_>, lease: Duration, sharing: Sharing) -> Vec<u8> {
     let ms = lease.as_millis().to_string();
     let mut entry = [ms.as_bytes(), b" ", tokens.waiter_token().as_bytes()].concat();
     if sharing.is_shared() {
@@ -305,7 +305,7 @@ fn holder_limit(sharing: Sharing) -> Arg<'static> {
 }
 
 /// Returns how long a request has waited, in microseconds.
-fn waiting_us(waiter: Option<Waiter>) -> Arg<'static> {
+fn waited_us(waiter: Option<Waiter>) -> Arg<'static> {
     Arg::Int(waiter.map_or(0, |waiter| micros(waiter.waited)))
 }
 

@@ -6,7 +6,7 @@ mod tests;
 use core::time::Duration;
 
 use super::{
-    Capabilities, CommandForm, ReplyMeaning, Script, ScriptForm, Tracking, confirm, failed_reply,
+    Capabilities, CommandForm, ParsedReply, Script, ScriptForm, Tracking, confirm, failed_reply,
     refused_reply, released_reply,
 };
 use crate::connection::Response;
@@ -76,7 +76,7 @@ pub struct Exchange {
 pub struct PartialReply {
     /// The result of the operation, and the time at which the operation was sent. `None` if the result is not known yet. Replies to
     /// additional commands, such as `WAIT`, can still arrive after the result.
-    meaning: Option<(ReplyMeaning, Tick)>,
+    parsed_reply: Option<(ParsedReply, Tick)>,
     details: ReplyDetails,
 }
 
@@ -119,7 +119,7 @@ impl Exchange {
     }
 
     /// Returns how many replies belong to the extra commands of this exchange: `CLIENT CACHING YES`, the `GET` after a write, and `WAIT`.
-    pub fn extra_replies(&self) -> u8 {
+    pub fn extra_reply_count(&self) -> u8 {
         u8::from(self.subscribes) * (1 + u8::from(self.writes()))
             + u8::from(self.replicas.is_some())
     }
@@ -138,7 +138,7 @@ impl Exchange {
     ) -> Option<Exchange> {
         let exchange = &reply.tag;
         // Fast path: most exchanges consist of one successful command, so there are no replies to combine.
-        if exchange.extra_replies() == 0 {
+        if exchange.extra_reply_count() == 0 {
             if let Some(grant) = exchange.parse_grant(&reply.value, leases, capabilities) {
                 exchange.subscribe_later(leases, capabilities);
                 leases.handle_reply(now, &exchange.op, reply.sent_at, grant);
@@ -150,7 +150,7 @@ impl Exchange {
             partial.details = ReplyDetails::default();
         }
         // Send no follow-up commands if the lease is no longer waiting for this operation.
-        let form = next_form.filter(|_| leases.awaits(&exchange.op))?;
+        let form = next_form.filter(|_| leases.awaits_reply(&exchange.op))?;
         let fair = leases.lease(exchange.op.id).is_some_and(Lease::is_fair);
         Some(Exchange::with_form(
             capabilities,
@@ -176,16 +176,21 @@ impl Exchange {
         failure: Failure,
     ) {
         let Exchange { op, form, .. } = *self;
-        let earlier_reply = core::mem::take(partial).meaning.filter(|(meaning, _)| {
-            // Ignore a grant that still needs confirmation by replicas, because the reply to `WAIT` will never arrive.
-            let is_granted = matches!(meaning, ReplyMeaning::Reply(store::Reply::Granted { .. }));
-            !(is_granted && self.replicas.is_some())
-        });
+        let earlier_reply = core::mem::take(partial)
+            .parsed_reply
+            .filter(|(parsed_reply, _)| {
+                // Ignore a grant that still needs confirmation by replicas, because the reply to `WAIT` will never arrive.
+                let is_granted = matches!(
+                    parsed_reply,
+                    ParsedReply::Reply(store::Reply::Granted { .. })
+                );
+                !(is_granted && self.replicas.is_some())
+            });
         let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
             // The result of the operation is known. Only replies to additional commands are missing.
-            Some((ReplyMeaning::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
+            Some((ParsedReply::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
             // An earlier reply showed that the operation was not executed and needs different commands.
-            Some((ReplyMeaning::Resend(form), sent_at)) => {
+            Some((ParsedReply::Resend(form), sent_at)) => {
                 (form.fallback_reply(op.kind), false, sent_at)
             }
             None => {
@@ -252,38 +257,49 @@ impl Exchange {
             return None;
         }
         let reads_ttl = self.form.reads_ttl();
-        let meaning = if let Some((meaning, _)) = partial.meaning.take_if(|_| !reads_ttl) {
-            // The result of the operation is already known. This reply belongs to the additional `GET`, or to `WAIT`.
-            if self.subscribes && reply.remaining_replies == confirmation_replies {
-                let details = &mut partial.details;
-                self.handle_subscribing_read(value, now, &meaning, leases, capabilities, details);
-            }
-            match reply.remaining_replies {
-                0 => self.handle_confirmation(meaning, value, leases),
-                _ => meaning,
-            }
-        } else {
-            if let Some(text) = value.error() {
-                leases.handle_reply_part(op.id, ReplyPart::ErrorText(text));
-            }
-            match reads_ttl && reply.remaining_replies == 0 {
-                true => {
-                    self.handle_ttl(partial.meaning.take(), value, capabilities, partial.details)
+        let parsed_reply =
+            if let Some((parsed_reply, _)) = partial.parsed_reply.take_if(|_| !reads_ttl) {
+                // The result of the operation is already known. This reply belongs to the additional `GET`, or to `WAIT`.
+                if self.subscribes && reply.remaining_replies == confirmation_replies {
+                    let details = &mut partial.details;
+                    self.handle_subscription_reply(
+                        value,
+                        now,
+                        &parsed_reply,
+                        leases,
+                        capabilities,
+                        details,
+                    );
                 }
-                false => self.parse_reply(reply, leases, capabilities, &mut partial.details)?,
-            }
-        };
+                match reply.remaining_replies {
+                    0 => self.handle_confirmation(parsed_reply, value, leases),
+                    _ => parsed_reply,
+                }
+            } else {
+                if let Some(text) = value.error() {
+                    leases.handle_reply_part(op.id, ReplyPart::ErrorText(text));
+                }
+                match reads_ttl && reply.remaining_replies == 0 {
+                    true => self.handle_ttl(
+                        partial.parsed_reply.take(),
+                        value,
+                        capabilities,
+                        partial.details,
+                    ),
+                    false => self.parse_reply(reply, leases, capabilities, &mut partial.details)?,
+                }
+            };
         if reply.remaining_replies == 0 {
             let (sent_at, details) = (reply.sent_at, partial.details);
-            return self.apply_reply(now, sent_at, leases, capabilities, meaning, details);
+            return self.apply_reply(now, sent_at, leases, capabilities, parsed_reply, details);
         }
         // Report a loss of the lock immediately, without waiting for the last reply.
-        if let ReplyMeaning::Reply(reply) = &meaning {
+        if let ParsedReply::Reply(reply) = &parsed_reply {
             if let Some(loss) = self.key_loss(reply, leases) {
                 leases.handle_key_loss(now, op.id, loss);
             }
         }
-        partial.meaning = Some((meaning, reply.sent_at));
+        partial.parsed_reply = Some((parsed_reply, reply.sent_at));
         None
     }
 
@@ -325,10 +341,10 @@ impl Exchange {
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
         details: &mut ReplyDetails,
-    ) -> Option<ReplyMeaning> {
+    ) -> Option<ParsedReply> {
         let Exchange { op, form, .. } = *self;
         if let Some(grant) = self.parse_grant(&reply.value, leases, capabilities) {
-            return Some(ReplyMeaning::Reply(grant));
+            return Some(ParsedReply::Reply(grant));
         }
         let (value, error) = (reply.value, reply.value.error().map(ServerError::of));
         if let CommandForm::Script(_) = form {
@@ -340,7 +356,7 @@ impl Exchange {
         {
             let force_release_note = value.as_bytes().unwrap_or_default();
             leases.handle_reply_part(op.id, ReplyPart::ForceReleaseNote(force_release_note));
-            return form.fallback_reply(op.kind).map(ReplyMeaning::Reply);
+            return form.fallback_reply(op.kind).map(ParsedReply::Reply);
         }
         if op.kind == OpKind::Release {
             return self.parse_release(reply, leases, capabilities, details);
@@ -351,7 +367,7 @@ impl Exchange {
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
         Some(match (form, value) {
             (CommandForm::Set, Value::Null) if is_acquire && capabilities.has_read_permission => {
-                ReplyMeaning::Resend(CommandForm::ReadToken)
+                ParsedReply::Resend(CommandForm::ReadToken)
             }
             (CommandForm::Set, Value::Null) if is_acquire => {
                 // This user is not allowed to read the key, so the server will send no notifications about it.
@@ -371,7 +387,7 @@ impl Exchange {
             // keep this request waiting forever.
             (CommandForm::ReadType, Value::Simple(b"zset")) if op.waits && !op.fair => {
                 leases.make_fair(op.id);
-                ReplyMeaning::Resend(capabilities.form(&Op { fair: true, ..op }))
+                ParsedReply::Resend(capabilities.form(&Op { fair: true, ..op }))
             }
             // Locks are stored as sorted sets or strings, so assume that an unknown client holds the lock.
             (CommandForm::ReadType, Value::Simple(b"zset" | b"string")) => {
@@ -390,7 +406,7 @@ impl Exchange {
             }
             // The key no longer contains this request's token. Read the key again, and also check for a forced release.
             (CommandForm::ReadAndSubscribe, _) => {
-                ReplyMeaning::Resend(CommandForm::ReadNoteAndToken)
+                ParsedReply::Resend(CommandForm::ReadNoteAndToken)
             }
             // Subscribe only if the key still has this request's token. A subscription to a missing key would stay on the server until a
             // client writes the key.
@@ -398,23 +414,23 @@ impl Exchange {
                 if self.expects_token(token, leases) =>
             {
                 match capabilities.is_tracking() {
-                    true => ReplyMeaning::Resend(CommandForm::ReadAndSubscribe),
+                    true => ParsedReply::Resend(CommandForm::ReadAndSubscribe),
                     false => refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind))),
                 }
             }
             // The reply 0 means that the key has a type that the script cannot use. Read the type next.
             (CommandForm::Script(_), Value::Int(0)) if is_acquire => {
-                ReplyMeaning::Resend(CommandForm::ReadType)
+                ParsedReply::Resend(CommandForm::ReadType)
             }
             (CommandForm::Script(_), Value::Int(0)) => refused_reply(KeyHolder::Unknown),
             (CommandForm::Script(_), Value::Int(-1)) => {
-                ReplyMeaning::Reply(FenceFault::FenceAboveTooHigh.into())
+                ParsedReply::Reply(FenceFault::FenceAboveTooHigh.into())
             }
             (CommandForm::Script(_), Value::Int(-2)) => {
-                ReplyMeaning::Reply(FenceFault::CounterTooHigh.into())
+                ParsedReply::Reply(FenceFault::CounterTooHigh.into())
             }
             (CommandForm::Script(_), Value::Int(-3)) => {
-                ReplyMeaning::Reply(FenceFault::InvalidCounter.into())
+                ParsedReply::Reply(FenceFault::InvalidCounter.into())
             }
             (CommandForm::Script(_), Value::Array(items)) => {
                 let (Some(Value::Bulk(token)), Some(ttl)) = (items.get(0), items.get(1)) else {
@@ -422,7 +438,7 @@ impl Exchange {
                 };
                 let mut key_state = KeyState::new(self.report_holder(token, leases));
                 key_state.remaining = parse_ttl(&ttl);
-                ReplyMeaning::Reply(match items.len() {
+                ParsedReply::Reply(match items.len() {
                     2 => store::Reply::Refused(key_state),
                     _ => store::Reply::QueueFull(key_state),
                 })
@@ -453,7 +469,7 @@ impl Exchange {
         leases: &LeaseTable,
         capabilities: &mut Capabilities,
         details: &mut ReplyDetails,
-    ) -> Option<ReplyMeaning> {
+    ) -> Option<ParsedReply> {
         let Exchange { op, form, .. } = *self;
         match (reply.value.error(), reply.value.as_int()) {
             (None, Some(count)) => {
@@ -461,7 +477,7 @@ impl Exchange {
                     let lease = leases.lease(op.id)?;
                     Some(
                         usize::from(details.release_reply_count)
-                            < lease.attempts_on_server().of_held_lock().len(),
+                            < lease.attempts_on_server().held_lock_attempts().len(),
                     )
                 };
                 // If a single script removes all tokens, the script itself reports whether the request held the lock.
@@ -484,20 +500,20 @@ impl Exchange {
     /// Handles the reply to `PTTL`: adds the holder's remaining lease time to the result of the earlier replies.
     fn handle_ttl(
         &self,
-        earlier_reply: Option<(ReplyMeaning, Tick)>,
+        earlier_reply: Option<(ParsedReply, Tick)>,
         ttl: &Value<'_>,
         capabilities: &mut Capabilities,
         details: ReplyDetails,
-    ) -> ReplyMeaning {
-        let mut meaning = match earlier_reply {
-            Some((meaning, _)) => meaning,
+    ) -> ParsedReply {
+        let mut parsed_reply = match earlier_reply {
+            Some((parsed_reply, _)) => parsed_reply,
             None => refused_reply(KeyHolder::KnownToken(None)),
         };
         let error = ttl.error().map(ServerError::of);
         if error == Some(ServerError::NoPerm) {
             capabilities.tracking = Tracking::Off;
         }
-        if let ReplyMeaning::Reply(store::Reply::Refused(key_state)) = &mut meaning {
+        if let ParsedReply::Reply(store::Reply::Refused(key_state)) = &mut parsed_reply {
             // The client subscribes to the key by reading it with `PTTL`. If `PTTL` failed, the client must not rely on notifications.
             let will_notify = self.subscribes
                 && !details.subscription_failed
@@ -511,15 +527,15 @@ impl Exchange {
                 };
             }
         }
-        meaning
+        parsed_reply
     }
 
     /// Handles the reply to the `GET` after an attempt to acquire a fair lock. This `GET` subscribes to changes of the key.
-    fn handle_subscribing_read(
+    fn handle_subscription_reply(
         &self,
         value: &Value<'_>,
         now: Tick,
-        meaning: &ReplyMeaning,
+        parsed_reply: &ParsedReply,
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
         details: &mut ReplyDetails,
@@ -543,7 +559,7 @@ impl Exchange {
             details.has_changed = has_other_token && error.is_none();
         }
         let mut outcome = None;
-        if let ReplyMeaning::Reply(store::Reply::Refused(key_state)) = meaning {
+        if let ParsedReply::Reply(store::Reply::Refused(key_state)) = parsed_reply {
             // The key may have changed between the refused attempt and this `GET`. That matters only if the lock is now free, or was handed
             // over to this request.
             let is_own_token = token.is_some_and(|token| {
@@ -569,19 +585,19 @@ impl Exchange {
     /// Handles the reply to `WAIT`. The reply matters only if the operation has succeeded.
     fn handle_confirmation(
         &self,
-        meaning: ReplyMeaning,
+        parsed_reply: ParsedReply,
         value: &Value<'_>,
         leases: &mut LeaseTable,
-    ) -> ReplyMeaning {
-        let (Some(replicas), ReplyMeaning::Reply(store::Reply::Granted { .. })) =
-            (self.replicas, &meaning)
+    ) -> ParsedReply {
+        let (Some(replicas), ParsedReply::Reply(store::Reply::Granted { .. })) =
+            (self.replicas, &parsed_reply)
         else {
-            return meaning;
+            return parsed_reply;
         };
         let text = value.error().unwrap_or_default();
         leases.handle_reply_part(self.op.id, ReplyPart::ErrorText(text));
         match confirm::parse_confirmation(replicas, value) {
-            None => meaning,
+            None => parsed_reply,
             Some(failure) => failed_reply(failure, true),
         }
     }
@@ -606,7 +622,7 @@ impl Exchange {
 
     /// Handles a reply that says only that the key does not contain the expected token. If an earlier token rotation got no reply, assumes
     /// that the rotation succeeded. Otherwise, assumes that nobody holds the lock.
-    fn handle_token_mismatch(&self, leases: &LeaseTable) -> ReplyMeaning {
+    fn handle_token_mismatch(&self, leases: &LeaseTable) -> ParsedReply {
         let rotated_attempt = leases
             .lease(self.op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -641,13 +657,13 @@ impl Exchange {
         sent_at: Tick,
         leases: &mut LeaseTable,
         capabilities: &Capabilities,
-        meaning: ReplyMeaning,
+        parsed_reply: ParsedReply,
         details: ReplyDetails,
     ) -> Option<CommandForm> {
         let Exchange { op, form, .. } = *self;
-        let mut reply = match meaning {
-            ReplyMeaning::Reply(reply) => reply,
-            ReplyMeaning::Resend(form) => return Some(form),
+        let mut reply = match parsed_reply {
+            ParsedReply::Reply(reply) => reply,
+            ParsedReply::Resend(form) => return Some(form),
         };
         let is_follow_up = form.reads_ttl() || matches!(form, CommandForm::ReadForceReleaseNote(_));
         let mut is_free = false;

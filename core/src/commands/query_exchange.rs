@@ -61,7 +61,7 @@ pub struct QueryExchange {
 impl QueryExchange {
     /// Returns the next step of a query, in a form that this server supports.
     pub fn new(capabilities: &Capabilities, id: QueryId) -> QueryExchange {
-        let script_form = capabilities.scripts.how_to_send(&FORCE_RELEASE);
+        let script_form = capabilities.scripts.form_for(&FORCE_RELEASE);
         QueryExchange { id, script_form }
     }
 

@@ -36,7 +36,7 @@ impl CachedScripts {
     ///
     /// If the server does not know a hash, it replies with `NOSCRIPT`, and the client has to retry. A process that exits right after it
     /// releases a lock might never send that retry.
-    pub(super) fn how_to_send(self, script: &Script) -> ScriptForm {
+    pub(super) fn form_for(self, script: &Script) -> ScriptForm {
         match self.0 & script.cache_bit {
             0 => ScriptForm::Text,
             _ => ScriptForm::Sha,
@@ -61,7 +61,7 @@ impl Script {
             OpKind::Adopt { .. } if op.shared => &ACQUIRE_FAIR,
             OpKind::Acquire { .. } | OpKind::Adopt { .. } if op.fenced => &ACQUIRE_FENCED,
             // A fair lock needs no hand-over here: the first waiter gets the lock when the minimum hold time ends.
-            OpKind::Release if op.keep_taken => &MINIMUM_HOLD,
+            OpKind::Release if op.keep_taken => &RELEASE_WITH_MIN_HOLD,
             OpKind::Release if op.fair => &HAND_OVER,
             OpKind::Release => &RELEASE,
             _ if op.shared => &RENEW_SHARED,
@@ -479,7 +479,7 @@ if found then local h=redis.call('ZRANGE',q,0,0) if h[1] then ",
 ///
 /// Returns 1 if the lock was held, or if the placeholder is already there. If the server has no memory for the placeholder, the old token
 /// stays and keeps the lock taken.
-pub const MINIMUM_HOLD: Script = Script {
+pub const RELEASE_WITH_MIN_HOLD: Script = Script {
     text: concat!(
         read_token!(),
         "if v==ARGV[1] then return 1 end \

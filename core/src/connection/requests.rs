@@ -14,9 +14,9 @@ use crate::time::{Deadline, DeadlineReason, Tick};
 pub(super) struct Requests<T> {
     queue: VecDeque<QueuedRequest<T>>,
     /// The number of *started* requests in `queue`. A request has started when at least one of its bytes has been sent.
-    started_count: usize,
+    started_request_count: usize,
     /// The end of the last started request, as a byte offset in the outgoing stream.
-    end_of_started_requests: u64,
+    last_started_request_end: u64,
     /// The bytes that the transport has not accepted yet.
     pub(super) unsent: Buffer,
     /// The offset of the first unsent byte in the outgoing stream.
@@ -52,8 +52,8 @@ impl<T: Copy> Requests<T> {
     pub(super) fn new() -> Requests<T> {
         Requests {
             queue: VecDeque::new(),
-            started_count: 0,
-            end_of_started_requests: 0,
+            started_request_count: 0,
+            last_started_request_end: 0,
             unsent: Buffer::new(),
             unsent_position: 0,
             last_transmit_at: Tick::ZERO,
@@ -102,13 +102,13 @@ impl<T: Copy> Requests<T> {
         let count = count.min(self.unsent.remaining());
         self.unsent.advance(count);
         self.unsent_position += count as u64;
-        while self.end_of_started_requests < self.unsent_position {
-            let Some(entry) = self.queue.get_mut(self.started_count) else {
+        while self.last_started_request_end < self.unsent_position {
+            let Some(entry) = self.queue.get_mut(self.started_request_count) else {
                 return;
             };
             entry.sent_at = self.last_transmit_at;
-            self.end_of_started_requests = entry.end_position;
-            self.started_count += 1;
+            self.last_started_request_end = entry.end_position;
+            self.started_request_count += 1;
             let due_at = self.last_transmit_at + entry.timeout;
             self.earliest_reply_deadline = Some(
                 self.earliest_reply_deadline
@@ -125,7 +125,7 @@ impl<T: Copy> Requests<T> {
         let can_be_answered = |first: &QueuedRequest<T>| {
             first.end_position <= self.unsent_position || first.remaining_replies > 1
         };
-        self.started_count > 0 && self.queue.front().is_some_and(can_be_answered)
+        self.started_request_count > 0 && self.queue.front().is_some_and(can_be_answered)
     }
 
     /// Assigns a reply to the first request, and removes the request if this was its last reply. Returns `None` if no reply is expected.
@@ -142,8 +142,8 @@ impl<T: Copy> Requests<T> {
         };
         if answered.remaining_replies == 0 {
             self.queue.pop_front();
-            self.started_count -= 1;
-            if self.started_count == 0 {
+            self.started_request_count -= 1;
+            if self.started_request_count == 0 {
                 self.earliest_reply_deadline = None;
             }
         }
@@ -152,8 +152,8 @@ impl<T: Copy> Requests<T> {
 
     /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
     pub(super) fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
-        let mut start = self.end_of_started_requests;
-        for index in self.started_count..self.queue.len() {
+        let mut start = self.last_started_request_end;
+        for index in self.started_request_count..self.queue.len() {
             let end = self.queue[index].end_position;
             if is_match(&self.queue[index].tag) {
                 self.queue.remove(index);
@@ -184,7 +184,12 @@ impl<T: Copy> Requests<T> {
         }
         // Recompute the deadline, because it may belong to a request that has already been answered.
         let due_at = |entry: &QueuedRequest<T>| entry.sent_at + entry.timeout;
-        self.earliest_reply_deadline = self.queue.iter().take(self.started_count).map(due_at).min();
+        self.earliest_reply_deadline = self
+            .queue
+            .iter()
+            .take(self.started_request_count)
+            .map(due_at)
+            .min();
         self.earliest_reply_deadline.is_some_and(|at| now >= at)
     }
 
@@ -193,13 +198,13 @@ impl<T: Copy> Requests<T> {
         for (index, entry) in self.queue.drain(..).enumerate() {
             on_unanswered(UnansweredRequest {
                 tag: entry.tag,
-                maybe_executed: index < self.started_count,
+                maybe_executed: index < self.started_request_count,
             });
         }
         self.unsent.clear();
         (
-            self.started_count,
-            self.end_of_started_requests,
+            self.started_request_count,
+            self.last_started_request_end,
             self.unsent_position,
         ) = (0, 0, 0);
         self.earliest_reply_deadline = None;

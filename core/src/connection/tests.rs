@@ -312,14 +312,14 @@ fn request_counts_as_maybe_executed_after_its_first_byte_was_sent() {
                 unsent_len -= n;
             }
             // A request can be withdrawn until its first byte is sent.
-            let started_count = sent_len.div_ceil(command_len) as u32;
+            let started_request_count = sent_len.div_ceil(command_len) as u32;
             let mut unanswered = vec![];
             let was_withdrawn = connection.remove_unsent(|tag| *tag == 3);
-            assert_eq!(was_withdrawn, started_count <= 3, "{sent_len}");
+            assert_eq!(was_withdrawn, started_request_count <= 3, "{sent_len}");
             connection.end(|request| unanswered.push((request.tag, request.maybe_executed)));
-            let remaining_count = if started_count < 4 { 3 } else { 4 };
+            let remaining_count = if started_request_count < 4 { 3 } else { 4 };
             let expected: Vec<_> = (0..remaining_count)
-                .map(|tag| (tag, tag < started_count))
+                .map(|tag| (tag, tag < started_request_count))
                 .collect();
             assert_eq!(unanswered, expected, "{sent_len} in pieces of {write_len}");
             assert!(connection.is_closed());

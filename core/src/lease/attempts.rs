@@ -23,13 +23,13 @@ pub struct AttemptsOnServer {
 }
 
 impl AttemptsOnServer {
-    /// Returns all attempts, starting with those in [`of_held_lock`](AttemptsOnServer::of_held_lock).
+    /// Returns all attempts, starting with those in [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
     pub fn as_slice(&self) -> &[u32] {
         &self.attempts[..usize::from(self.len)]
     }
 
     /// Returns the attempts that belong to the held lock. The request holds the lock as long as the key contains one of their tokens.
-    pub fn of_held_lock(&self) -> &[u32] {
+    pub fn held_lock_attempts(&self) -> &[u32] {
         &self.attempts[..usize::from(self.held_lock_attempt_count)]
     }
 
@@ -56,18 +56,19 @@ impl AttemptsOnServer {
         }
     }
 
-    /// Adds the last attempt that the server confirmed. It becomes the first entry of [`of_held_lock`](AttemptsOnServer::of_held_lock).
+    /// Adds the last attempt that the server confirmed. It becomes the first entry of
+    /// [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
     pub(super) fn push_confirmed(&mut self, attempt: u32) {
         self.insert(0, attempt);
     }
 
-    /// Adds a token rotation that got no reply. It becomes the last entry of [`of_held_lock`](AttemptsOnServer::of_held_lock).
+    /// Adds a token rotation that got no reply. It becomes the last entry of [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
     pub(super) fn push_unanswered_rotation(&mut self, attempt: u32) {
         self.insert(usize::from(self.held_lock_attempt_count), attempt);
     }
 
-    /// Removes all attempts in [`of_held_lock`](AttemptsOnServer::of_held_lock).
-    pub(super) fn remove_attempts_of_held_lock(&mut self) {
+    /// Removes all attempts in [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
+    pub(super) fn remove_held_lock_attempts(&mut self) {
         self.attempts
             .rotate_left(usize::from(self.held_lock_attempt_count));
         self.len -= self.held_lock_attempt_count;

@@ -155,6 +155,6 @@ mod tests {
         let op = restored.poll_op().unwrap();
         assert_eq!(op.kind, OpKind::Renew { attempt: 1 });
         restored.handle_outcome(due, op.seq, Outcome::Granted { sent_at: due });
-        assert!(restored.holds_at(due + ms(26_000)) && !restored.holds_at(due + ms(27_000)));
+        assert!(restored.is_held_at(due + ms(26_000)) && !restored.is_held_at(due + ms(27_000)));
     }
 }

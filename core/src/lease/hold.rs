@@ -86,11 +86,11 @@ impl Lease {
     /// left, or if the lock was never granted.
     ///
     /// If the holder releases the lock at `now`, other clients still have to wait this long. This applies only if the key contains a token
-    /// from [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock). If the key contains the token of another attempt of
-    /// this request, the release deletes the key at once.
+    /// from [`AttemptsOnServer::held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts). If the key contains the token of another
+    /// attempt of this request, the release deletes the key at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
-        (end > now && !self.attempts_on_server.of_held_lock().is_empty())
+        (end > now && !self.attempts_on_server.held_lock_attempts().is_empty())
             .then(|| end.saturating_since(now))
     }
 
@@ -171,7 +171,7 @@ impl Lease {
         } else if !self.needs_check_after_reconnect() {
             // Unanswered renewals need no clean-up. They can succeed only while the key contains this holder's token, and that token is
             // gone.
-            self.attempts_on_server.remove_attempts_of_held_lock();
+            self.attempts_on_server.remove_held_lock_attempts();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));
     }

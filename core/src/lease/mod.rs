@@ -5,7 +5,7 @@
 //!
 //! `Lease` has four kinds of methods. None of them reads a clock:
 //!
-//! - *Getters* take `&self`: [`holds_at`](Lease::holds_at), [`valid_until`](Lease::valid_until), [`deadline`](Lease::deadline).
+//! - *Getters* take `&self`: [`is_held_at`](Lease::is_held_at), [`valid_until`](Lease::valid_until), [`deadline`](Lease::deadline).
 //! - *Inputs* report what has happened: [`handle_outcome`](Lease::handle_outcome), [`handle_timeout`](Lease::handle_timeout) and others.
 //! - *Requests* say what the caller wants: [`release`](Lease::release), [`abandon`](Lease::abandon) and others.
 //! - *Outputs* say what the driver has to do: [`poll_op`](Lease::poll_op), [`poll_event`](Lease::poll_event). Call them until they return
@@ -34,8 +34,8 @@
 //! assert!(matches!(lease.poll_event(), Some(LeaseEvent::Acquired { .. })));
 //!
 //! // The validity is counted from the time at which the command was sent. It is one margin shorter than the lease.
-//! assert!(lease.holds_at(start + Duration::from_secs(26)));
-//! assert!(!lease.holds_at(start + Duration::from_secs(27)));
+//! assert!(lease.is_held_at(start + Duration::from_secs(26)));
+//! assert!(!lease.is_held_at(start + Duration::from_secs(27)));
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
 
@@ -136,8 +136,9 @@ pub struct Lease {
 impl Lease {
     /// Creates a request. It does nothing until [`start_attempts`](Lease::start_attempts) is called.
     ///
-    /// `single_attempt_timeout` is the time limit for a request that makes only a [single attempt](Wait::is_single_attempt). If no reply arrives in
-    /// this time, the request fails, and its token is removed from the server. `seed` determines the random delays. It need not be secret.
+    /// `single_attempt_timeout` is the time limit for a request that makes only a [single attempt](Wait::is_single_attempt). If no reply
+    /// arrives in this time, the request fails, and its token is removed from the server. `seed` determines the random delays. It need not
+    /// be secret.
     pub fn new(
         now: Tick,
         timing: Timing,
@@ -243,7 +244,7 @@ impl Lease {
     /// Returns whether the lock is held at `now`. Read the clock just before this call.
     ///
     /// Returns `false` once the lock has been released or reported as lost.
-    pub fn holds_at(&self, now: Tick) -> bool {
+    pub fn is_held_at(&self, now: Tick) -> bool {
         self.valid_until().is_some_and(|end| now < end)
     }
 
@@ -279,7 +280,7 @@ impl Lease {
     }
 
     /// Returns whether the outcome of operation `seq` is still expected.
-    pub fn awaits(&self, seq: Seq) -> bool {
+    pub fn awaits_reply(&self, seq: Seq) -> bool {
         matches!(self.current_op, CurrentOp::Taken(_)) && self.seq == seq
     }
 
@@ -422,7 +423,7 @@ impl Lease {
         renews
     }
 
-    /// Releases the lock. From now on, [`holds_at`](Lease::holds_at) returns `false`.
+    /// Releases the lock. From now on, [`is_held_at`](Lease::is_held_at) returns `false`.
     pub fn release(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Release, now);

@@ -27,7 +27,7 @@ impl Lease {
     /// Returns the last confirmed attempt, followed by the unanswered rotations from oldest to newest. If the key contains the token of any
     /// of them, this lease still holds the lock.
     pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
-        let unanswered_renewals = self.attempts_on_server.of_held_lock().iter().copied();
+        let unanswered_renewals = self.attempts_on_server.held_lock_attempts().iter().copied();
         core::iter::once(self.confirmed_attempt)
             .chain(unanswered_renewals.filter(|attempt| *attempt != self.confirmed_attempt))
     }
@@ -59,14 +59,14 @@ impl Lease {
     ///
     /// - An earlier rotation wrote the token, but the reply was lost.
     /// - A proxy sent the current rotation twice. The first copy wrote the token, so the server refused the second copy.
-    pub(crate) fn is_attempt_of_held_lock(&self, kind: OpKind, seen_attempt: u32) -> bool {
+    pub(crate) fn is_held_lock_attempt(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_token_of_op =
             matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
         self.state.is_held()
             && (is_token_of_op
                 || self
                     .attempts_on_server
-                    .of_held_lock()
+                    .held_lock_attempts()
                     .contains(&seen_attempt))
     }
 
@@ -97,7 +97,7 @@ impl Lease {
                 self.confirmed_attempt = attempt;
                 // Forget the earlier unanswered rotations. Even if they still reach the server, they fail, because the token that they
                 // expect has been replaced.
-                self.attempts_on_server.remove_attempts_of_held_lock();
+                self.attempts_on_server.remove_held_lock_attempts();
             }
             OpKind::Renew { .. } if self.rotation == Rotation::Paused => {
                 self.rotation = Rotation::On;

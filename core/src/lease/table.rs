@@ -293,7 +293,7 @@ pub mod transitions {
     }
 
     /// Returns how often this transition was made in this process.
-    pub fn times_made(state: State, input: Input) -> u64 {
+    pub fn times_taken(state: State, input: Input) -> u64 {
         COUNTS[state as usize][input as usize].load(Ordering::Relaxed)
     }
 

@@ -81,7 +81,8 @@ pub enum Outcome {
     /// The clean-up was executed.
     Released {
         /// Whether this lease still held the lock when the clean-up ran.
-        /// [`AttemptsOnServer::of_held_lock`](super::AttemptsOnServer::of_held_lock) lists the attempts that count as holding the lock.
+        /// [`AttemptsOnServer::held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts) lists the attempts that count as holding
+        /// the lock.
         was_held: bool,
     },
     /// The store returned an error.

@@ -77,7 +77,7 @@ impl Lease {
     /// Returns whether the client has reconnected and has not read the key since then. The read is needed because the client may now be
     /// connected to a promoted replica, which may lack the newest token.
     pub(super) fn needs_check_after_reconnect(&self) -> bool {
-        self.attempts_on_server.of_held_lock().first() == Some(&self.confirmed_attempt)
+        self.attempts_on_server.held_lock_attempts().first() == Some(&self.confirmed_attempt)
     }
 
     /// Returns whether a notification has arrived since the last outcome.

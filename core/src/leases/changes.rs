@@ -69,13 +69,13 @@ impl LeaseTable {
             Outcome::Granted { .. } | Outcome::Failed { .. } | Outcome::Unanswered { .. } => return,
             _ => false,
         };
-        let is_consecutive = now < self.needless_count_updated_at + MAX_NOTIFICATION_GAP;
+        let is_consecutive = now < self.last_notification_at + MAX_NOTIFICATION_GAP;
         self.needless_notifications = match is_needless {
             true if is_consecutive => self.needless_notifications.saturating_add(1),
             true => 1,
             false => 0,
         };
-        self.needless_count_updated_at = now;
+        self.last_notification_at = now;
     }
 
     /// Handles a notification about this key: a waiter tries to acquire the lock, and a holder reads the key. If the key has not changed,

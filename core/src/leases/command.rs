@@ -8,7 +8,8 @@ use crate::error::Failure;
 use crate::lease::{Lease, OpKind, Outcome, State};
 use crate::names::{ALL_HOLDERS, Token, TokenKind, escape_text, force_released_by};
 use crate::store::{
-    self, Action, AfterRelease, Command, KeyState, QueueOptions, Reply, ReplyPart, Tokens, Waiter,
+    self, Action, AfterRelease, Command, KeyState, QueueOptions, Reply, ReplyPart, TokenFactory,
+    Waiter,
 };
 use crate::time::Tick;
 
@@ -49,7 +50,7 @@ impl LeaseTable {
                 let attempts_on_server = slot.lease.attempts_on_server();
                 Action::Release {
                     attempts: attempts_on_server.as_slice(),
-                    held_lock_attempt_count: attempts_on_server.of_held_lock().len(),
+                    held_lock_attempt_count: attempts_on_server.held_lock_attempts().len(),
                     after_release: self.after_release(slot, op),
                 }
             }
@@ -69,7 +70,7 @@ impl LeaseTable {
     }
 
     /// Returns the tokens of a request, to compare them with a reply. Returns `None` if the lease has ended.
-    pub fn tokens(&self, id: LeaseId) -> Option<Tokens<'_>> {
+    pub fn tokens(&self, id: LeaseId) -> Option<TokenFactory<'_>> {
         self.slot(id).map(|slot| self.tokens_of(slot))
     }
 
@@ -93,8 +94,9 @@ impl LeaseTable {
     }
 
     /// Returns whether the lease still waits for the reply to this operation.
-    pub fn awaits(&self, op: &Op) -> bool {
-        self.lease(op.id).is_some_and(|lease| lease.awaits(op.seq))
+    pub fn awaits_reply(&self, op: &Op) -> bool {
+        self.lease(op.id)
+            .is_some_and(|lease| lease.awaits_reply(op.seq))
     }
 
     /// Returns whether the store has to look up the note of a forced release if `op` does not find its token. The note says which client
@@ -230,9 +232,9 @@ impl LeaseTable {
         }
     }
 
-    fn tokens_of<'a>(&'a self, slot: &'a Slot) -> Tokens<'a> {
+    fn tokens_of<'a>(&'a self, slot: &'a Slot) -> TokenFactory<'a> {
         let extras = slot.extras.as_deref();
-        Tokens {
+        TokenFactory {
             names: &self.names,
             requested_at_ms: slot.requested_at_ms,
             secret: &slot.secret,

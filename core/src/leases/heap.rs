@@ -7,12 +7,12 @@ use core::mem::replace;
 use super::make_room;
 use crate::time::{Deadline, DeadlineReason, Tick};
 
-const ABSENT: u32 = u32::MAX;
+const NOT_IN_HEAP: u32 = u32::MAX;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeadlineHeap {
     entries: Vec<(Tick, u32, DeadlineReason)>,
-    /// The position of each lease in `entries`, or `ABSENT` if the lease has no deadline.
+    /// The position of each lease in `entries`, or `NOT_IN_HEAP` if the lease has no deadline.
     positions: Vec<u32>,
 }
 
@@ -26,17 +26,17 @@ impl DeadlineHeap {
         let index = lease as usize;
         while self.positions.len() <= index {
             make_room(&mut self.positions);
-            self.positions.push(ABSENT);
+            self.positions.push(NOT_IN_HEAP);
         }
         match (self.positions[index], deadline) {
-            (ABSENT, Deadline::At(tick, reason)) => {
+            (NOT_IN_HEAP, Deadline::At(tick, reason)) => {
                 let position = self.entries.len();
                 make_room(&mut self.entries);
                 self.entries.push((tick, lease, reason));
                 self.positions[index] = position as u32;
                 self.sift_up(position);
             }
-            (ABSENT, _) => {}
+            (NOT_IN_HEAP, _) => {}
             (position, Deadline::At(tick, reason)) => {
                 let position = position as usize;
                 let (old_tick, ..) = replace(&mut self.entries[position], (tick, lease, reason));
@@ -47,7 +47,7 @@ impl DeadlineHeap {
             }
             (position, _) => {
                 let position = position as usize;
-                self.positions[index] = ABSENT;
+                self.positions[index] = NOT_IN_HEAP;
                 self.entries.swap_remove(position);
                 if let Some(&(_, moved, _)) = self.entries.get(position) {
                     self.positions[moved as usize] = position as u32;

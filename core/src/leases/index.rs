@@ -67,7 +67,7 @@ impl KeyIndex {
 
     /// Removes a lease that is in the table.
     pub(super) fn remove(&mut self, lease: u32) {
-        *self.link_to(lease) = self.entries[lease as usize].next;
+        *self.link_pointing_to(lease) = self.entries[lease as usize].next;
         self.len -= 1;
     }
 
@@ -75,7 +75,7 @@ impl KeyIndex {
     pub(super) fn replace(&mut self, old: u32, new: u32) {
         self.ensure_entry(new);
         self.entries[new as usize] = self.entries[old as usize];
-        *self.link_to(old) = new;
+        *self.link_pointing_to(old) = new;
     }
 
     fn ensure_entry(&mut self, lease: u32) {
@@ -96,7 +96,7 @@ impl KeyIndex {
     }
 
     /// Returns the link that points to `lease`: either an element of `buckets`, or the `next` field of the previous lease.
-    fn link_to(&mut self, lease: u32) -> &mut u32 {
+    fn link_pointing_to(&mut self, lease: u32) -> &mut u32 {
         let bucket = self.bucket(self.entries[lease as usize].hash);
         let mut previous = self.buckets[bucket];
         if previous == lease {

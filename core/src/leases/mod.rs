@@ -29,7 +29,7 @@
 //! let event = leases.poll_event().unwrap();
 //! assert_eq!(event.id, id);
 //! assert!(matches!(event.kind, EventKind::Acquired { .. }));
-//! assert!(leases.holds_at(id, now));
+//! assert!(leases.is_held_at(id, now));
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
 
@@ -167,7 +167,7 @@ pub struct LeaseTable {
     /// The number of consecutive notifications about unchanged keys.
     needless_notifications: u32,
     /// The time at which `needless_notifications` was last updated.
-    needless_count_updated_at: Tick,
+    last_notification_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     last_flush: Option<Tick>,
     /// The settings of the most recently compacted lease. Leases with equal settings share this copy.
@@ -199,7 +199,7 @@ impl LeaseTable {
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
             missed_notification: false,
             needless_notifications: 0,
-            needless_count_updated_at: Tick::ZERO,
+            last_notification_at: Tick::ZERO,
             last_flush: None,
             cached_settings: None,
         }
@@ -226,8 +226,8 @@ impl LeaseTable {
     // ---- getters ----
 
     /// Returns whether the lock is held at `now`. Read the clock just before this call.
-    pub fn holds_at(&self, id: LeaseId, now: Tick) -> bool {
-        self.slot(id).is_some_and(|slot| slot.lease.holds_at(now))
+    pub fn is_held_at(&self, id: LeaseId, now: Tick) -> bool {
+        self.slot(id).is_some_and(|slot| slot.lease.is_held_at(now))
     }
 
     /// Returns the lease, or `None` if it is no longer in the table.
@@ -271,7 +271,7 @@ impl LeaseTable {
 
     /// Returns whether any lock is held. While this is `true`, the driver should sleep for one second at most. Timers stop while the
     /// machine is suspended, so a longer sleep could delay the report of a lost lock.
-    pub fn holds_any(&self) -> bool {
+    pub fn holds_any_lock(&self) -> bool {
         self.held_count > 0
     }
 
@@ -284,17 +284,17 @@ impl LeaseTable {
     /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. If
     /// the attempt times out, there is still time to connect again before a lock is lost.
     pub fn max_connect_time(&self, now: Tick) -> Duration {
-        self.shortest_among_held_locks(|lease| lease.max_connect_time(now))
+        self.min_over_held_locks(|lease| lease.max_connect_time(now))
     }
 
     /// Returns the shortest reply timeout of all held locks.
     pub fn shortest_reply_timeout(&self) -> Duration {
-        self.shortest_among_held_locks(|lease| lease.timing().reply_timeout())
+        self.min_over_held_locks(|lease| lease.timing().reply_timeout())
     }
 
     /// Returns the shortest safety margin of all held locks.
     pub fn shortest_margin(&self) -> Duration {
-        self.shortest_among_held_locks(|lease| lease.timing().lease() - lease.timing().validity())
+        self.min_over_held_locks(|lease| lease.timing().lease() - lease.timing().validity())
     }
 
     /// Returns the earliest deadline of the leases that are being acquired or released. A caller may be waiting for it.
@@ -305,14 +305,14 @@ impl LeaseTable {
     }
 
     /// Returns the shortest result of `time_of` for all held locks, or `Duration::MAX` if no lock is held.
-    fn shortest_among_held_locks(&self, time_of: impl Fn(&Lease) -> Duration) -> Duration {
+    fn min_over_held_locks(&self, time_of: impl Fn(&Lease) -> Duration) -> Duration {
         let held = self.slots.iter().filter(|slot| slot.state.is_held());
         let times = held.map(|slot| time_of(&slot.lease));
         times.min().unwrap_or(Duration::MAX)
     }
 
     /// Returns whether [`poll_op`](LeaseTable::poll_op) may have an operation. If the result is `false`, there is certainly none.
-    pub(crate) fn may_have_ops(&self) -> bool {
+    pub(crate) fn has_queued_ops(&self) -> bool {
         !self.op_queue.is_empty()
     }
 
@@ -421,7 +421,9 @@ impl LeaseTable {
 
     /// Remembers the fencing token of a grant. Call this before [`handle_outcome`](LeaseTable::handle_outcome).
     fn handle_fence(&mut self, id: LeaseId, seq: Seq, fence: u64) {
-        let slot = self.slot_mut(id).filter(|slot| slot.lease.awaits(seq));
+        let slot = self
+            .slot_mut(id)
+            .filter(|slot| slot.lease.awaits_reply(seq));
         if let Some(extras) = slot.and_then(|slot| slot.extras.as_mut()) {
             extras.fence = extras.fence_floor.map(|_| fence);
         }

@@ -8,19 +8,19 @@ use super::index::{KeyIndex, NO_LEASE};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuePlace {
     pub(super) is_queued: bool,
-    pub(super) is_front: bool,
+    pub(super) is_first: bool,
     pub(super) next: u32,
     /// The previous lease in the queue. The first lease has no previous one, so it stores the last lease here.
-    last_or_previous: u32,
+    previous: u32,
 }
 
 impl Default for QueuePlace {
     fn default() -> QueuePlace {
         QueuePlace {
             is_queued: false,
-            is_front: false,
+            is_first: false,
             next: NO_LEASE,
-            last_or_previous: NO_LEASE,
+            previous: NO_LEASE,
         }
     }
 }
@@ -38,22 +38,19 @@ impl KeyIndex {
         self.insert(&slots[index as usize].key, index);
         slots[index as usize].place = QueuePlace {
             is_queued: true,
-            is_front: true,
-            last_or_previous: index,
+            is_first: true,
+            previous: index,
             ..QueuePlace::default()
         };
     }
 
     /// Adds a lease to the end of a queue.
     pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], first_in_queue: u32, index: u32) {
-        let last = core::mem::replace(
-            &mut slots[first_in_queue as usize].place.last_or_previous,
-            index,
-        );
+        let last = core::mem::replace(&mut slots[first_in_queue as usize].place.previous, index);
         slots[last as usize].place.next = index;
         slots[index as usize].place = QueuePlace {
             is_queued: true,
-            last_or_previous: last,
+            previous: last,
             ..QueuePlace::default()
         };
     }
@@ -68,13 +65,13 @@ impl KeyIndex {
             Some(old) => {
                 self.replace(old, index);
                 let place = &mut slots[old as usize].place;
-                let last = core::mem::replace(&mut place.last_or_previous, index);
-                place.is_front = false;
+                let last = core::mem::replace(&mut place.previous, index);
+                place.is_first = false;
                 slots[index as usize].place = QueuePlace {
                     is_queued: true,
-                    is_front: true,
+                    is_first: true,
                     next: old,
-                    last_or_previous: last,
+                    previous: last,
                 };
             }
         }
@@ -83,27 +80,27 @@ impl KeyIndex {
     /// Removes a lease from its queue. If the lease was at the front, returns its successor.
     pub(super) fn remove_from_queue(&mut self, slots: &mut [Slot], index: u32) -> Option<u32> {
         let place = slots[index as usize].place;
-        let mut new_front = None;
-        if place.is_front && place.next == NO_LEASE {
+        let mut new_first = None;
+        if place.is_first && place.next == NO_LEASE {
             self.remove(index);
-        } else if place.is_front {
+        } else if place.is_first {
             self.replace(index, place.next);
             let next = &mut slots[place.next as usize].place;
-            next.is_front = true;
-            next.last_or_previous = place.last_or_previous;
-            new_front = Some(place.next);
+            next.is_first = true;
+            next.previous = place.previous;
+            new_first = Some(place.next);
         } else {
-            slots[place.last_or_previous as usize].place.next = place.next;
+            slots[place.previous as usize].place.next = place.next;
             if place.next == NO_LEASE {
                 if let Some(first_in_queue) = self.first_in_queue(slots, &slots[index as usize].key)
                 {
-                    slots[first_in_queue as usize].place.last_or_previous = place.last_or_previous;
+                    slots[first_in_queue as usize].place.previous = place.previous;
                 }
             } else {
-                slots[place.next as usize].place.last_or_previous = place.last_or_previous;
+                slots[place.next as usize].place.previous = place.previous;
             }
         }
         slots[index as usize].place = QueuePlace::default();
-        new_front
+        new_first
     }
 }

@@ -189,11 +189,11 @@ fn lock_is_no_longer_held_right_after_a_release_or_loss() {
         acquire(&mut leases, START, b"b", Wait::Forever),
     );
     grant_all(&mut leases, START);
-    assert!(leases.holds_at(a, START) && leases.holds_any());
+    assert!(leases.is_held_at(a, START) && leases.holds_any_lock());
     leases.release(START, a);
-    assert!(!leases.holds_at(a, START) && leases.holds_at(b, START));
+    assert!(!leases.is_held_at(a, START) && leases.is_held_at(b, START));
     leases.handle_timeout(START + MS * 700);
-    assert!(!leases.holds_at(b, START) && !leases.holds_any());
+    assert!(!leases.is_held_at(b, START) && !leases.holds_any_lock());
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn failed_renewal_does_not_show_the_text_of_an_earlier_connection_error() {
 }
 
 #[test]
-fn deadline_is_now_while_operations_or_events_are_pending() {
+fn pending_operations_and_events_are_due_immediately() {
     let mut leases = leases();
     assert_eq!(leases.deadline(), Deadline::Never);
     // An operation is pending, but there is no event.
@@ -374,12 +374,12 @@ fn s15_double_grant_in_one_process_is_detected_at_once() {
         will_notify: false,
     };
     leases.handle_outcome(START, op.id, op.seq, refused_renewal);
-    assert!(leases.holds_at(single_attempt, START) && !leases.holds_at(first, START));
+    assert!(leases.is_held_at(single_attempt, START) && !leases.is_held_at(first, START));
     // The local queue still works: after the new holder has released the lock, the next request gets it.
     leases.drop_guard(START, first);
     leases.release(START, single_attempt);
     assert_eq!(grant_all(&mut leases, START), [single_attempt, queued]);
-    assert!(leases.holds_at(queued, START));
+    assert!(leases.is_held_at(queued, START));
 }
 
 proptest! {
@@ -433,11 +433,11 @@ proptest! {
             while leases.poll_cancelled().is_some() {}
             take_events(&mut leases);
             for name in 0..3u8 {
-                let held = open_requests.iter().filter(|(id, lock)| *lock == name && leases.holds_at(*id, now));
+                let held = open_requests.iter().filter(|(id, lock)| *lock == name && leases.is_held_at(*id, now));
                 prop_assert!(held.count() <= 1);
             }
             prop_assert!(!leases.timer().is_due(now));
-            prop_assert_eq!(leases.holds_any(), open_requests.iter().any(|(id, _)| leases.lease(*id).is_some_and(|lease| lease.valid_until().is_some())));
+            prop_assert_eq!(leases.holds_any_lock(), open_requests.iter().any(|(id, _)| leases.lease(*id).is_some_and(|lease| lease.valid_until().is_some())));
         }
         for (id, _) in open_requests {
             leases.drop_guard(now, id);

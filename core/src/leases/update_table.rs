@@ -12,7 +12,7 @@ use crate::time::Tick;
 impl LeaseTable {
     pub(super) fn is_held(&self, index: u32) -> bool {
         let lease = &self.slots[index as usize].lease;
-        lease.holds_at(self.now)
+        lease.is_held_at(self.now)
     }
 
     /// Refuses a single-attempt request without asking the store. The lease at index `holder` already holds the lock.
@@ -193,20 +193,20 @@ impl LeaseTable {
                 false => None,
             },
             // Only a newly granted lease moves to the front. `!was_held` excludes a former holder that still believes it holds the lock.
-            state if state.is_held() && !place.is_front && !was_held => {
+            state if state.is_held() && !place.is_first && !was_held => {
                 // This lease got the lock although it was not first in the queue. Move it to the front, where the holder belongs.
                 self.queues.move_to_front(&mut self.slots, index);
-                let former_front = self.slots[index as usize].place.next;
-                (former_front != NO_LEASE).then(|| {
-                    let lease = &mut self.slots[former_front as usize].lease;
+                let former_first = self.slots[index as usize].place.next;
+                (former_first != NO_LEASE).then(|| {
+                    let lease = &mut self.slots[former_first as usize].lease;
                     lease.pause_attempts(now);
-                    // `former_front` may still believe that it holds the lock, if its key was deleted. Renew its lease now, so that it
+                    // `former_first` may still believe that it holds the lock, if its key was deleted. Renew its lease now, so that it
                     // notices the loss.
                     lease.renew_now(now);
-                    former_front
+                    former_first
                 })
             }
-            State::Ready | State::Backoff if place.is_queued && !place.is_front => {
+            State::Ready | State::Backoff if place.is_queued && !place.is_first => {
                 self.slots[index as usize].lease.pause_attempts(now);
                 None
             }

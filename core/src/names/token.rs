@@ -40,7 +40,7 @@ impl TokenKind {
 
 /// The maximum length of a token, `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. The time has up to 20 digits, the secret has 32, and the attempt
 /// has up to 10.
-const MAX_TOKEN_LEN: usize = 4 + 2 + 20 + 1 + MAX_LABEL_LENGTH + 1 + 32 + 1 + 10;
+const MAX_TOKEN_LENGTH: usize = 4 + 2 + 20 + 1 + MAX_LABEL_LENGTH + 1 + 32 + 1 + 10;
 pub(super) const TOKEN_PREFIX: &[u8] = b"tn1:";
 const SECRET_DIGITS: usize = 32;
 
@@ -135,7 +135,7 @@ impl Token {
     /// assert!(Token::parse(b"somebody else's").is_none());
     /// ```
     pub fn parse(token: &[u8]) -> Option<ParsedToken<'_>> {
-        if token.len() > MAX_TOKEN_LEN {
+        if token.len() > MAX_TOKEN_LENGTH {
             return None;
         }
         let rest = token.strip_prefix(TOKEN_PREFIX)?;
@@ -239,7 +239,7 @@ mod tests {
     fn longest_token_has_the_maximum_length() {
         let label = "l".repeat(MAX_LABEL_LENGTH);
         let token = Token::new(&label, u64::MAX, &[0; 16], u32::MAX);
-        assert_eq!(token.as_bytes().len(), MAX_TOKEN_LEN);
+        assert_eq!(token.as_bytes().len(), MAX_TOKEN_LENGTH);
         assert_eq!(Token::label_of(token.as_bytes()), Some(label.as_str()));
     }
 

@@ -108,7 +108,7 @@ pub fn read(frame: &[u8]) -> Value<'_> {
     let mut values = ValueIter {
         rest: frame,
         remaining_values: 1,
-        to_skip: 0,
+        values_to_skip: 0,
         depth: 0,
     };
     values.next().unwrap_or(Value::Null)
@@ -166,7 +166,7 @@ impl<'a> Items<'a> {
         ValueIter {
             rest: self.bytes,
             remaining_values: self.count,
-            to_skip: 0,
+            values_to_skip: 0,
             depth: self.depth,
         }
     }
@@ -198,7 +198,7 @@ struct ValueIter<'a> {
     remaining_values: usize,
     /// The number of values to skip before the next element. If the previous element was an aggregate, `rest` still starts with the values
     /// nested in it.
-    to_skip: u64,
+    values_to_skip: u64,
     depth: u8,
 }
 
@@ -209,7 +209,7 @@ impl<'a> Iterator for ValueIter<'a> {
         self.remaining_values = self.remaining_values.checked_sub(1)?;
         let value = self.read_value();
         if value.is_none() {
-            (self.rest, self.to_skip) = (&[], 0);
+            (self.rest, self.values_to_skip) = (&[], 0);
         }
         Some(value.unwrap_or(Value::Null))
     }
@@ -219,14 +219,14 @@ impl<'a> ValueIter<'a> {
     /// Reads the next value and skips its attributes.
     #[inline(always)]
     fn read_value(&mut self) -> Option<Value<'a>> {
-        let mut bytes = skip_values(self.rest, self.to_skip)?;
+        let mut bytes = skip_values(self.rest, self.values_to_skip)?;
         loop {
             let ValueStart {
                 type_byte,
                 content,
                 rest,
             } = read_value_start(bytes)?;
-            (self.rest, self.to_skip) = (rest, 0);
+            (self.rest, self.values_to_skip) = (rest, 0);
             let count = match content {
                 Content::Null => return Some(Value::Null),
                 Content::Bytes(bytes) => return parse_scalar(type_byte, bytes),
@@ -239,7 +239,7 @@ impl<'a> ValueIter<'a> {
             if self.depth >= MAX_DEPTH {
                 return None;
             }
-            self.to_skip = count;
+            self.values_to_skip = count;
             let items = Items::new(rest, count, self.depth + 1);
             return Some(match type_byte {
                 b'*' => Value::Array(items),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::engine::{Bytes, Command, Reply};
 use tenure_core::config::Sharing;
-use tenure_core::store::{Action, AfterRelease, Tokens};
+use tenure_core::store::{Action, AfterRelease, TokenFactory};
 
 use crate::shared;
 use crate::table::{KeyRow, list};
@@ -43,7 +43,7 @@ struct WatchedWaiter {
 
 impl Watched {
     /// Removes a request that no longer waits.
-    fn leave(&mut self, tokens: &Tokens<'_>) {
+    fn leave(&mut self, tokens: &TokenFactory<'_>) {
         if !self.waiting.is_empty() {
             let leaving = tokens.waiter_token();
             self.waiting
@@ -157,7 +157,13 @@ impl WatchedKeys {
         }
     }
 
-    fn wait(&mut self, key: &[u8], tokens: &Tokens<'_>, queued: Option<Sharing>, time: Duration) {
+    fn wait(
+        &mut self,
+        key: &[u8],
+        tokens: &TokenFactory<'_>,
+        queued: Option<Sharing>,
+        time: Duration,
+    ) {
         let watched = self.watch(key, time);
         watched.leave(tokens);
         let token = tokens.waiter_token().as_bytes().into();

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, Command, QueueOptions, StoreError, Tokens, Waiter};
+use tenure_client::engine::{Bytes, Command, QueueOptions, StoreError, TokenFactory, Waiter};
 
 use crate::connection::DatabaseConnection;
 use crate::message::{LOCK, bytes, execute, hex, integer, list, number};
@@ -139,7 +139,7 @@ pub(crate) fn release(
     timeout: Duration,
     command: &Command<'_>,
     attempts: &[u32],
-    next: Option<&(Tokens<'_>, Waiter)>,
+    next: Option<&(TokenFactory<'_>, Waiter)>,
 ) -> Result<(Option<usize>, Option<Bytes>), StoreError> {
     let tokens = &command.tokens;
     let own: Vec<_> = attempts.iter().map(|own| tokens.token(*own)).collect();

@@ -457,7 +457,7 @@ pub(crate) fn bytes(row: &Row<'_>, column: usize) -> Result<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use tenure_client::engine::Tokens;
+    use tenure_client::engine::TokenFactory;
     use tenure_core::names::Names;
 
     use super::*;
@@ -468,7 +468,7 @@ mod tests {
         table.create(&conn).unwrap();
         let names = Names::new("lock:", "me").unwrap();
         let secret = [7; 16];
-        let tokens = Tokens::new(&names, &secret, 10);
+        let tokens = TokenFactory::new(&names, &secret, 10);
         let share = |attempt: u32| HolderEntry {
             token: tokens.token(attempt).as_bytes().into(),
             until: 1_000_000 * u64::from(attempt),

@@ -18,14 +18,14 @@ pub(crate) fn life() -> Result<(), u8> {
     lease.start_attempts(at(0));
     answer(&mut lease, 0, b"$-1\r\n").ok_or(2)?;
     check(
-        matches!(lease.poll_event(), Some(LeaseEvent::Acquired { .. })) && lease.holds_at(at(1)),
+        matches!(lease.poll_event(), Some(LeaseEvent::Acquired { .. })) && lease.is_held_at(at(1)),
         3,
     )?;
 
     lease.handle_timeout(at(6));
     answer(&mut lease, 6, b"$5\r\nvalue\r\n").ok_or(4)?;
     check(
-        matches!(lease.poll_event(), Some(LeaseEvent::Renewed { .. })) && lease.holds_at(at(32)),
+        matches!(lease.poll_event(), Some(LeaseEvent::Renewed { .. })) && lease.is_held_at(at(32)),
         5,
     )?;
 
@@ -36,7 +36,7 @@ pub(crate) fn life() -> Result<(), u8> {
     let Some(LeaseEvent::Lost(lost)) = lease.poll_event() else {
         return Err(7);
     };
-    check(lost.stop_by == at(33) && !lease.holds_at(at(27)), 8)?;
+    check(lost.stop_by == at(33) && !lease.is_held_at(at(27)), 8)?;
     lease.drop_guard(at(28));
     check(
         lease.poll_op().is_some_and(|op| op.kind == OpKind::Release),
@@ -48,7 +48,7 @@ pub(crate) fn life() -> Result<(), u8> {
     answer(&mut lease, 40, b"_\r\n").ok_or(10)?;
     lease.poll_event().ok_or(11)?;
     lease.release(at(41));
-    check(!lease.holds_at(at(41)), 12)?;
+    check(!lease.is_held_at(at(41)), 12)?;
     answer(&mut lease, 41, b":1\r\n").ok_or(13)?;
     check(
         lease.poll_event() == Some(LeaseEvent::Released { confirmed: true }),

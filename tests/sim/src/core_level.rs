@@ -553,7 +553,7 @@ impl History {
                 active.phase = RequestPhase::Releasing;
                 self.ledger.guard_ended(request, false, stamp, true_now);
                 this.machine.release(now, id);
-                if this.machine.redis().leases().holds_at(id, now) {
+                if this.machine.redis().leases().is_held_at(id, now) {
                     self.report_violation("S4 still held after its release began".to_owned());
                 }
                 "releases"
@@ -596,7 +596,7 @@ impl History {
             let now = Tick::from_micros(node.clock.read(self.now));
             let leases = node.machine.redis().leases();
             for active in node.leases.values() {
-                if !leases.holds_at(active.id, now) {
+                if !leases.is_held_at(active.id, now) {
                     continue;
                 }
                 if active.phase != RequestPhase::Held && active.phase != RequestPhase::Requested {

@@ -433,7 +433,7 @@ impl Server {
             &commands::RENEW,
             &commands::ADOPT,
             &commands::RELEASE,
-            &commands::MINIMUM_HOLD,
+            &commands::RELEASE_WITH_MIN_HOLD,
             &commands::FORCE_RELEASE,
             &commands::ACQUIRE_FENCED,
             &commands::ACQUIRE_FAIR,
@@ -484,7 +484,7 @@ impl Server {
         if script.sha == commands::RENEW_SHARED.sha {
             return self.renew_shared(now, keys, arguments);
         }
-        if script.sha == commands::MINIMUM_HOLD.sha {
+        if script.sha == commands::RELEASE_WITH_MIN_HOLD.sha {
             return self.keep_taken(now, key, arguments);
         }
         let clears = script.sha == commands::RELEASE.sha;

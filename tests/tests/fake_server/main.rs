@@ -15,8 +15,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tenure_core::commands::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, MINIMUM_HOLD, RELEASE, RENEW,
-    RENEW_SHARED,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD,
+    RENEW, RENEW_SHARED,
 };
 use tenure_core::rng::Rng;
 use tenure_sim::{FakeServer, ServerModel};
@@ -386,11 +386,11 @@ impl Generator {
         let script = match self.below(2) {
             0 => [
                 self.random_case("EVAL"),
-                MINIMUM_HOLD.text.as_bytes().to_vec(),
+                RELEASE_WITH_MIN_HOLD.text.as_bytes().to_vec(),
             ],
             _ => [
                 self.random_case("EVALSHA"),
-                MINIMUM_HOLD.sha.as_bytes().to_vec(),
+                RELEASE_WITH_MIN_HOLD.sha.as_bytes().to_vec(),
             ],
         };
         let mut command: Vec<Vec<u8>> = script.into_iter().collect();

@@ -28,14 +28,14 @@ struct TestedLease {
     /// The number of events that reported the failure of the request.
     request_failures: u32,
     /// The number of events that reported the end of a held lock.
-    ended_holds: u32,
+    ended_lock_count: u32,
     /// Whether the lock was lost and its guard still exists.
     is_lost: bool,
     /// Whether the caller has dropped the guard or the future.
     guard_dropped: bool,
     /// Whether clean-ups are the only operations that the lease is still allowed to send. Set when the caller releases the lock or receives
     /// the final event.
-    only_clean_up_allowed: bool,
+    allows_only_cleanup: bool,
     released_attempts: Vec<u32>,
     newest_attempt: u32,
 }
@@ -58,10 +58,10 @@ impl TestedLease {
             cancelled_ops: Vec::new(),
             grants: 0,
             request_failures: 0,
-            ended_holds: 0,
+            ended_lock_count: 0,
             is_lost: false,
             guard_dropped: false,
-            only_clean_up_allowed: false,
+            allows_only_cleanup: false,
             released_attempts: Vec::new(),
             newest_attempt: 0,
         }
@@ -115,7 +115,7 @@ impl TestedLease {
             0 | 1 => lease.start_attempts(now),
             2 => lease.pause_attempts(now),
             3 if arg % 3 == 0 => {
-                self.only_clean_up_allowed |= !matches!(
+                self.allows_only_cleanup |= !matches!(
                     lease.state(),
                     State::Queued
                         | State::Ready
@@ -125,21 +125,21 @@ impl TestedLease {
                         | State::Confirming
                 );
                 lease.release(now);
-                assert!(!lease.holds_at(now));
+                assert!(!lease.is_held_at(now));
             }
             4 if arg % 4 == 0 => {
-                self.only_clean_up_allowed |= lease.state().is_held();
+                self.allows_only_cleanup |= lease.state().is_held();
                 lease.abandon(now);
-                assert!(!lease.holds_at(now));
+                assert!(!lease.is_held_at(now));
             }
             5 if arg % 5 == 0 => {
                 lease.drop_guard(now);
-                (self.guard_dropped, self.only_clean_up_allowed) = (true, true);
-                assert!(!lease.holds_at(now));
+                (self.guard_dropped, self.allows_only_cleanup) = (true, true);
+                assert!(!lease.is_held_at(now));
             }
             6 if arg % 6 == 0 => {
                 lease.close(now);
-                self.only_clean_up_allowed = true;
+                self.allows_only_cleanup = true;
             }
             7 => lease.handle_connection_up(now),
             8 => lease.handle_connection_down(now),
@@ -171,7 +171,7 @@ impl TestedLease {
                     [KeyLoss::Gone, KeyLoss::Replaced][(arg / 8 % 2) as usize],
                     now,
                 );
-                assert!(!lease.holds_at(now));
+                assert!(!lease.is_held_at(now));
             }
             // An earlier operation reports its outcome late.
             21 => lease.handle_outcome(now, (arg % 5) as u32, Outcome::Gone),
@@ -187,14 +187,14 @@ impl TestedLease {
                 }
             }
         }
-        self.check_rules();
+        self.assert_safety_rules();
     }
 
     fn record_op(&mut self, op: LeaseOp) {
         self.current_op = Some(op);
         match op.kind {
             OpKind::Release => {
-                self.only_clean_up_allowed = true;
+                self.allows_only_cleanup = true;
                 self.released_attempts
                     .extend(self.lease.attempts_on_server().as_slice());
                 assert!(
@@ -207,7 +207,7 @@ impl TestedLease {
             | OpKind::Rotate { attempt, .. } => {
                 assert!(attempt > self.newest_attempt, "a token was used twice");
                 self.newest_attempt = attempt;
-                assert!(!self.only_clean_up_allowed, "S4: {op:?}");
+                assert!(!self.allows_only_cleanup, "S4: {op:?}");
             }
             OpKind::Renew { attempt } | OpKind::Read { attempt } => {
                 assert!(
@@ -216,12 +216,12 @@ impl TestedLease {
                         .any(|own_attempt| own_attempt == attempt)
                 );
                 assert!(!self.released_attempts.contains(&attempt), "S5b");
-                assert!(!self.only_clean_up_allowed, "S4: {op:?}");
+                assert!(!self.allows_only_cleanup, "S4: {op:?}");
             }
         }
     }
 
-    fn check_rules(&mut self) {
+    fn assert_safety_rules(&mut self) {
         while let Some(op) = self.lease.poll_cancelled() {
             self.cancelled_ops.push(op);
         }
@@ -231,36 +231,36 @@ impl TestedLease {
                 LeaseEvent::Acquired { .. } => self.grants += 1,
                 LeaseEvent::HeldByOther { .. } | LeaseEvent::TimedOut | LeaseEvent::Failed(_) => {
                     self.request_failures += 1;
-                    self.only_clean_up_allowed = true;
+                    self.allows_only_cleanup = true;
                 }
                 LeaseEvent::Renewed { .. } | LeaseEvent::RenewalFailed(_) => {
-                    assert_eq!((self.grants, self.ended_holds), (1, 0), "{event:?}");
+                    assert_eq!((self.grants, self.ended_lock_count), (1, 0), "{event:?}");
                 }
                 LeaseEvent::NoLongerHeld => {
-                    assert_eq!((self.grants, self.ended_holds), (1, 0), "{event:?}");
-                    assert!(!self.lease.holds_at(Tick::ZERO));
+                    assert_eq!((self.grants, self.ended_lock_count), (1, 0), "{event:?}");
+                    assert!(!self.lease.is_held_at(Tick::ZERO));
                 }
                 LeaseEvent::Lost(loss) => {
-                    self.ended_holds += 1;
+                    self.ended_lock_count += 1;
                     self.is_lost = self.lease.state() == State::Lost;
-                    self.only_clean_up_allowed = true;
+                    self.allows_only_cleanup = true;
                     assert!(
                         loss.stop_by >= self.now
                             || !matches!(loss.cause, Cause::Gone | Cause::Replaced)
                     );
                 }
                 LeaseEvent::Released { .. } | LeaseEvent::Abandoned => {
-                    self.ended_holds += 1;
-                    self.only_clean_up_allowed = true;
+                    self.ended_lock_count += 1;
+                    self.allows_only_cleanup = true;
                 }
             }
         }
         assert!(
-            self.grants + self.request_failures <= 1 && self.ended_holds <= self.grants,
+            self.grants + self.request_failures <= 1 && self.ended_lock_count <= self.grants,
             "the end was reported twice"
         );
-        if self.ended_holds > 0 {
-            assert!(!self.lease.holds_at(Tick::ZERO) && self.lease.valid_until().is_none());
+        if self.ended_lock_count > 0 {
+            assert!(!self.lease.is_held_at(Tick::ZERO) && self.lease.valid_until().is_none());
         }
         if self.lease.state() != State::Lost {
             self.is_lost = false;
@@ -268,7 +268,7 @@ impl TestedLease {
         assert!(self.lease.attempts_on_server().as_slice().len() <= 8);
         if self.lease.state() == State::Done {
             assert!(
-                self.guard_dropped || self.request_failures + self.ended_holds == 1,
+                self.guard_dropped || self.request_failures + self.ended_lock_count == 1,
                 "the lease ended without an event"
             );
             assert!(!self.lease.has_op());
@@ -306,7 +306,7 @@ fn random_runs_cover_every_state_transition() {
         }
     }
     let untested: Vec<_> = transitions::all()
-        .filter(|(state, input, _)| transitions::times_made(*state, *input) == 0)
+        .filter(|(state, input, _)| transitions::times_taken(*state, *input) == 0)
         .collect();
     assert!(untested.is_empty(), "untested transitions: {untested:#?}");
 }
@@ -329,7 +329,7 @@ proptest! {
         }
         // The caller drops its guard, and the client never reconnects. The lease must still end.
         tested.lease.drop_guard(tested.now);
-        (tested.guard_dropped, tested.only_clean_up_allowed) = (true, true);
+        (tested.guard_dropped, tested.allows_only_cleanup) = (true, true);
         tested.lease.handle_connection_down(tested.now);
         if let Some(op) = tested.current_op.take() {
             let outcome = Outcome::Unanswered { maybe_executed: true, failure: Failure::Connection(ConnectionFault::Closed) };

@@ -49,8 +49,8 @@ fn held_lease() -> Lease {
 fn s1_lock_is_held_until_exactly_the_end_of_its_validity() {
     let lease = held_lease();
     let valid_until = START + MS * 900;
-    assert!(lease.holds_at(valid_until - Duration::from_micros(1)));
-    assert!(!lease.holds_at(valid_until));
+    assert!(lease.is_held_at(valid_until - Duration::from_micros(1)));
+    assert!(!lease.is_held_at(valid_until));
     assert_eq!(lease.valid_until(), Some(valid_until));
 }
 
@@ -79,7 +79,7 @@ fn s2_expired_lock_is_lost_even_if_a_late_reply_confirms_its_renewal() {
             late_by: replied_at.saturating_since(START + Duration::from_secs(1) * 2 / 3)
         }
     );
-    assert!(!lease.holds_at(START));
+    assert!(!lease.is_held_at(START));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn s5_attempts_have_unique_numbers_and_only_sent_ones_need_cleanup() {
     let adopt_op = next_op(&mut lease);
     assert_eq!(adopt_op.kind, OpKind::Adopt { attempt: 4, old: 2 });
     lease.handle_outcome(START + MS, adopt_op.seq, granted(START + MS));
-    assert!(lease.holds_at(START + MS) && lease.attempts_on_server().is_empty());
+    assert!(lease.is_held_at(START + MS) && lease.attempts_on_server().is_empty());
     lease.release(START + MS * 2);
     assert_eq!(lease.attempts_on_server().as_slice(), [4]);
 }
@@ -277,7 +277,7 @@ fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
     // The connection is still open, so the lease continues to wait for the reply to its clean-up.
     let now = START + MS * 4_000;
     lease.handle_timeout(now);
-    assert!(lease.awaits(clear_op.seq));
+    assert!(lease.awaits_reply(clear_op.seq));
     lease.handle_outcome(now, clear_op.seq, no_reply(false));
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
 }
@@ -332,7 +332,7 @@ fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
         Some(LeaseEvent::Released { confirmed: false })
     );
     assert_eq!(lease.state(), State::Ending);
-    assert!(lease.awaits(clear_op.seq));
+    assert!(lease.awaits_reply(clear_op.seq));
     lease.handle_outcome(
         START + MS * 1_002,
         clear_op.seq,
@@ -444,7 +444,7 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Ending));
     // The lease also ignores an outcome that does not match the operation.
     lease.handle_outcome(START + MS * 11, clear_op.seq, granted(START));
-    assert!(lease.awaits(clear_op.seq));
+    assert!(lease.awaits_reply(clear_op.seq));
     lease.handle_outcome(
         START + MS * 12,
         clear_op.seq,

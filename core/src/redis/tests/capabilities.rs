@@ -6,7 +6,7 @@ use std::vec::Vec;
 
 use super::server::{Server, StoredValue};
 use super::world::{World, ms, timing};
-use crate::commands::{Capabilities, CommandForm, ReplyMeaning, ScriptForm};
+use crate::commands::{Capabilities, CommandForm, ParsedReply, ScriptForm};
 use crate::config::Wait;
 use crate::connection::{ServerInfo, ServerKind};
 use crate::error::{Failure, ServerError};
@@ -333,7 +333,8 @@ fn key_of_another_type_is_never_changed() {
 #[test]
 fn script_hashes_match_the_script_texts() {
     use crate::commands::{
-        ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, MINIMUM_HOLD, RELEASE, RENEW,
+        ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, RELEASE,
+        RELEASE_WITH_MIN_HOLD, RENEW,
     };
     use sha1::{Digest, Sha1};
     for script in [
@@ -344,7 +345,7 @@ fn script_hashes_match_the_script_texts() {
         ACQUIRE_FENCED,
         ACQUIRE_FAIR,
         HAND_OVER,
-        MINIMUM_HOLD,
+        RELEASE_WITH_MIN_HOLD,
     ] {
         let digest = Sha1::digest(script.text.as_bytes());
         let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -379,7 +380,7 @@ fn retry_after_noscript_survives_a_connection_failure() {
 }
 
 #[test]
-fn first_release_by_script_sends_the_full_script() {
+fn first_release_sends_the_full_script_text() {
     // The first release sends the full script, not its SHA. Sending the SHA could fail with `NOSCRIPT` and require a retry. If the process
     // exited before that retry, the lock would not be released.
     let mut world = World::new(Server::older_version());
@@ -449,7 +450,7 @@ fn permission_error_for_one_key_does_not_stop_reads_of_other_keys() {
 }
 
 #[test]
-fn out_of_memory_error_retries_a_renewal_as_a_script_but_fails_an_adoption() {
+fn renewal_still_works_when_the_server_is_out_of_memory_but_adoption_fails() {
     let mut capabilities = Capabilities::of(&ServerInfo::default());
     let mut meaning_of_error = |kind| {
         capabilities.handle_error(
@@ -461,12 +462,12 @@ fn out_of_memory_error_retries_a_renewal_as_a_script_but_fails_an_adoption() {
     };
     assert_eq!(
         meaning_of_error(OpKind::Renew { attempt: 1 }),
-        ReplyMeaning::Resend(CommandForm::Script(ScriptForm::Text))
+        ParsedReply::Resend(CommandForm::Script(ScriptForm::Text))
     );
     // A server that is out of memory rejects a new token, even from a script. The adoption fails without a write and needs no cleanup.
     assert_eq!(
         meaning_of_error(OpKind::Adopt { attempt: 2, old: 1 }),
-        ReplyMeaning::Reply(Reply::Failed {
+        ParsedReply::Reply(Reply::Failed {
             failure: Failure::Server(ServerError::OutOfMemory),
             text: Default::default(),
             maybe_executed: false,

@@ -67,7 +67,7 @@ fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
 }
 
 #[test]
-fn s6_dropped_guard_leaves_a_placeholder_only_until_minimum_hold_time_ends() {
+fn s6_dropped_guard_leaves_a_placeholder_during_the_minimum_hold_time() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.drop_guard(id);

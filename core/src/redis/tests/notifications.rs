@@ -86,7 +86,7 @@ fn s9_lock_freed_between_attempt_and_subscription_is_noticed_at_once() {
         let expires_at = world.now + LEASE * 100;
         give_lock_to_other_client(&mut world.server, expires_at);
         world.run(ms(5));
-        world.server.deletion_after_command = Some((command, KEY));
+        world.server.delete_key_after_command = Some((command, KEY));
         let id = world.acquire("a", timing(LEASE), Wait::Forever);
         world.run(ms(20));
         assert!(acquired_at(&world, id).is_some(), "freed after {command}");
@@ -109,7 +109,7 @@ fn s9_lock_freed_before_the_subscription_is_noticed_on_old_servers_too() {
         world.run(ms(5));
         let expires_at = world.now + LEASE * 100;
         give_lock_to_other_client(&mut world.server, expires_at);
-        world.server.deletion_after_command = Some((command, KEY));
+        world.server.delete_key_after_command = Some((command, KEY));
         let id = world.acquire("a", timing(LEASE), Wait::Forever);
         world.run(ms(20));
         assert!(acquired_at(&world, id).is_some(), "freed after {command}");

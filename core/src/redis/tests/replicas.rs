@@ -63,7 +63,7 @@ fn failure(world: &World, id: LeaseId) -> Failure {
 }
 
 #[test]
-fn s16_client_waits_for_replicas_after_every_write_and_only_then() {
+fn s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
     for (server, on_disk) in [
         (server_with_replicas(1), false),
         (Server::valkey(), true),

@@ -138,7 +138,7 @@ fn a5_only_one_copy_of_a_process_keeps_the_lock_after_a_renewal() {
 }
 
 #[test]
-fn a5_copies_made_during_a_renewal_do_not_accept_each_others_tokens() {
+fn a5_cloned_processes_do_not_accept_each_others_tokens() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
@@ -387,7 +387,7 @@ fn s14_token_rotation_keeps_the_fence() {
 }
 
 #[test]
-fn s8_force_release_of_a_rotated_token_is_reported_as_forced() {
+fn s8_force_release_is_recognized_after_a_token_rotation() {
     use crate::queries::Query;
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);

@@ -222,7 +222,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
 }
 
 #[test]
-fn s4_renew_now_on_an_expired_lock_cancels_the_unsent_renewal() {
+fn s4_renewing_an_expired_lock_cancels_the_unsent_renewal() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.write_limit = 0;

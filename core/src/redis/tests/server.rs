@@ -49,7 +49,7 @@ pub(super) struct Server {
     /// Whether the client has turned on tracking.
     pub(super) is_tracking: bool,
     /// Set by `CLIENT CACHING`. If the next command reads a key, the client is subscribed to that key.
-    pub(super) next_read_subscribes: bool,
+    pub(super) subscribe_on_next_read: bool,
     /// The keys that the client has subscribed to. When one of them changes, the server sends a notification and ends that subscription.
     pub(super) subscribed_keys: BTreeSet<Vec<u8>>,
     /// Encoded notifications that the server has not sent yet.
@@ -58,7 +58,7 @@ pub(super) struct Server {
     pub(super) memory_info: &'static str,
     pub(super) persistence_info: &'static str,
     /// A pair `(command, key)`. The server deletes `key` right after the next execution of `command`.
-    pub(super) deletion_after_command: Option<(&'static str, &'static str)>,
+    pub(super) delete_key_after_command: Option<(&'static str, &'static str)>,
     /// The number of replicas that confirm a write.
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
@@ -93,12 +93,12 @@ impl Server {
             start_time_us: 1_796_000_000_000_000,
             tracking_error: None,
             is_tracking: false,
-            next_read_subscribes: false,
+            subscribe_on_next_read: false,
             subscribed_keys: BTreeSet::new(),
             unsent_notifications: Vec::new(),
             memory_info: "maxmemory:0\r\nmaxmemory_policy:noeviction\r\n",
             persistence_info: "aof_enabled:1\r\n",
-            deletion_after_command: None,
+            delete_key_after_command: None,
             replicas: 0,
             wait_error: None,
             connection_has_written: false,
@@ -205,7 +205,7 @@ impl Server {
         self.delete_expired_keys(now);
         // Notifications about changes by other clients come first.
         let mut bytes = core::mem::take(&mut self.unsent_notifications);
-        let next_read_subscribes = core::mem::take(&mut self.next_read_subscribes);
+        let subscribe_on_next_read = core::mem::take(&mut self.subscribe_on_next_read);
         let keys_before = self.keys.clone();
         bytes.extend(self.execute(now, args));
         // If the client itself writes a key, its subscription to this key ends without a notification (`NOLOOP`).
@@ -213,7 +213,7 @@ impl Server {
         self.subscribed_keys
             .retain(|key| keys_before.get(key) == keys.get(key));
         bytes.extend(core::mem::take(&mut self.unsent_notifications));
-        if next_read_subscribes
+        if subscribe_on_next_read
             && matches!(&args[0][..], b"GET" | b"GETRANGE" | b"PTTL")
             && self.has_read_permission
             && !(self.denies_pttl && args[0] == b"PTTL")
@@ -234,7 +234,7 @@ impl Server {
             }
         }
         if let Some((_, key)) = self
-            .deletion_after_command
+            .delete_key_after_command
             .take_if(|(command, _)| command.as_bytes() == args[0])
         {
             self.remove(key);
@@ -270,7 +270,7 @@ impl Server {
             "WAIT" | "WAITAOF" => self.wait_for_replicas(&words),
             "CLIENT" => match self.tracking_error {
                 None if words[1] == "CACHING" && self.is_tracking => {
-                    self.next_read_subscribes = true;
+                    self.subscribe_on_next_read = true;
                     b"+OK\r\n".to_vec()
                 }
                 None if words[1..] == ["TRACKING", "ON", "OPTIN", "NOLOOP"] => {
@@ -351,7 +351,7 @@ impl Server {
             }
             "EVALSHA" if !self.cached_scripts.contains(words[1]) => error_reply("NOSCRIPT No matching script"),
             "EVAL" | "EVALSHA" => {
-                let script = [commands::RENEW, commands::ADOPT, commands::RELEASE, commands::MINIMUM_HOLD, commands::FORCE_RELEASE, commands::ACQUIRE_FENCED]
+                let script = [commands::RENEW, commands::ADOPT, commands::RELEASE, commands::RELEASE_WITH_MIN_HOLD, commands::FORCE_RELEASE, commands::ACQUIRE_FENCED]
                     .into_iter()
                     .find(|script| words[1] == script.text || words[1] == script.sha)
                     .expect("a known script");
@@ -495,7 +495,7 @@ impl Server {
         if sha == commands::ACQUIRE_FENCED.sha {
             return self.acquire_fenced(now, key, current_token, argv);
         }
-        if sha == commands::MINIMUM_HOLD.sha {
+        if sha == commands::RELEASE_WITH_MIN_HOLD.sha {
             return self.release_with_min_hold(now, key, current_token, argv);
         }
         let is_current = current_token.as_ref() == Some(&argv[0]);

@@ -74,8 +74,8 @@ fn s10_unresponsive_server_is_reported_as_no_reply_and_not_as_a_holder() {
 
 #[test]
 fn s10_all_waiters_for_a_lock_report_the_same_outage() {
-    type InjectFault = fn(&mut World);
-    let faults: [(InjectFault, Failure); 4] = [
+    type FaultInjector = fn(&mut World);
+    let faults: [(FaultInjector, Failure); 4] = [
         (
             |world| world.server.command_error = Some("OOM command not allowed"),
             Failure::Server(ServerError::OutOfMemory),

@@ -157,7 +157,7 @@ fn s9_timeout_reports_an_unknown_holder_if_the_token_became_unreadable() {
 }
 
 #[test]
-fn s9_waiter_behind_a_local_holder_times_out_without_sending_a_command() {
+fn s9_waiter_sends_no_command_while_its_own_process_holds_the_lock() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let requested_at = world.now;
@@ -249,7 +249,7 @@ fn s9_confirming_a_late_grant_may_take_longer_than_a_renewal() {
 }
 
 #[test]
-fn s9_late_grant_is_released_if_its_confirmation_is_late_too() {
+fn s9_lock_is_released_if_both_grant_and_confirmation_arrive_late() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);

@@ -262,7 +262,7 @@ impl World {
     }
 
     pub(super) fn is_held(&self, id: LeaseId) -> bool {
-        self.client.leases().holds_at(id, self.now)
+        self.client.leases().is_held_at(id, self.now)
     }
 
     pub(super) fn release(&mut self, id: LeaseId) {

@@ -88,7 +88,8 @@ impl App {
         loop {
             self.drive();
             // Read the clock again before each action that the lock protects.
-            while !pending_lines.is_empty() && self.leases.holds_at(self.lease, self.clock.now()) {
+            while !pending_lines.is_empty() && self.leases.is_held_at(self.lease, self.clock.now())
+            {
                 let Some(connection) = &mut self.connection else {
                     break;
                 };

@@ -185,7 +185,7 @@ impl OneLease {
     /// Releases the lock or cancels the request.
     fn finish(&mut self) {
         let now = self.clock.now();
-        if self.redis.leases().holds_at(self.lease, now) {
+        if self.redis.leases().is_held_at(self.lease, now) {
             self.redis.release(now, self.lease);
         } else {
             self.exit_status.get_or_insert(1);
@@ -198,7 +198,7 @@ impl OneLease {
     fn sleep(&self, watches_stdin: bool) -> io::Result<bool> {
         let now = self.clock.now();
         let mut until = self.redis.deadline().at(now);
-        if self.redis.leases().holds_any() {
+        if self.redis.leases().holds_any_lock() {
             until = Some(until.unwrap_or(now + CLOCK_CHECK).min(now + CLOCK_CHECK));
         }
         let timeout = until.and_then(|until| Timespec::try_from(until.saturating_since(now)).ok());

@@ -216,7 +216,7 @@ impl ManyLeases {
         let now = self.clock.now();
         let until = self.redis.deadline().at(now);
         let mut timeout = until.map(|until| until.max(self.next_timeout_at).saturating_since(now));
-        if self.redis.leases().holds_any() {
+        if self.redis.leases().holds_any_lock() {
             timeout = Some(timeout.unwrap_or(CLOCK_CHECK).min(CLOCK_CHECK));
         }
         match self.poll.poll(events, timeout) {

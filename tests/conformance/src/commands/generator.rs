@@ -2,7 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use tenure_client::engine::{Action, AfterRelease, Bytes, Command, QueueOptions, Tokens, Waiter};
+use tenure_client::engine::{
+    Action, AfterRelease, Bytes, Command, QueueOptions, TokenFactory, Waiter,
+};
 use tenure_core::config::Sharing;
 use tenure_core::fence::DAY;
 use tenure_core::names::Names;
@@ -164,7 +166,7 @@ impl Generator {
                         next_secret = tokens(next);
                         let newest = self.attempts[key][next];
                         let next = (
-                            Tokens::new(&names, &next_secret, newest),
+                            TokenFactory::new(&names, &next_secret, newest),
                             self.waiter(key, next),
                         );
                         AfterRelease::HandOver {
@@ -182,7 +184,7 @@ impl Generator {
         };
         let command = Command {
             key: KEYS[key].as_bytes(),
-            tokens: Tokens::new(&names, &secret, self.attempts[key][request]),
+            tokens: TokenFactory::new(&names, &secret, self.attempts[key][request]),
             ttl: self.seconds(&[1_000, 3_000, 9_000]),
             fence,
             sharing,
@@ -207,7 +209,8 @@ impl Iterator for Generator {
             4 | 5 => {
                 let (key, request) = (self.below(KEYS.len()), self.below(REQUESTS));
                 let attempt = self.recent(key, request);
-                let token = Tokens::new(&self.names, &secret(key, request), attempt).token(attempt);
+                let token =
+                    TokenFactory::new(&self.names, &secret(key, request), attempt).token(attempt);
                 Step::ForceRelease {
                     key: KEYS[key].as_bytes().into(),
                     expected_token: self.one_in(2).then(|| token.as_bytes().into()),

@@ -251,11 +251,11 @@ impl Totals {
             "{} writes were confirmed by the required replicas, {} were not",
             self.confirmed, self.unconfirmed
         );
-        let times_made = self.faults.iter();
-        let times_made: Vec<_> = times_made
+        let times_taken = self.faults.iter();
+        let times_taken: Vec<_> = times_taken
             .map(|(fault, n)| format!("{fault:?} {n}"))
             .collect();
-        println!("faults: {}", times_made.join(", "));
+        println!("faults: {}", times_taken.join(", "));
         println!("{:?}", self.counts);
     }
 
@@ -299,7 +299,7 @@ const CORE_LEVEL_ONLY: &[(State, Input)] = &[
 #[cfg(feature = "cells")]
 fn transitions(core: bool) -> (Vec<String>, Vec<String>) {
     let reached =
-        transitions::all().filter(|(state, input, _)| transitions::times_made(*state, *input) > 0);
+        transitions::all().filter(|(state, input, _)| transitions::times_taken(*state, *input) > 0);
     println!(
         "transitions made: {} of {}",
         reached.count(),
@@ -308,12 +308,12 @@ fn transitions(core: bool) -> (Vec<String>, Vec<String>) {
     let (mut core_level_only, mut missing) = (Vec::new(), Vec::new());
     for (state, input, _) in transitions::all() {
         let transition = format!("transition {state:?} {input:?}");
-        match transitions::times_made(state, input) {
+        match transitions::times_taken(state, input) {
             0 if !core && CORE_LEVEL_ONLY.contains(&(state, input)) => {
                 core_level_only.push(transition)
             }
             0 => missing.push(transition),
-            times_made @ 1..10 => println!("    {state:?} {input:?}: {times_made}"),
+            times_taken @ 1..10 => println!("    {state:?} {input:?}: {times_taken}"),
             _ => {}
         }
     }

@@ -183,11 +183,13 @@ impl<'a> LockCommand<'a> {
                 limit,
             },
             [key, token] if is(&commands::RELEASE) => LockCommand::Release { key, token },
-            [key, _, ms, _, tokens @ ..] if is(&commands::MINIMUM_HOLD) => LockCommand::KeepTaken {
-                key,
-                ms: number(ms),
-                tokens,
-            },
+            [key, _, ms, _, tokens @ ..] if is(&commands::RELEASE_WITH_MIN_HOLD) => {
+                LockCommand::KeepTaken {
+                    key,
+                    ms: number(ms),
+                    tokens,
+                }
+            }
             _ => LockCommand::Unknown,
         }
     }

@@ -60,7 +60,7 @@ fn run<B: Board>(board: B, name: &[u8], lease: Duration) -> Result<(), ConfigErr
         let blocked = device.write();
         // Read the clock again in every iteration, so that a delayed board closes the valve at once.
         let now = device.board.now();
-        let held = device.redis.leases().holds_at(device.lease, now);
+        let held = device.redis.leases().is_held_at(device.lease, now);
         device.board.set_valve(held);
         let due = device.redis.deadline().at(now).unwrap_or(now + MAX_SLEEP);
         let socket = device.socket.as_mut();
