@@ -89,8 +89,7 @@ pub(crate) struct RunArgs {
     #[arg(hide_short_help = true, long, value_name = "N", value_parser = parse_holder_limit)]
     pub(crate) limit: Option<u32>,
 
-    /// Whether this run is `tenure lead`, which waits until this host leads. If the lock is lost, `tenure lead` waits again, and then
-    /// starts the command again.
+    /// Whether the subcommand is `tenure lead`. After losing the lock, `tenure lead` waits for it again and restarts the command.
     #[arg(skip)]
     pub(crate) is_leader_mode: bool,
 
@@ -351,7 +350,7 @@ impl RunArgs {
         }
     }
 
-    /// Returns how many holders this run allows for each lock, including itself.
+    /// Returns the maximum number of clients that may hold each lock at the same time, including this process.
     pub(crate) fn holder_limit(&self) -> u32 {
         self.limit.unwrap_or(if self.shared { u32::MAX } else { 1 })
     }

@@ -90,8 +90,8 @@ impl ProcessEnd {
 /// Terminates this process with `signal`. Exiting with a status would not be the same: parent processes such as systemd check whether a
 /// child was killed by a signal.
 ///
-/// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with a signal. Also does nothing if `signal`
-/// is KILL, because the parent would think that another process had killed `tenure`.
+/// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with a signal. Also does nothing for KILL,
+/// which would look as if another process had killed `tenure`.
 fn terminate_with_signal(signal: i32) {
     if getpid().is_init() || signal == SIGKILL {
         return;

@@ -9,8 +9,8 @@ use tenure::blocking::Lock;
 
 /// The environment variable that contains the list of locks. The list contains only hashes, so that it does not reveal names or tokens.
 ///
-/// Each lock has two entries: `HASH`, and `HASH/LIMIT` with the number of holders that the run allows. Older versions of `tenure` write and
-/// read only the first entry.
+/// Each lock has two entries: `HASH` and `HASH/LIMIT`, where `LIMIT` is the maximum number of holders. Older versions of `tenure` write and
+/// read only `HASH`.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
@@ -25,7 +25,8 @@ pub(crate) fn is_inherited(name: &[u8], inspection: &Inspection) -> bool {
         .any(Option::is_some)
 }
 
-/// Returns whether the outer runs alone prevent a request that allows `limit` holders. The lowest of all their limits applies.
+/// Returns whether waiting would deadlock, because the `tenure run` processes that started this one leave no room for another holder. Each
+/// of them has its own holder limit, and this process has `limit`. The lowest limit applies.
 pub(crate) fn would_wait_for_itself(name: &[u8], inspection: &Inspection, limit: u32) -> bool {
     let limits = inherited_limits(name, inspection).into_iter().flatten();
     let (count, lowest_limit) = limits.fold((0, limit), |(count, lowest), limit| {
@@ -34,13 +35,14 @@ pub(crate) fn would_wait_for_itself(name: &[u8], inspection: &Inspection, limit:
     count >= lowest_limit
 }
 
-/// Returns one item for each holder, in the order of the inspection. For an outer run, the item is the number of holders that the run
-/// allows. For any other holder, it is `None`.
+/// Returns one item for each holder in `inspection`, in the same order. If the holder is a `tenure run` that started this process, the item
+/// is its holder limit. Otherwise the item is `None`.
 ///
-/// Compares the lock name, the time of the request and the label. Does not compare the store, because one store can have many URLs.
+/// A holder is recognized by the lock name, the time of its request and its label. The URL of the store is ignored, because one store can
+/// have many URLs.
 pub(crate) fn inherited_limits(name: &[u8], inspection: &Inspection) -> Vec<Option<u32>> {
     let list = inherited_list();
-    // Older versions do not pass their limit. Assume that their lock is exclusive, unless it has several holders.
+    // Older versions of `tenure` write no `HASH/LIMIT` entry. Without it, assume that the lock is exclusive unless it has several holders.
     let default_limit = if inspection.others.is_empty() {
         1
     } else {

@@ -51,7 +51,7 @@ enum RunEvent {
     NotGranted(String),
     /// The lock with this name was lost.
     Lost(OsString, Lost),
-    /// The result of the release of the lock with this name.
+    /// The name of a lock, and the result of releasing it.
     Released(OsString, Result<Released, Error>),
     /// The thread of [`run_cleanup`] has finished.
     CleanupDone,
@@ -91,8 +91,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for closing a client that has no locks and no pending requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout of [`run_cleanup`] after a signal. `tenure` does not exit at once, because the signal may be the same one that ended the
-/// command. In that case, the lock should still be released.
+/// How long [`run_cleanup`] may take if a signal arrives. The same signal can reach both the command and `tenure`. If `tenure` exited at
+/// once, the lock would stay taken although the command has ended.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &RunArgs) -> ProcessEnd {
@@ -141,8 +141,8 @@ fn run_with_lock(
     }
 }
 
-/// Creates the channel for the next term of `tenure lead`, and moves pending signals to it. Threads of the previous term may still be
-/// running. They keep the old channel, so their events cannot affect the next term.
+/// Replaces the event channel before `tenure lead` waits for the lock again. Only pending signals move to the new channel. Threads from the
+/// previous run keep the old channel, so their late events cannot affect the next run.
 fn replace_channel(
     signal_sender: &Mutex<Sender<RunEvent>>,
     old_inbox: &Receiver<RunEvent>,

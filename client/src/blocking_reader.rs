@@ -1,8 +1,8 @@
 //! Lets a caller's thread read the reply to its own request.
 //!
-//! A thread that waits for a reply can read it from the socket itself. This avoids a context switch from the driver's thread to the
-//! caller's thread. Any thread can read, because reads never block and are protected by the client's mutex. This module decides which
-//! thread *waits* on the socket.
+//! Waking the caller from the driver's thread costs a context switch. To avoid it, the caller can read its reply from the socket itself.
+//! Reads never block and are protected by the client's mutex, so they are safe on any thread. This module only decides which thread sleeps
+//! until the socket has data.
 //!
 //! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit for its next command. As soon as a
 //! second command is in flight, the permit is revoked and the driver takes over. Otherwise the second caller would depend on the first
@@ -51,8 +51,8 @@ impl BlockingReader {
     ///
     /// The caller reads the reply itself, so sending the command does not wake the driver. This method never blocks.
     ///
-    /// In a forked process, this method can still return a permit, but the request then fails. The only method that the forked process may
-    /// call afterwards is [`return_permit`](BlockingReader::return_permit).
+    /// In a forked process, this method can still return a permit, but the request fails. Do not use such a permit, except to pass it to
+    /// [`return_permit`](BlockingReader::return_permit).
     pub fn acquire_permit(&self) -> Option<ReadPermit> {
         self.shared.acquire_permit()
     }
@@ -81,8 +81,8 @@ impl BlockingReader {
     /// Tries to pause the driver's reading. Returns `true` if the driver's thread can sleep without watching the socket. Call this before
     /// each sleep.
     ///
-    /// The client wakes the driver when a new command needs the driver to read its reply. While no command is in flight, the driver must
-    /// sleep only briefly and then check the socket again.
+    /// If the driver is needed to read a reply, the client wakes it. While no command is in flight, the driver must sleep only briefly and
+    /// then check the socket again.
     pub fn pause_reading(&self) -> bool {
         !self.uses_second_connection.load(Ordering::Acquire) && self.shared.pause_reading()
     }
@@ -124,8 +124,8 @@ impl ReaderSelector {
         self.permit
     }
 
-    /// Returns whether the owner of the permit should keep waiting on the socket. The permit stays valid only while exactly one command is
-    /// in flight. If there are more, the next reply may be for another request. If there are none, no reply will arrive.
+    /// Returns whether the thread that has `permit` should keep waiting on the socket. This requires exactly one command in flight. With
+    /// several commands, the next reply may belong to another thread. With no command, there is no reply to wait for.
     pub(crate) fn may_continue(&mut self, permit: ReadPermit, in_flight: Option<usize>) -> bool {
         if in_flight != Some(1) {
             self.return_permit(permit);
@@ -137,14 +137,15 @@ impl ReaderSelector {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Revokes the permit after the driver has read from the socket. Otherwise the permit's owner could wait for a reply that was already
-    /// read.
+    /// Revokes the caller's permit. Call this after the driver has read from the socket. The driver may have read the caller's reply, so
+    /// the caller must stop waiting on the socket.
     pub(crate) fn revoke_permit(&mut self) {
         self.permit = None;
     }
 
-    /// Tries to pause the driver's reading, and returns `true` on success. The driver can pause while a caller has a permit, and briefly
-    /// afterwards. It skips that brief pause if a waiter needs notifications from the server (`has_refused_waiters`).
+    /// Returns `true` if the driver can stop watching the socket, and records the pause. The driver pauses while a caller has a read
+    /// permit, and briefly afterwards. But if a request is waiting for a lock (`has_refused_waiters`), the driver resumes as soon as the
+    /// caller is done, to receive notifications.
     pub(crate) fn pause_reading(
         &mut self,
         in_flight: Option<usize>,
@@ -245,7 +246,7 @@ mod tests {
         assert!(reader_selector.needs_driver(|| Some(2), false));
         // The driver has read the reply for the slow caller. The driver must keep reading, because a second caller still waits for a reply.
         assert!(!reader_selector.pause_reading(Some(1), false));
-        // Another caller gets the next permit. That permit must stay valid when the slow caller finally returns the old one.
+        // The slow caller returns its old permit after another caller got a new one. The new permit must stay valid.
         let next_permit = acquire_permit(&mut reader_selector);
         reader_selector.return_permit(slow_permit);
         assert!(!reader_selector.may_continue(slow_permit, Some(1)));
@@ -296,7 +297,7 @@ mod tests {
         assert!(reader_selector.needs_driver(|| Some(0), true));
         assert!(!reader_selector.needs_driver(|| Some(0), false));
         assert!(!reader_selector.pause_reading(Some(0), true));
-        // The driver must not pause between two requests either.
+        // While a waiter needs notifications, the driver must keep reading between two requests.
         let permit = acquire_permit(&mut reader_selector);
         assert!(!reader_selector.may_continue(permit, Some(0)));
         assert!(!reader_selector.pause_reading(Some(0), true));

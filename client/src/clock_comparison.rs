@@ -8,9 +8,9 @@ use tenure_core::time::Tick;
 /// A jump of the store's clock, detected by comparison with the client's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockStep {
-    /// A lower bound for the size of the jump.
+    /// The clock jumped by at least this much.
     pub by: Duration,
-    /// `true` if the clock was set forwards, which ends leases early. `false` if it was set back, which ends leases late.
+    /// The direction of the jump. After a jump forwards (`true`), leases expire early. After a jump backwards, they expire late.
     pub forwards: bool,
 }
 
@@ -33,8 +33,8 @@ impl fmt::Display for ClockStep {
 /// The smallest safety margin of any lease. Smaller clock jumps are never reported.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
-/// How far the store's clock is ahead of the client's clock, in microseconds. Each comparison updates this offset, so slow drift never adds
-/// up to a [`ClockStep`].
+/// How far the store's clock is ahead of the client's clock, in microseconds. The offset is updated at each comparison, so slow drift is
+/// not mistaken for a jump.
 #[derive(Debug, Default)]
 pub(crate) struct ClockComparison(Option<i128>);
 
@@ -42,7 +42,7 @@ impl ClockComparison {
     /// Returns a [`ClockStep`] if the offset between the store's clock and the client's clock has changed by more than `margin`. The caller
     /// takes three readings in a row: the client's clock (`before`), the store's clock, and the client's clock again (`after`).
     ///
-    /// Computing `margin` is slow, because it checks every lock. It is computed only if the offset has changed by more than [`MIN_MARGIN`].
+    /// Calling `margin` is slow, because it visits every lock. The call is skipped if the offset has changed by [`MIN_MARGIN`] or less.
     pub(crate) fn compare(
         &mut self,
         (before, store_us, after): (Tick, u64, Tick),

@@ -216,7 +216,7 @@ impl Config {
 
     /// Sets the timeout for connecting, including the handshake. Default: 5 s.
     ///
-    /// If this timeout is so long that held locks could expire, the client uses a shorter timeout.
+    /// While the client holds locks, it may use a shorter timeout, so that it can try again before they expire.
     pub fn connect_timeout(mut self, timeout: Duration) -> Config {
         self.redis.connect_timeout = timeout;
         self
@@ -232,7 +232,7 @@ impl Config {
 
     /// Sets the maximum delay between two attempts to connect. Default: 1 s.
     ///
-    /// If this delay is so long that held locks could expire, the client uses a shorter delay.
+    /// While the client holds locks, it may reconnect sooner, so that it can renew them before they expire.
     pub fn max_reconnect_delay(mut self, delay: Duration) -> Config {
         self.redis.max_reconnect_delay = delay;
         self
@@ -260,7 +260,8 @@ impl Config {
     ///
     /// The schemes `rediss://` and `valkeys://` enable TLS without this method, and take the settings from the parameters of the URL.
     ///
-    /// These settings are only for Redis and Valkey. A client for a database refuses them, because it takes its TLS settings from the URL.
+    /// This method is only for Redis and Valkey. For a database, put the TLS settings in the URL: creating the client fails if you set them
+    /// here.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -278,7 +279,7 @@ impl Config {
     /// Disables the check for server settings that can cause the loss of locks. The client then sends no `INFO` command and reports no
     /// [`Event::Risk`](crate::Event::Risk).
     ///
-    /// Use this if the client is not allowed to send `INFO` and you want to keep the refused commands out of the server's log. With
+    /// Use this if the client has no permission for `INFO`, to avoid permission errors in the server's log. With
     /// [`strict_server`](Config::strict_server), the client still checks the eviction policy.
     pub fn no_server_checks(mut self) -> Config {
         self.redis.check_server_settings = false;
@@ -290,9 +291,8 @@ impl Config {
     /// If the server is refused, every request fails with [`Error::Misconfigured`], which says what to change. Without this setting, the
     /// client uses the server anyway, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
     ///
-    /// The client checks the server with `INFO memory` after each connect, before it requests a lock. If somebody sets a dangerous policy
-    /// while locks are held, the client refuses the server at its next reconnect. The client then cannot renew the held locks, so they are
-    /// lost.
+    /// The client reads the eviction policy with `INFO memory` each time it connects, before it requests a lock. If eviction is enabled
+    /// later, the client refuses the server at the next reconnect. It then loses the locks that it holds, because it cannot renew them.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -316,7 +316,7 @@ impl Config {
         self
     }
 
-    /// Returns the address of the server, or `None` if the store has no server.
+    /// Returns the address of the Redis or Valkey server, or `None` for any other store.
     pub fn endpoint(&self) -> Option<&Endpoint> {
         match &self.location {
             StoreLocation::Server(endpoint) => Some(endpoint),

@@ -106,7 +106,8 @@ impl Error {
         use ServerError::{Denied, NoAuth, NoPerm, WrongPass};
 
         let text_contains = |words| text.as_ref().is_some_and(|text| text.contains(words));
-        // If a script lacks a permission, the server replies with the general code `ERR`. The wording depends on the version.
+        // If a Lua script runs a forbidden command, the error code is just `ERR`, so check the message. Its wording depends on the server
+        // version.
         let is_script_denied = text_contains("ACL failure in script")
             || text_contains("user executing the script can");
         let reason = Reason::Failure { failure, text };

@@ -37,8 +37,8 @@ use tenure_core::names::{FENCE_SUFFIX, Names};
 /// ```
 pub const HEADER: &str = "Fence";
 
-/// A script for Redis or Valkey that writes a value only if the writer's fence belongs to the current holder of the lock. The script also
-/// refuses the write if the data already has a higher fence.
+/// A script for Redis or Valkey that writes a value only if the writer still holds the lock. The writer proves this with its fence. The
+/// script also refuses the write if the data already has a higher fence.
 ///
 /// The data must be on the same server as the lock. The check and the write are one atomic step, so only the current holder can write.
 /// Process pauses and clock differences do not affect this guarantee.
@@ -85,8 +85,8 @@ pub enum WriteResult {
 
 /// The source code of the script. Two checks detect that the lock has a new holder:
 ///
-/// - The fence counter must still equal the writer's fence. A new holder that uses fencing increases the counter.
-/// - The lock's token must start with `tn1:f:` (fenced). A new holder that does not use fencing writes a token with another prefix.
+/// - If the new holder uses fencing, the fence counter no longer equals the writer's fence.
+/// - If the new holder does not use fencing, the lock's token no longer starts with `tn1:f:`.
 const WRITE_SCRIPT: &str = "\
 local v=redis.call('GET',KEYS[1]) \
 if not v or string.sub(v,1,6)~='tn1:f:' or redis.call('GET',KEYS[2])~=ARGV[1] then return 0 end \

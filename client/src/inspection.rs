@@ -64,7 +64,7 @@ pub struct Listed {
     /// The name and the holder of each lock, sorted by the bytes of the name. A name can contain any bytes, so escape it before you print
     /// it.
     pub names: Vec<(Box<[u8]>, Inspection)>,
-    /// Whether the result is incomplete, because more locks are held than the limit allows.
+    /// Whether the list is incomplete, because it has reached its maximum number of names.
     pub more: bool,
 }
 

@@ -15,7 +15,7 @@ use crate::process::OwnerProcess;
 use crate::store::{EndAction, Store};
 use crate::token::OwnerToken;
 
-/// A guard for a lock that is held until it is released, dropped or lost.
+/// The guard of an acquired lock. You hold the lock until you release it, lose it, or drop the guard.
 ///
 /// By default, the lock is renewed automatically, so the work can take as long as it needs. `Lock` dereferences to [`Held`], a read-only
 /// view that you can clone and pass to subtasks.
@@ -94,10 +94,11 @@ impl Lock {
         &self.held.store
     }
 
-    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold). Call this only if no work was done under the
-    /// lock, so that another client can do the work at once.
+    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold), so that another client can acquire it at once.
+    /// Call this only if you did no work under the lock.
     ///
-    /// This method does not report whether the release succeeded. Close the client before the process exits, to complete the release.
+    /// This method does not report whether the release succeeded. If the process is about to exit, [close](crate::Locks::close) the client
+    /// to wait for the release.
     pub fn release_unused(mut self) {
         self.has_ended = true;
         let _ = self
@@ -234,8 +235,8 @@ impl Held {
     /// until the lease has expired, so the work has [time to stop](Held::stop_window).
     ///
     /// If the key is deleted or replaced on the server, the work has no time to stop, because another client could already hold the lock.
-    /// If the server sends notifications, the client detects the change within two round trips. Detection can take 100 ms longer if the
-    /// lock was acquired or renewed less than 100 ms earlier. Without notifications, the client detects the change at its next renewal.
+    /// If the server sends notifications, the client detects the change within two round trips. Right after a grant or renewal, this can
+    /// take up to 100 ms longer. Without notifications, the client detects the change at its next renewal.
     pub fn lost(&self) -> WaitLost {
         WaitLost {
             lock_state: Arc::clone(&self.lock_state),
@@ -326,8 +327,8 @@ pub struct WaitLost {
 }
 
 impl WaitLost {
-    /// Returns whether this is a forked process. If so, treat the client as closed and do not use `lock_state`. A mutex that was locked
-    /// during the fork stays locked forever.
+    /// Returns whether this is a forked process. A forked process must not use `lock_state`: if its mutex was locked during the fork, it
+    /// stays locked forever.
     fn is_forked(&self) -> bool {
         !self
             .owner_process

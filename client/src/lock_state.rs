@@ -37,7 +37,7 @@ struct MutableLockState {
     phase: LockPhase,
     /// Wakes the caller that is waiting for the result of `acquire` or `release`.
     caller_waker: Option<Waker>,
-    /// When the request started. Once the lock is acquired, this field holds the time of the grant instead.
+    /// The start time of the request. When the lock is acquired, this field is reset to the current time.
     began_at: Tick,
     /// Fields that most locks do not need. They are allocated on first use, to save memory.
     extras: Option<Box<LockExtras>>,
@@ -85,9 +85,9 @@ enum LockPhase {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Transition {
-    /// When the lock was granted, if that happened before this event. Otherwise, the time at which the request started.
+    /// The time at which the lock was acquired. If the request was still waiting before this event, this is the start time of the request.
     pub began_at: Tick,
-    /// Whether the request or lock is finished, so that the store can drop its [`LockState`].
+    /// Whether the request or lock has ended. If `true`, the store can drop the [`LockState`].
     pub has_ended: bool,
 }
 
@@ -100,7 +100,7 @@ pub(crate) enum Ended {
     Lock(Tick),
     /// The lock was already lost.
     Lost,
-    /// The request or lock had already ended in another way.
+    /// There was nothing to release, for example because the request had failed or the lock was already released.
     Nothing,
 }
 
@@ -202,7 +202,7 @@ impl LockState {
                 inner.phase = LockPhase::Failed(Box::new(fault.clone().into()))
             }
             EventKind::Renewed { valid_until } => {
-                // Ignore a renewal that is confirmed after the release has begun. It must not make the lock valid again.
+                // The reply to a renewal can arrive after the release has begun. Ignore such a reply, or the lock would appear held again.
                 if matches!(inner.phase, LockPhase::Held) {
                     self.set_valid_until(*valid_until);
                     self.finished_renewals.fetch_add(1, Ordering::Release);
@@ -219,14 +219,14 @@ impl LockState {
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 return transition(false);
             }
-            // Only mark the lock as not held. A `Lost` event will follow and report the cause.
+            // Make `is_held` return `false` at once. The phase changes later, when the `Lost` event reports the cause.
             EventKind::NoLongerHeld => {
                 self.valid_until.store(NOT_HELD, Ordering::Release);
                 return transition(false);
             }
             EventKind::Lost { lost, by } => {
                 self.valid_until.store(NOT_HELD, Ordering::Release);
-                // If the lock was held, the caller still has the guard. The store must keep this `LockState` until the guard is dropped.
+                // In the phase `Held`, the caller still has the guard. The store must keep this `LockState` until that guard is dropped.
                 let has_ended = !matches!(inner.phase, LockPhase::Held);
                 inner.phase = LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())));
                 wakers.extend(inner.caller_waker.take());
@@ -252,7 +252,7 @@ impl LockState {
             LockPhase::Pending => Ended::Request(inner.began_at),
             LockPhase::Held => {
                 inner.phase = LockPhase::Releasing;
-                // No more renewals will be reported. Wake the futures that wait for one, or they would wait forever.
+                // Wake any pending `renew_now` calls. They would otherwise wait forever, because a released lock is not renewed.
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 Ended::Lock(inner.began_at)
             }
@@ -298,7 +298,7 @@ impl LockState {
             }
             LockPhase::Refused(holder) => Ok(Some(Holder::clone(holder))),
             LockPhase::Failed(error) => Err(Error::clone(error)),
-            // The lock was acquired. Report success even if it has been lost since then, because the guard will report the loss.
+            // The lock was acquired. If it has been lost in the meantime, the caller learns that from the guard.
             _ => Ok(None),
         })
     }

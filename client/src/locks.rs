@@ -29,11 +29,13 @@ use crate::token::OwnerToken;
 ///
 /// # Dropping the last handle
 ///
-/// Every `Locks`, [`Lock`] and [`Held`](crate::Held) is a handle to the client. With `tenure-smol` and `tenure-blocking`, a background
-/// thread may still have releases to send when the process is about to exit. For this reason, dropping the last handle blocks until the
-/// releases are certain to reach the server. The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. With a
-/// file or a database, a command that has started can still take its full reply timeout. To avoid blocking a thread of your executor,
-/// [`close`](Locks::close) the client first.
+/// Every `Locks`, [`Lock`] and [`Held`](crate::Held) is a handle to the client. With `tenure-smol` and `tenure-blocking`, dropping the last
+/// handle blocks until the pending releases are certain to reach the server. Otherwise, the process could exit before the background thread
+/// has sent them.
+///
+/// The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. With a file or a database, it can take longer,
+/// because it also waits for a running command to finish or time out. To avoid blocking a thread of your executor, [`close`](Locks::close)
+/// the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -184,7 +186,7 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// See [`inspect`](Locks::inspect). The timeout that causes [`Error::Unavailable`] applies to each page, not to the whole query.
+    /// See [`inspect`](Locks::inspect). The timeout applies to each page of names, not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
         List(QueryFuture::new(
             &self.store,
@@ -228,8 +230,8 @@ impl Locks {
     /// Releases the lock if it is still held with this token, and returns who held it. Returns `None` if the lock is free or has another
     /// holder.
     ///
-    /// [`Held::token`](crate::Held::token) returns the token of a lock. With the token, another program can release the lock, for example a
-    /// program that finishes the work of the holder. If you have the [`Lock`] itself, call [`Lock::release`] instead.
+    /// Use this method when one program acquires a lock and another program finishes the work. The first program gets the token from
+    /// [`Held::token`](crate::Held::token) and passes it to the second. If you have the [`Lock`] itself, call [`Lock::release`] instead.
     ///
     /// The holder learns of the loss in the same way as after [`force_release`](Locks::force_release). A [minimum hold
     /// time](crate::LockOptions::min_hold) does not delay the release.
@@ -325,7 +327,8 @@ impl Locks {
         let Close(mut closing) = self.close();
         std::future::poll_fn(move |cx| {
             loop {
-                // Poll the timeout first. It also ends when the driver ends, and then `closing` must decide the result.
+                // The timeout fires early when the driver ends. Poll `closing` after it, so that a successful close is not reported as a
+                // timeout.
                 let timed_out = timeout.poll(cx);
                 if let Poll::Ready(all_released) = closing.poll_closed(cx) {
                     return Poll::Ready(all_released);
@@ -333,7 +336,7 @@ impl Locks {
                 if Arc::ptr_eq(&timeout.registration.store, &closing.store) {
                     return timed_out.map(|()| false);
                 }
-                // The main store has closed, and `closing` now waits for the store for replicated locks. Use the timer of that store.
+                // The main store has closed, so its timer no longer runs. Move the timeout to the second store, which is still closing.
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
         })

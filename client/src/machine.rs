@@ -12,8 +12,8 @@ use tenure_core::time::Tick;
 use crate::clock_comparison::ClockStep;
 use crate::store::EndAction;
 
-/// A state machine that contains a client's leases and its connection to the store. There is one implementation for Redis, one for memory,
-/// and one for engines.
+/// A state machine that contains a client's leases and its connection to the store. There are three implementations: for Redis, for the
+/// in-memory store, and for stores that implement [`Engine`](crate::engine::Engine).
 pub(crate) trait Machine: Send + 'static {
     fn leases(&self) -> &LeaseTable;
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError>;
@@ -41,7 +41,7 @@ pub(crate) trait Machine: Send + 'static {
         Received::default()
     }
     /// Lets the calling task read its own reply, if only one command is in flight. If the reply has not arrived yet, the task is woken when
-    /// data arrives. Returns `None` if reading must be left to the driver, for example because other requests share the connection.
+    /// data arrives. Returns `None` if the driver must read the reply, for example because other requests share the connection.
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<Received> {
         let _ = cx;
         None
@@ -59,20 +59,21 @@ pub(crate) trait Machine: Send + 'static {
     fn needs_driver(&self) -> bool {
         false
     }
-    /// Returns how many replies the caller must read before it can safely close the connection. Returns `None` if the caller should not
-    /// wait: either closing is already safe, or only the driver can read from the socket.
+    /// Returns how many replies the caller must read before it can safely close the connection. Returns `None` if closing is already safe,
+    /// or if only the driver can read from the socket.
     fn replies_needed_before_close(&self) -> Option<usize> {
         None
     }
     /// Closes the connection. The driver calls this when all requests and locks have ended.
     fn shut_down(&mut self);
-    /// Returns the runner for blocking jobs. Only the state machine of an engine has one.
+    /// Returns the runner for blocking jobs, or `None` for Redis and for the in-memory store.
     fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
         None
     }
 }
 
-/// Executes the blocking jobs of an engine without holding the client's mutex. The state machine processes the results later.
+/// Executes jobs without holding the client's mutex. A job is a blocking call to an engine, such as a database. The state machine processes
+/// the results later.
 pub(crate) trait JobRunner: Send + Sync {
     /// Starts a thread that executes the jobs and wakes the driver, unless such a thread is already running.
     fn spawn_worker(self: Arc<Self>);

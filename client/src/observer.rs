@@ -153,7 +153,7 @@ pub enum Event<'a> {
     /// and is not repeated while the reason stays the same.
     NoNotifications(&'a NoNotifications),
     /// A setting of the server can cause the loss of locks. For example, the server evicts locks when its memory is full, or loses them
-    /// when it restarts. The client reports a setting again only after the setting has changed.
+    /// when it restarts. The event is not repeated while the setting stays the same.
     ///
     /// The client can detect a risk only if it has permission to read the server's settings. With
     /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server that can evict locks.
@@ -171,7 +171,7 @@ pub enum Event<'a> {
         /// The time since the request started.
         waited: Duration,
     },
-    /// The lock was already taken, and the request was set not to wait, as with `try_acquire`.
+    /// A single attempt, such as `try_acquire`, found that the lock was already taken.
     #[non_exhaustive]
     HeldByOther {
         /// The lock.
@@ -204,7 +204,7 @@ pub enum Event<'a> {
     Renewed {
         /// The lock.
         lock: ObservedLock<'a>,
-        /// The time from when the renewal was due until it was confirmed. Usually about one round trip.
+        /// How long after its scheduled time the renewal was confirmed. Usually about one round trip.
         delay: Duration,
         /// The planned time between renewals. Zero if the lock is not renewed automatically. If `delay` is longer than this interval, at
         /// least one renewal was missed.

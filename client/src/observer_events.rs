@@ -16,7 +16,7 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 pub(crate) enum ObserverEvent {
     Connection(ConnectionEvent),
     ClockStepped(ClockStep),
-    /// An event from the lease table. The duration says how long the request waited or, after the grant, how long the lock was held.
+    /// An event from the lease table. The duration is the waiting time of a request, or the hold time of a lock.
     Lease(Arc<LockState>, EventKind, Duration),
     Renewed {
         lock_state: Arc<LockState>,
@@ -31,7 +31,7 @@ pub(crate) enum ObserverEvent {
     Cancelled(Arc<LockState>, Duration),
 }
 
-/// Calls [`Observer::request_started`]. A panic of the observer is ignored.
+/// Calls [`Observer::request_started`]. Returns `None` if the observer panics.
 pub(crate) fn request_started(
     observer: &dyn Observer,
     lock: &ObservedLock<'_>,
@@ -113,7 +113,7 @@ fn deliver_lease_event(
             let error = &fault.clone().into();
             deliver(Event::RenewalFailed { lock, error });
         }
-        // Nothing to deliver: renewals are reported through `ObserverEvent::Renewed`, and `NoLongerHeld` is followed by `Lost`.
+        // Observers learn of these changes from other events: `ObserverEvent::Renewed` and `EventKind::Lost`.
         EventKind::Renewed { .. } | EventKind::NoLongerHeld => {}
         EventKind::Lost { lost, by } => {
             let lost = &Lost::new(*lost, by.clone());

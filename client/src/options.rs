@@ -123,8 +123,8 @@ impl LockOptions {
 
     /// Sets how long the client waits for a confirmed renewal before it reports the lock as lost. Default: two thirds of the lease.
     ///
-    /// When the lock is reported as lost, your work still has time to stop. It must stop at least one [margin](LockOptions::margin) before
-    /// the lease ends.
+    /// When the lock is reported as lost, your work still has time to stop. Its deadline is the end of the lease minus the [safety
+    /// margin](LockOptions::margin).
     pub const fn give_up_after(mut self, after: Duration) -> LockOptions {
         self.lease = self.lease.give_up_after(after);
         self
@@ -161,9 +161,9 @@ impl LockOptions {
     /// After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`.
     /// Waiters get the lock when the minimum hold time has passed.
     ///
-    /// If the lock is lost because its renewals were not confirmed, dropping the [`Lock`](crate::Lock) still applies the minimum hold time,
-    /// provided that the key still exists. If the process dies or calls [`Lock::abandon`](crate::Lock::abandon), the minimum does not
-    /// apply, and the lock becomes free when its lease expires.
+    /// The minimum also applies when you drop a [`Lock`](crate::Lock) that was lost through failed renewals, if its key still exists. It
+    /// does not apply if the process dies or calls [`Lock::abandon`](crate::Lock::abandon). The lock then becomes free when its lease
+    /// expires.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -273,8 +273,8 @@ impl LockOptions {
     ///
     /// For example, with `max_waiters(1)`, one request holds the lock, a second request waits, and all further requests are refused.
     ///
-    /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the clients that are
-    /// waiting and do not already hold the lock.
+    /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts waiting clients,
+    /// except those that already hold the lock.
     ///
     /// Every fair request counts as a waiter, but only requests that set `max_waiters` can be refused. A process that has died while
     /// waiting still counts as a waiter until its [`waiter_lease`](LockOptions::waiter_lease) ends.
@@ -302,10 +302,11 @@ impl LockOptions {
     /// For a read-write lock, set this option for readers but not for writers. A request without this option gets the lock only when nobody
     /// else holds it.
     ///
-    /// New readers do not overtake a writer that waits for readers. They can overtake a writer that waits for another writer, unless the
-    /// waiting writer uses [`fair`](LockOptions::fair). Requests that hold the lock at the same time have the same [fencing
-    /// token](LockOptions::fenced). A shared lock has no [minimum hold time](LockOptions::min_hold). All other options work as for an
-    /// exclusive lock.
+    /// While readers hold the lock, a waiting writer has priority over new readers. While a writer holds the lock, a waiting writer has
+    /// this priority only if it uses [`fair`](LockOptions::fair).
+    ///
+    /// Requests that hold the lock at the same time have the same [fencing token](LockOptions::fenced). You cannot combine a shared lock
+    /// with a [minimum hold time](LockOptions::min_hold). All other options work as for an exclusive lock.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -417,7 +418,7 @@ impl LockOptions {
     const fn current_replicas(&self) -> Replicas {
         match self.options.replicas {
             Some(replicas) => replicas,
-            // If the caller uses `on_disk` without `replicas`, the count stays zero, and the request fails validation.
+            // A count of zero is invalid, so a request fails if it uses `on_disk` without `replicas`.
             None => Replicas {
                 count: 0,
                 within_ms: 0,
@@ -448,8 +449,8 @@ impl LockOptions {
         self
     }
 
-    /// Disables automatic renewal, so the lock is held for one lease at most. The client reports the lock as lost early, so that your work
-    /// can stop in time. By default, this happens two [margins](LockOptions::margin) before the lease ends.
+    /// Disables automatic renewal, so the lock is held for one lease at most. The client reports the lock as lost shortly before the lease
+    /// ends, so that your work can stop in time. By default, the time left at that point is twice the [safety margin](LockOptions::margin).
     pub const fn no_renew(mut self) -> LockOptions {
         self.lease = self.lease.no_renew();
         self

@@ -32,7 +32,7 @@ impl OwnerProcess {
     /// Returns whether the calling process is the owner. Returns `false` in a process that was forked after
     /// [`current`](OwnerProcess::current) was called.
     pub fn is_current(&self) -> bool {
-        // A `forkguard::Guard` reports each fork only once. Check a clone, so that later calls also detect the fork.
+        // `detected_fork` resets the detector, so it would return `true` only once. Call it on a clone to keep the original unchanged.
         !self.fork_detector.clone().detected_fork()
     }
 

@@ -71,7 +71,7 @@ fn open_redis<R: Runtime, S: Stream>(
     let redis = config.redis_config()?;
     let config_for_replicas = RedisConfig {
         connects_on_demand: true,
-        // Do not check the server's settings again, because the client already checks them on the first connection.
+        // The main connection already checks the server's settings.
         check_server_settings: false,
         ..redis.clone()
     };
@@ -136,8 +136,8 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
             let Poll::Ready(read) = read else {
                 return received;
             };
-            // If the read did not fill the buffer, the socket is probably empty. Read again only if a waker has to be registered. If the
-            // server has closed the connection, a later call detects that.
+            // If the read did not fill the buffer, the socket is probably empty, so `try_read` can stop here. A later call detects a closed
+            // connection. `poll_read` must continue until it returns `Pending`, because only then does it register the waker.
             let is_short_read = matches!(read, Ok(count) if count < recv_space.len());
             let (now, is_open) = self.handle_read(read);
             received.received_at = Some(now);
@@ -149,8 +149,9 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
         received
     }
 
-    /// Processes the result of a read. Returns the current time, and whether the connection is still open. This method checks the clock
-    /// after the data has arrived, so that a late reply cannot extend a lease that has already expired.
+    /// Processes the result of a read. Returns the current time, and whether the connection is still open.
+    ///
+    /// The time must be taken after the read. With an earlier time, a late reply could appear to be on time and extend an expired lease.
     #[inline(always)]
     fn handle_read(&mut self, read: io::Result<usize>) -> (Tick, bool) {
         let now = self.runtime.now();
@@ -169,8 +170,10 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
         }
     }
 
-    /// Reports a TLS error as a failure to connect, so that the caller sees the error message with its advice. This is needed even on an
-    /// open connection: in TLS 1.3, the server can reject the client's certificate after the client has finished the handshake.
+    /// Reports a TLS error from a read as a failure to connect, so that the caller sees the TLS error message.
+    ///
+    /// In TLS 1.3, the client finishes its handshake before the server checks the client's certificate. If the server rejects the
+    /// certificate, the client only finds out when it reads.
     fn handle_tls_failure(&mut self, now: Tick, error: &io::Error) {
         let text = format!("{}: {error}", self.endpoint);
         if !is_tls_error(&text) {
@@ -211,8 +214,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
                         _ => Err(io::ErrorKind::NotConnected.into()),
                     };
                     match written {
-                        // A write of zero bytes means that the connection is closed. If its buffer is full, a stream returns `WouldBlock`
-                        // instead.
+                        // `Ok(0)` means that the connection is closed. A full buffer causes `WouldBlock` instead.
                         Ok(0) => self.redis.handle_disconnected(now),
                         Ok(n) => self.redis.transmitted(now, n),
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -369,7 +371,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
             return None;
         };
         let unanswered = self.redis.unanswered_count();
-        // There is no need to wait for a single unanswered command: the server executes it even after the socket is closed.
+        // If only one command is in flight, closing is safe: the server still executes that command.
         let must_wait = self.has_unsent_data || unanswered > 1;
         (must_wait && stream.reads_without_runtime()).then_some(unanswered)
     }

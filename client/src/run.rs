@@ -12,7 +12,7 @@ use crate::locks::{Request, Timeout};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
 ///
-/// While a lock is held, the driver's timer already fires at least once per second, so a timeout of 1 s needs no timer reset.
+/// The value matches the driver's `CLOCK_CHECK_INTERVAL`. With a shorter timeout, `run` would often have to reset the driver's timer.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`Request::run`]. Each variant says what happened to the work.
@@ -63,8 +63,8 @@ impl Request {
     /// If the work returns a `Result`, `run` returns a nested `Result`. Write `run(..).await??` to propagate both errors.
     ///
     /// Some values must be dropped while the lock is still held, such as a transaction that rolls back on drop. Move the whole value into
-    /// your `async move` block. If the block uses only one field of a variable, Rust captures only that field. The other fields stay
-    /// outside the block, so they are dropped too late: after the lock is released.
+    /// your `async move` block. For example, if the block uses only `job.id`, Rust does not move `job.transaction` into the block. The
+    /// transaction is then dropped after the lock is released, which is too late.
     ///
     /// `Ok` means that the lock was held until the work had finished. `run` then waits up to 1 s for the server to confirm the release.
     ///

@@ -66,15 +66,15 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the current time, to be recorded as the send time of a command.
     ///
-    /// This method can be faster than [`now`](Runtime::now), because it does not have to detect that the machine was just suspended. The
-    /// result can therefore be earlier than the real time. That is safe, because leases are counted from the send time: the client only
-    /// treats a lease as expired sooner than necessary. Default: [`now`](Runtime::now).
+    /// Unlike [`now`](Runtime::now), this method can skip the check for a recent suspension of the machine, which makes it faster. The
+    /// result can then be too early. An early send time is safe: it only makes the lease expire sooner on the client. Default:
+    /// [`now`](Runtime::now).
     fn now_for_sending(&self) -> Tick {
         self.now()
     }
 
-    /// Returns a runtime for the client's second connection, which serves the locks that replicas must confirm. Default: `None`, which
-    /// means that the client uses `self` for both connections.
+    /// Returns a runtime for the client's second connection. Only locks with [replicas](crate::LockOptions::replicas) use that connection.
+    /// Default: `None`, which means that the client uses `self` for both connections.
     ///
     /// Implement this method if each instance of your runtime can handle only one connection and one timer. The same driver polls both
     /// connections.
@@ -92,21 +92,24 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns an error if the system cannot provide random bytes. Requests for locks then fail.
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()>;
 
-    /// Returns whether the process might exit while the driver still has releases to send, for example because the driver runs on a
-    /// detached thread. If `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) waits until exiting cannot lose a
-    /// release. Default: `false`.
+    /// Returns whether the process can exit without waiting for the driver, for example because the driver runs on a detached thread.
+    /// Default: `false`.
+    ///
+    /// If `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) blocks until the pending releases are certain to reach
+    /// the server.
     fn driver_is_detached(&self) -> bool {
         false
     }
 
-    /// Returns whether the calling thread is allowed to block while a slow store, such as a file, executes a command. If `true`, the thread
-    /// executes its own request instead of leaving it to another thread. Must return `false` on the threads of an async executor. Default:
-    /// `false`.
+    /// Returns whether the calling thread is allowed to block. Must return `false` on the threads of an async executor. Default: `false`.
+    ///
+    /// If `true`, the calling thread accesses a file or database directly. Otherwise, a worker thread does that.
     fn may_block(&self) -> bool {
         false
     }
 
-    /// Returns the Unix time in milliseconds. The client includes this time in its tokens for information only. No lease depends on it.
+    /// Returns the Unix time in milliseconds. The client writes this time into each token, to show when the lock was requested. No lease
+    /// depends on it.
     fn unix_ms(&self) -> u64 {
         let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         since_epoch.as_secs() * 1_000 + u64::from(since_epoch.subsec_millis())
@@ -115,7 +118,7 @@ pub trait Runtime: Send + Sync + 'static {
 
 /// An open connection to a server.
 ///
-/// One driver owns the connection, but any thread that has locked the client's mutex can write to this connection.
+/// The driver owns the connection. Other threads can also write to it while they hold the client's mutex.
 pub trait Stream: Send + 'static {
     /// Reads bytes that have arrived, or registers the current task to be woken. Returns 0 at the end of the stream.
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>>;
@@ -136,8 +139,8 @@ pub trait Stream: Send + 'static {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    /// Returns whether [`try_read`](Stream::try_read) works on every thread, even after the runtime has ended. If `true`, a client waits
-    /// for the replies to its releases before it ends. Default: `false`.
+    /// Returns whether [`try_read`](Stream::try_read) works on every thread, even after the runtime has shut down. If `true`, the client
+    /// uses `try_read` at shutdown to wait until the server has confirmed the pending releases. Default: `false`.
     fn reads_without_runtime(&self) -> bool {
         false
     }
@@ -152,8 +155,9 @@ pub trait Stream: Send + 'static {
     /// Returns whether all written bytes have been passed to the operating system. Default: `true`.
     ///
     /// A stream with its own buffer, such as a TLS stream, returns `false` until that buffer is empty. The driver then calls
-    /// [`poll_write_ready`](Stream::poll_write_ready). Also return `false` if the stream has saved an error for its next read. This makes
-    /// the driver run and see the error.
+    /// [`poll_write_ready`](Stream::poll_write_ready).
+    ///
+    /// If your stream stores an error to return it from the next read, also return `false`. The driver then wakes up and does that read.
     fn is_flushed(&self) -> bool {
         true
     }

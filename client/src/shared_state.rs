@@ -1,8 +1,10 @@
 //! The shared state of one client: its state machine and its locks. Callers and the driver use this state.
 //!
-//! Callers, dropped guards and the driver all use the state in the same way: they lock it, change it, and send the resulting commands at
-//! once. There is one exception: if other commands are in flight, a caller that awaits its reply lets the driver send its commands. Wakers
-//! and observers are called after the state is unlocked.
+//! Every change has the same steps: lock the state, change it, send the resulting commands, and unlock it. Wakers and observers are called
+//! afterwards.
+//!
+//! While earlier commands are in flight, calls such as `acquire` and `release` only queue their commands. The driver then sends the queued
+//! commands in one batch.
 
 pub(crate) mod driver;
 pub(crate) mod handle;
@@ -84,12 +86,13 @@ const CALLER_MAX_JOBS: u32 = 8;
 /// The time limit for executing jobs on a caller's thread. It is checked before each job.
 const CALLER_MAX_JOB_TIME: Duration = Duration::from_millis(100);
 
-/// How long a task can read from the connection before the driver takes over. This must be less than 100 ms, because the driver has to read
-/// a lock's key 100 ms after the grant.
+/// How long a task can wait on the socket for its own reply before the driver resumes reading.
+///
+/// Keep this below 100 ms. At 100 ms after a grant, the driver must subscribe to changes of the lock's key.
 const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
 
-/// The maximum number of requests that the driver sends in one write. With larger batches, the client and the server would wait for each
-/// other instead of working in parallel.
+/// The maximum number of requests that the driver sends in one write. Small batches let the server work on one batch while the client
+/// prepares the next.
 const MAX_REQUESTS_PER_WRITE: usize = 32;
 
 /// How many events one thread delivers to the observers before it returns to its own work. The driver delivers the rest. Without this
@@ -102,7 +105,7 @@ pub(crate) struct Shared<M, R> {
     runtime: Arc<R>,
     observers: Box<[Arc<dyn Observer>]>,
     store_name: &'static str,
-    /// Executes slow jobs, if the state machine has any.
+    /// Executes the blocking calls (jobs) to a file or a database. `None` for Redis and for the in-memory store.
     job_runner: Option<Arc<dyn JobRunner>>,
     state: Mutex<ClientState<M>>,
 }
@@ -114,17 +117,19 @@ struct ClientState<M> {
     locks: Vec<Option<Arc<LockState>>>,
     /// The queries that have no reply yet.
     queries: BTreeMap<QueryId, Arc<PendingQuery>>,
-    /// Locks that have ended. Drop them only after the state is unlocked. Dropping a `LockState` can drop a waker, its task, and a guard
-    /// that the task owns. The guard's destructor would then lock the state again and deadlock.
+    /// Locks that have ended. Drop them only after the state is unlocked, to avoid a deadlock.
+    ///
+    /// A `LockState` contains wakers, and dropping a waker can drop its task. If that task owns a `Lock`, `Lock::drop` locks the state.
     ended_locks: Vec<Arc<LockState>>,
     /// The waker of the driver's task.
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
     batched_request_count: usize,
-    /// Random secrets for the next requests of the current batch. Unused secrets are discarded before the batch is sent. If they were kept
-    /// and the virtual machine were cloned, both clones would use the same secrets.
+    /// Random secrets for the next requests of the current batch. `flush` discards the unused ones, so that two clones of a virtual machine
+    /// do not use the same secrets.
     spare_secrets: Vec<[u8; 16]>,
-    /// Whether new data from the server wakes the driver. `false` after a task has read a reply itself.
+    /// Whether new data from the server wakes the driver. When another task polls the socket, its waker replaces the driver's waker. This
+    /// field is then `false` until the driver runs again.
     is_driver_reading: bool,
     /// The waker of the task that is reading its own reply from the connection, if there is one.
     reader_task_waker: Option<Waker>,
@@ -133,12 +138,14 @@ struct ClientState<M> {
     reader_selector: ReaderSelector,
     /// The time to which the driver's timer is set.
     timer_deadline: Tick,
-    /// The earliest wake-up time that a caller has requested. The driver sets its timer to this time even if the caller has already
-    /// released its lock. Later callers then find the timer set, and do not have to wake the driver for every short-lived lock.
+    /// The earliest time at which a caller needs the driver to run.
+    ///
+    /// The driver sets its timer to this time even if the caller's lock is already released. Otherwise, each short-lived lock would have to
+    /// wake the driver just to set the timer.
     requested_wake_time: Tick,
     /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
     connect_result: Option<Result<(), Error>>,
-    /// The futures that wait for `connect_result`, for a point in time, or for the end of the client.
+    /// The futures that are waiting in `poll_ready`, `poll_deadline` or `poll_closed`.
     watchers: Watchers,
     is_closed: bool,
     /// Whether the driver has ended.
@@ -158,8 +165,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         !self.owner_process.is_current()
     }
 
-    /// Leaks the state, so that a forked child never closes the socket. Closing would remove the socket from the poller, which the child
-    /// shares with its parent. The parent would then receive no more data.
+    /// Leaks the state, so that a forked child never drops the socket. Parent and child share one poller, such as `epoll`. If the child
+    /// removed the socket from that poller, the parent would receive no more data.
     fn leak(self: &Arc<Self>) {
         std::mem::forget(Arc::clone(self));
     }
@@ -173,8 +180,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         self.apply_change(false, change)
     }
 
-    /// Runs `change` on the locked state, for a caller that awaits the reply. If other commands are in flight, the driver sends the new
-    /// commands later, together with those of other callers.
+    /// Like `change_state`, but allows batching: if other commands are in flight, the driver sends the new commands later. Use this only if
+    /// the caller awaits the reply.
     fn request<T>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
@@ -189,11 +196,11 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     ) -> T {
         let mut wakers = Vec::new();
         let mut state = self.lock();
-        // Leases are counted from this time, so read it before `change` creates any command.
+        // Read the clock before `change` creates a command. The client must not start counting a lease later than the server does.
         let now = self.runtime.now_for_sending();
         let result = change(&mut state, now, &mut wakers);
-        // If the request has already failed, report the failure now instead of leaving that to the driver. By the time the driver runs, a
-        // new lease could have taken the request's slot in the lease table.
+        // A request that fails immediately leaves an event in the lease table. Deliver that event now: before the driver runs, a new
+        // request could reuse the slot of the failed one.
         let is_left_to_driver = driver_may_send
             && state.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && state.has_commands_in_flight()
@@ -217,9 +224,10 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         result
     }
 
-    /// Executes the state machine's jobs, or starts a worker thread for them. If this thread is allowed to block, it executes a few jobs
-    /// itself, including jobs of other callers. If the driver has ended, this thread executes all jobs, because no other thread would
-    /// process the results.
+    /// Executes the queued jobs, or starts a worker thread for them. If this thread is allowed to block, it executes a few jobs itself,
+    /// including jobs of other callers.
+    ///
+    /// If the driver has ended, this thread executes all jobs, because nobody would process the results of a worker thread.
     #[inline(always)] // Most stores have no jobs.
     fn run_jobs(&self, driver_ended: bool) {
         let Some(job_runner) = &self.job_runner else {
@@ -231,8 +239,10 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         Arc::clone(job_runner).spawn_worker();
     }
 
-    /// Executes up to [`CALLER_MAX_JOBS`] jobs when a guard is dropped, because the process could exit right afterwards. If another thread
-    /// is executing a job, waits for that job too. Does nothing if this thread is not allowed to block.
+    /// Tries to complete the release of a dropped guard now, because the process could exit right after the drop.
+    ///
+    /// Executes up to [`CALLER_MAX_JOBS`] jobs. If another thread is executing a job, waits for that job too. Does nothing if this thread
+    /// is not allowed to block.
     fn finish_jobs(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
             self.run_jobs_on_this_thread(job_runner, true, false);
@@ -253,9 +263,9 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     }
 
     /// Lets a task read the reply to its own request, which avoids waking the driver. This is allowed only if no other request uses the
-    /// connection. The task could stop polling its future, so the driver takes over after [`CALLER_MAX_READ_TIME`].
+    /// connection. The driver resumes reading after [`CALLER_MAX_READ_TIME`], in case the task has stopped polling its future.
     ///
-    /// Returns `true` if the task is now the reader and its reply has not arrived yet. The task is then woken when data arrives.
+    /// Returns `true` if the task is now waiting on the socket, and will be woken when data arrives.
     fn reads_own_reply(&self, cx: &mut Context<'_>) -> bool {
         let mut wakers = Vec::new();
         let mut state = self.lock();
@@ -316,8 +326,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     /// Sends as many commands as the socket accepts.
     ///
-    /// If the state machine needs random bytes, they are generated here, just before sending. If they were generated earlier and the
-    /// virtual machine were then cloned, both clones would use the same bytes.
+    /// Random bytes for new tokens are generated just before sending, so that two clones of a virtual machine get different bytes.
     fn flush(&self, state: &mut ClientState<M>, now: Tick, wakers: &mut Vec<Waker>) {
         state.spare_secrets.clear();
         if state.machine.needs_random() {
@@ -429,7 +438,7 @@ impl<M: Machine> ClientState<M> {
         }
     }
 
-    /// Returns whether commands are in flight and the driver is running. In that case, a caller can let the driver send the next request.
+    /// Returns whether commands are in flight and the driver is running. New requests are batched only if both are true.
     fn has_commands_in_flight(&self) -> bool {
         !self.driver_ended
             && self.driver_waker.is_some()
@@ -585,7 +594,7 @@ impl<M: Machine> ClientState<M> {
         }
     }
 
-    /// Reports all pending releases as unconfirmed. The driver has ended, so no thread will read their replies.
+    /// Reports all pending releases as unconfirmed. Call this when the driver has ended and can no longer read the server's replies.
     fn report_unconfirmed_releases(
         &mut self,
         now: Tick,
@@ -645,8 +654,8 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
     }
 
     fn acquire_permit(&self) -> Option<ReadPermit> {
-        // Use `try_lock`, because `lock` could block forever in a forked child. Waiting would not help in the parent either: a caller gets
-        // no permit while another thread is using the client.
+        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is busy, and
+        // only an idle client issues a permit.
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

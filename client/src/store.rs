@@ -21,8 +21,8 @@ use crate::watchers;
 
 /// One client's interface to a store. It manages all locks of the client.
 ///
-/// Every method can be called from any thread, and needs no runtime. No method blocks, unless the runtime allows blocking or the driver has
-/// ended.
+/// Every method can be called from any thread, even outside a runtime. A method can block only if
+/// [`Runtime::may_block`](crate::runtime::Runtime::may_block) returns `true` or the driver has ended.
 pub trait Store: Send + Sync + 'static {
     /// Returns [`Error::Forked`] if this is a forked process, in which the client must not be used.
     fn forked_error(&self) -> Option<Error> {
@@ -40,8 +40,8 @@ pub trait Store: Send + Sync + 'static {
     /// Lets a waiting future read its reply directly from the connection, without the driver. `is_awaited` returns whether the future is
     /// still waiting for the reply.
     ///
-    /// Returns `true` if the future is now the reader. The future is then woken when data arrives, and must call this method again. Returns
-    /// `false` if the future has to wait for a change of the [`LockState`] instead.
+    /// Returns `true` if the future is now waiting on the socket. The future is then woken when data arrives, and must call this method
+    /// again. Returns `false` if the future must poll its [`LockState`] for the result instead.
     ///
     /// # Errors
     /// Returns [`Error::Forked`] in a forked process. The caller must then not use the [`LockState`], because locking its mutex could block
@@ -55,8 +55,8 @@ pub trait Store: Send + Sync + 'static {
         self.forked_error().map_or(Ok(false), Err)
     }
 
-    /// Sends the commands that the driver has not sent yet. A future calls this method when it is dropped, because the process could exit
-    /// before the driver sends them.
+    /// Sends all queued commands now, without waiting for the driver. Called when an unfinished `release` future is dropped, because the
+    /// process could exit right afterwards.
     fn flush(&self) {}
 
     /// Ends a request or releases a lock.

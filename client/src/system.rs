@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 use tenure_core::time::Tick;
 
-/// How long a runtime tries to connect to one address of a host, if the host has more addresses to try.
+/// How long a runtime tries to connect to one address of a host before it tries the next. This timeout does not apply to the last address.
 pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The clocks must differ by at least this many microseconds before the client assumes that the machine was suspended. Small differences
-/// are normal, because the clocks are read one after another.
+/// The shortest suspension that [`Clock`] detects, in microseconds. Suspensions are measured by comparing system clocks. Smaller
+/// differences are noise, because the clocks cannot be read at exactly the same time.
 const MIN_SUSPENSION_US: u64 = 1_000;
 
-/// A clock that keeps counting while the machine is suspended, and never goes back. It adds the time spent suspended to a runtime's clock.
+/// A clock that keeps counting while the machine is suspended, and never goes back. It reads the runtime's clock and adds the duration of
+/// all suspensions.
 ///
 /// ```
 /// use std::time::Duration;
@@ -36,7 +37,7 @@ pub struct Clock<R = Instant> {
     suspended_at_start: u64,
     /// The total suspension time that this clock has detected so far, in microseconds. Never decreases.
     detected_suspension: AtomicU64,
-    /// The latest time that was returned, in microseconds.
+    /// The highest time that this clock has returned, in microseconds.
     latest: AtomicU64,
 }
 
@@ -97,7 +98,7 @@ impl<R: RunningClock> Clock<R> {
 
     /// Returns the current time, including all suspensions.
     pub fn now(&self) -> Tick {
-        // Read the runtime's clock before calling `suspended`, so that a suspension between the two calls is counted.
+        // Call `suspended` last. If the machine is suspended between these two lines, the result then still includes that suspension.
         let elapsed = micros(self.running.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
@@ -160,8 +161,8 @@ pub fn entropy(bytes: &mut [u8]) -> io::Result<()> {
 /// [`Stream::abort`](crate::runtime::Stream::abort).
 pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
     let socket = socket.into();
-    // If `set_linger` fails, the connection is closed gracefully, so a buffered command can still reach the server. At worst, that command
-    // creates a key that stays until its TTL ends.
+    // Ignore an error from `set_linger`. Without this option, a buffered command can still reach the server after the socket is closed. At
+    // worst, a lock then stays taken until its key expires.
     let _ = socket.set_linger(Some(Duration::ZERO));
     // Reset the connection now. Closing the socket is not enough while another thread is waiting on it, or while a forked child has it
     // open.
@@ -206,8 +207,11 @@ pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     || Duration::ZERO
 }
 
-/// The readings of three clocks, in nanoseconds. `Boottime` continues during a suspension. `MonotonicRaw` stops during a suspension, and
-/// its rate is never corrected. `Monotonic` also stops during a suspension, but the system can correct its rate.
+/// The readings of three clocks, in nanoseconds:
+///
+/// - `Boottime` keeps counting while the machine is suspended.
+/// - `MonotonicRaw` stops during a suspension, and always runs at the speed of the hardware.
+/// - `Monotonic` stops during a suspension, and NTP can speed it up or slow it down.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
 type ClockReadings = [u64; 3];
 
@@ -215,18 +219,18 @@ type ClockReadings = [u64; 3];
 fn read_clocks() -> ClockReadings {
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
-    // Read the monotonic clock last, so that a pause of this thread between the readings does not count as a suspension. If the machine is
-    // really suspended between the readings, the next call detects the suspension.
+    // Read `Monotonic` last. Otherwise, any delay between the readings would make it appear to be behind, which looks like a suspension. If
+    // the machine is really suspended between the readings, the next call detects that.
     [ClockId::Boottime, ClockId::MonotonicRaw, ClockId::Monotonic].map(|clock| {
         let Timespec { tv_sec, tv_nsec } = clock_gettime(clock);
-        // The number of nanoseconds does not overflow for 584 years.
+        // A `u64` can hold 584 years in nanoseconds, so this does not overflow.
         let (secs, nanos) = (u64::try_from(tv_sec), u64::try_from(tv_nsec));
         secs.unwrap_or(0) * 1_000_000_000 + nanos.unwrap_or(0)
     })
 }
 
-/// Returns how far the monotonic clock has fallen behind since `start`. The reference is `Boottime` or `MonotonicRaw`, whichever has
-/// advanced more. Only elapsed times are compared, because the clocks can already be far apart at `start`.
+/// Returns how far `Monotonic` has fallen behind the faster of the other two clocks since `start`. Differences that already existed at
+/// `start` are ignored.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
 fn time_suspended_between(start: ClockReadings, now: ClockReadings) -> Duration {
     let [boot, raw, counted] = std::array::from_fn(|i| now[i].saturating_sub(start[i]));
@@ -243,8 +247,8 @@ mod tests {
 
     #[test]
     fn suspended_time_excludes_earlier_clock_differences() {
-        // The raw clock was already 50 s ahead. Then the machine runs for 10 s and is suspended for 40 s. The monotonic clock counts only
-        // the 10 s.
+        // At `start`, `MonotonicRaw` is 50 s ahead of the other clocks. The machine then runs for 10 s and is suspended for 40 s. Only
+        // `Boottime` counts the suspension.
         let start = clocks(1_000, 1_000, 1_050);
         assert_eq!(
             time_suspended_between(start, clocks(1_010, 1_050, 1_060)),

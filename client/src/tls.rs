@@ -47,8 +47,8 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Creates the default settings. The client trusts the certificate authorities of the system, presents no certificate, and requires a
-    /// server certificate that is valid for the host name in the URL.
+    /// Creates the default settings. The client trusts the system's certificate authorities and presents no certificate of its own. The
+    /// server's certificate must be valid for the host name in the URL.
     ///
     /// If the system's root certificates are in an unusual place, set the environment variable `SSL_CERT_FILE` or `SSL_CERT_DIR`.
     pub fn new() -> Tls {
@@ -96,8 +96,7 @@ pub(crate) struct Connector {
     tls: Tls,
     name: ServerName<'static>,
     provider: Arc<CryptoProvider>,
-    /// The certificate authorities of the system. The client reads these certificates only once, because reading them is slow. If the
-    /// settings contain a `ca` file, these certificates are not used.
+    /// The system's root certificates, cached because reading them is slow. Empty if [`Tls::ca`] is set.
     system_authorities: Arc<RootCertStore>,
 }
 

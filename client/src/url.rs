@@ -41,7 +41,7 @@ pub(crate) enum StoreLocation {
     Server(Endpoint),
     File {
         path: PathBuf,
-        /// The table of another lock library. Set only if this client shares its locks with that library.
+        /// The name of another lock library's table, if this client shares its locks with that library.
         table: Option<String>,
     },
     Database(DatabaseUrl),
@@ -157,8 +157,8 @@ impl<'a> Url<'a> {
         };
         let database_in_path = database_in_path.filter(|path| !path.is_empty());
         let database_in_path = database_in_path.map(parse_database_number).transpose()?;
-        // Check the host before parsing the query. If the host is missing, the `?` could be part of a password, and an error about the
-        // query could reveal the rest of that password.
+        // Parse the query only after the host has been validated. In `redis://:abc?def@host`, the text after the `?` is part of the
+        // password, so an error about the query could reveal it.
         let query = UrlQuery::parse(query, &[SERVER_PARAMETERS, TLS_PARAMETERS])?;
         if !tls
             && TLS_PARAMETERS
@@ -239,7 +239,8 @@ fn parse_database_url(url: &str) -> Result<(DatabaseUrl, UrlQuery<'_>), Error> {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let (query, driver_parameters) = UrlQuery::split_known(query, DATABASE_PARAMETERS)?;
     if driver_parameters.contains('@') {
-        // The `?` could be part of the password, which must never be shown as the address.
+        // In `postgres://user:abc?def@host`, the `?` is part of the password. Refuse such a URL, or messages would show `user:abc` as the
+        // address.
         return Err(Error::invalid_input(
             "the URL has an `@` after a `?`; write %3F for a `?` in the password, and %40 for an `@` in a parameter",
         ));

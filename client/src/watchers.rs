@@ -7,19 +7,19 @@ use tenure_core::time::Tick;
 /// The event that a future waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitReason {
-    /// The result of a renewal, or the end of the lock.
+    /// A renewal succeeds or fails, or the lock is no longer held.
     Renewal,
-    /// The end of the lock or client.
+    /// The lock is lost, or the client finishes connecting or shuts down.
     End,
-    /// A point in time, or the end of the client.
+    /// The given time is reached, or the client shuts down.
     Time(Tick),
 }
 
 /// The wakers of the waiting futures.
 ///
-/// The methods return wakers instead of calling or dropping them, because the caller must unlock its mutex first. Dropping a waker can drop
-/// a whole task, including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock` would lock the same mutex again and
-/// deadlock.
+/// The methods never wake or drop a waker. They return it, so that the caller can first unlock the mutex that protects this list. Dropping
+/// a waker can drop a whole task, including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock` needs the same mutex,
+/// and would deadlock.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     entries: Vec<(u32, WaitReason, Waker)>,

@@ -11,9 +11,9 @@
 //! | release before the minimum hold time ends | script: compare, `SET PX` or `DEL` | same | same |
 //! | release | `DELEX key IFEQ token` | `DELIFEQ key token` | script: compare, `DEL` |
 //!
-//! The client chooses its commands by the server kind and version from the handshake. If the server refuses a command, the client falls
-//! back to an alternative. [`Capabilities`] remembers the refusal until the connection ends. So if a proxy reports the wrong kind of
-//! server, the client needs only one extra round trip.
+//! In the handshake, the server reports its kind and version, and the client chooses its commands to match. The report can be wrong, for
+//! example behind a proxy. If the server refuses a command, the client falls back to an alternative. This costs only one extra round trip,
+//! because [`Capabilities`] remembers the refusal until the connection ends.
 //!
 //! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. Trying `DELEX` or
 //! `DELIFEQ` first would be risky: the server might refuse the command, and the process might exit before it retries with the script.
@@ -68,8 +68,8 @@ pub enum CommandForm {
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
     ReadType,
-    /// Checks whether the lock is still held, with two `GET` commands. One reads the note that a forced release leaves, and the other reads
-    /// the lock's key.
+    /// Two `GET` commands that check whether the lock is still held. The first reads the helper key that records a forced release. The
+    /// second reads the lock's key.
     ReadNoteAndToken,
     /// `GET key`. Subscribes the holder of a lock to changes of its key.
     ReadAndSubscribe,
@@ -212,8 +212,8 @@ impl Capabilities {
             }
             (CommandForm::SetGet, ServerError::NoPerm) => self.has_read_permission = false,
             (CommandForm::Set, ServerError::NoPerm) => {
-                // A plain `SET` is denied, so the user has no write permission for this key. That also explains why `SET .. GET` was denied
-                // earlier, so assume again that the user has read permission.
+                // When `SET .. GET` is denied, the client guesses that the user cannot read, and retries with a plain `SET`. That was
+                // denied too, so the user lacks write permission instead. Undo the guess.
                 self.has_read_permission = true;
                 return server_failure(false);
             }
@@ -229,8 +229,8 @@ impl Capabilities {
             {
                 return ParsedReply::Resend(self.script(op));
             }
-            // The command is unknown or denied, so release locks with a script from now on. This branch also runs if the key is not a
-            // string, because Redis reports that with the same error code.
+            // The command is unknown or denied, so release locks with a script from now on. Redis sends the same error code if the key is
+            // not a string. The script handles that case too.
             (
                 CommandForm::Delex | CommandForm::Delifeq,
                 ServerError::Other | ServerError::NoPerm,
@@ -288,8 +288,8 @@ impl CommandForm {
         )
     }
 
-    /// Returns the result to use if a follow-up read gets no reply. Such a read only adds details: an earlier reply has already decided the
-    /// result. Returns `None` for all other commands.
+    /// Some reads only add details, such as the TTL, to a result that is already known. Returns that result, for use if the read gets no
+    /// reply. Returns `None` for all other commands.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadForceReleaseNote(KeyLoss::Gone) if kind == OpKind::Release => {
@@ -321,7 +321,7 @@ fn released_reply(was_held: bool) -> ParsedReply {
 fn failed_reply(failure: Failure, maybe_executed: bool) -> ParsedReply {
     ParsedReply::Reply(Reply::Failed {
         failure,
-        // The text is empty because it was passed to the lease table earlier, as a `ReplyPart`.
+        // The lease table has already received the error text, as a `ReplyPart`.
         text: Cow::default(),
         maybe_executed,
     })

@@ -47,9 +47,9 @@ pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 /// For a lease of 30 s, the worst case looks like this:
 ///
 /// - At 6 s, a renewal is due, and the outage begins.
-/// - At 16 s, the outage ends. An attempt to connect may have started just before.
+/// - At 16 s, the outage ends. The client is still waiting for a connection attempt that it started just before.
 /// - By 18.8 s, that attempt has timed out. The client connects again and renews the lease.
-/// - Only at 20 s would the client report the lock as lost.
+/// - The renewal comes in time, because the client does not give up until 20 s.
 ///
 /// ```
 /// use core::time::Duration;
@@ -201,8 +201,8 @@ impl LeaseConfig {
             validity: micros(validity),
             renew_every: self.renew.then_some(renew_every).map_or(u64::MAX, micros),
             give_up_after: micros(give_up_after),
-            // A `u32` of microseconds limits the timeout to 71 minutes. That is enough, because the client's general reply timeout also
-            // applies and is normally far shorter.
+            // The field holds at most 71 minutes. A longer timeout would rarely matter, because the client also has a timeout for all
+            // replies (5 s by default).
             reply_timeout: u32::try_from(micros(reply_timeout).max(1)).unwrap_or(u32::MAX),
             min_hold_ms: micros(self.min_hold).div_ceil(1000) as u32,
             max_hold: self.max_hold.map_or(u64::MAX, micros),
@@ -399,8 +399,8 @@ pub enum ConfigError {
         /// The lease minus the margin.
         validity: Duration,
     },
-    /// The reply timeout is zero or too long. After a renewal times out, the client needs time for two connection attempts before the lock
-    /// counts as lost.
+    /// The reply timeout is zero or too long. Three timeouts must fit between `renew_every` and `give_up_after`: one for the renewal, and
+    /// two for attempts to reconnect.
     ReplyTimeout {
         /// The requested reply timeout.
         reply_timeout: Duration,

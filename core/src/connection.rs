@@ -5,8 +5,8 @@
 //! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::transmitted`].
 //! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
-//! The `now` that you pass to `transmit` becomes the send time of the requests, so read the clock before the call. If the transport accepts
-//! none of a request's bytes, that request gets its send time from a later call.
+//! Read the clock before you call `transmit`. When the transport accepts the first byte of a request, the `now` of the latest `transmit`
+//! call becomes the request's send time.
 //!
 //! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If you continued to use the connection,
 //! later replies could be assigned to the wrong requests. [`Connection::end`] reports for each unanswered request whether the server may
@@ -70,8 +70,8 @@ const MIN_RECV_SPACE: usize = 4096;
 const ENCODED_EMPTY_STRING: &[u8] = b"$0\r\n\r\n";
 /// The longest string that a server stores with its default settings.
 const MAX_STRING_LENGTH: usize = 512 * 1024 * 1024;
-/// The prefix of the error that a server sends if it has too many clients. The client reports this error as `ConnectionFault::Closed`,
-/// which is temporary. As a handshake error, it would count as permanent.
+/// The prefix of the error that a server sends if it has too many clients. A later retry can succeed, so the client reports the temporary
+/// fault `ConnectionFault::Closed` instead of a permanent handshake error.
 const TOO_MANY_CLIENTS: &[u8] = b"ERR max number of clients";
 
 /// The settings for opening a connection.
@@ -155,8 +155,7 @@ pub struct Connection<T> {
     info: ServerInfo,
     scanner: Scanner,
     received: Buffer,
-    /// The number of bytes left to skip in an oversized string. The last of these bytes are overwritten with `ENCODED_EMPTY_STRING`, so
-    /// that the parser sees an empty string.
+    /// The number of bytes left to skip in an oversized string. See `skip_oversized_string`.
     bytes_to_skip: usize,
     /// The requests that still wait for a reply. Internal requests, such as those of the handshake, have no tag.
     requests: Requests<Option<T>>,
@@ -376,7 +375,7 @@ impl<T: Copy> Connection<T> {
     }
 
     /// Discards the bytes of an oversized string as they arrive. Once the whole string has arrived, replaces it with an empty string and
-    /// returns `true`. The client does not need the content: the string is too long to be a token, so another program wrote it.
+    /// returns `true`. Such a string is too long to be a token, so the client does not need its content.
     fn skip_oversized_string(&mut self) -> bool {
         let skip_len = self
             .received
@@ -542,8 +541,8 @@ fn incoming_reply<T>(
     }))
 }
 
-/// If `bytes` starts with a string that is longer than `limit`, returns the length of the whole frame. Otherwise returns 0. A string
-/// above `MAX_STRING_LENGTH` is not skipped, so the result is 0 for it too.
+/// Returns the length of the first frame in `bytes` if it is an oversized string, and 0 otherwise. An oversized string has more than
+/// `limit` bytes, and at most `MAX_STRING_LENGTH`.
 fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     let Some(after_type) = bytes.strip_prefix(b"$") else {
         return 0;

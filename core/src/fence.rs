@@ -11,8 +11,8 @@
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! The store can delete the counter at the time that [`counter_expiry_ms`] returns. Fences keep growing even without the counter, because a
-//! new fence is at least the current time in microseconds. By the time the counter is deleted, the clock has passed the last fence.
+//! The store can delete the counter at the time that [`counter_expiry_ms`] returns. By then, the current time in microseconds is greater
+//! than the last fence. A new fence is never less than the current time, so fences keep growing even without the counter.
 //!
 //! ```
 //! use tenure_core::fence::{DAY, FenceFault, new_fence};
@@ -71,8 +71,8 @@ pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, F
 
 /// Returns when the store can delete a counter that contains `fence`. The result is Unix time in milliseconds, by the store's clock.
 ///
-/// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. So even if the clock is set back, the
-/// counter is kept until the clock has passed the fence.
+/// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. The result does not depend on the current
+/// time, so setting the clock back cannot make the counter expire too early.
 pub const fn counter_expiry_ms(fence: u64) -> u64 {
     fence.div_ceil(1_000) + DAY / 1_000
 }

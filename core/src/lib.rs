@@ -4,7 +4,7 @@
 //! Redis, or in a database. The server grants the lock for a limited time, called the lease. While the holder works, it renews the lease.
 //!
 //! This crate decides what to do next: which command to send, when to renew, when to try again, and when a lock is lost. It does not open
-//! sockets, read clocks, ask the system for random numbers or start threads. The code that does this work is called the driver.
+//! sockets, read clocks, ask the system for random numbers or start threads. It leaves all of that to the calling code, the *driver*.
 //!
 //! # Do you need this crate?
 //!

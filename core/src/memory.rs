@@ -1,4 +1,4 @@
-//! An in-memory store, for locks within a single process. This is also the shortest complete example of a store.
+//! An in-memory store, for locks within a single process. It is also the shortest complete implementation of a store.
 //!
 //! The documentation of [`store`](crate::store) has an example.
 
@@ -9,7 +9,7 @@ use crate::record::{Bytes, KeyInfo, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
-/// The minimum number of records for a sweep, which deletes unneeded records. The next sweep runs when the number of records has doubled.
+/// The store deletes unneeded records only if it has at least this many records, and if their number has doubled since the last sweep.
 const MIN_RECORDS_FOR_SWEEP: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.
@@ -22,8 +22,8 @@ pub struct MemoryStore {
 }
 
 impl MemoryStore {
-    /// Sets the current Unix time in microseconds, from which fences are computed. Only the first call has an effect, so that fences keep
-    /// growing even if the system clock is later set back.
+    /// Sets the current Unix time in microseconds. The store derives fencing tokens from this time. Only the first call has an effect, so
+    /// that fencing tokens keep increasing even if the system clock is set back.
     pub fn set_unix_time(&mut self, now: Tick, unix_us: u64) {
         self.epoch_us
             .get_or_insert(unix_us.saturating_sub(now.as_micros()));

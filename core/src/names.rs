@@ -37,7 +37,7 @@ use crate::error::ConfigError;
 use token::TOKEN_PREFIX;
 pub use token::{ParsedToken, Token, TokenKind};
 
-/// The maximum length of a text from a server, in bytes. Longer texts are cut.
+/// The maximum length of an error message from a server, in bytes. Longer messages are truncated.
 const MAX_TEXT_LEN: usize = 200;
 
 /// Converts lock names to keys, and stores the label that the client puts into its tokens.
@@ -149,8 +149,8 @@ impl Names {
         Ok(key)
     }
 
-    /// Whether a key is a helper key. `after_prefix` is the key without the prefix. Only [`plain_keys`](Names::plain_keys) needs this
-    /// check, because only plain lock keys can contain braces.
+    /// Returns whether a key is a helper key. `after_prefix` is the key without the prefix. This check is needed only with
+    /// [`plain_keys`](Names::plain_keys), where the key of a lock can contain braces too.
     fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
         HELPER_SUFFIXES.iter().any(|suffix| {
@@ -204,7 +204,8 @@ pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
     pattern
 }
 
-/// The wildcard that replaces the token in a force-release note when all holders of a shared lock were removed.
+/// The wildcard for "all holders". When all holders of a shared lock are removed by force, the force-release note contains this value
+/// instead of a token.
 pub const ALL_HOLDERS: &[u8] = b"*";
 
 /// Parses a force-release note of the form `LABEL.TOKEN`. Returns the label of the client that removed `token`, or `None` if the note

@@ -147,7 +147,7 @@ struct ActiveQuery {
     lock_info: Option<LockInfo>,
     /// The last fence of the current key.
     last_fence: Option<u64>,
-    /// The argument of [`Queries::handle_shared_holders`] for the current key.
+    /// If the current key is a shared lock on Redis: the token and the expiry time of each holder.
     shared_holders: Vec<(Vec<u8>, u64)>,
     /// The time at which the query times out.
     deadline: Tick,
@@ -157,7 +157,7 @@ struct ActiveQuery {
     is_dropped: bool,
 }
 
-/// The table of queries. The [module](self) describes how to use it.
+/// The table of queries. See the [module documentation](self).
 #[derive(Clone, Debug)]
 pub struct Queries {
     names: Names,
@@ -172,8 +172,8 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// Creates an empty table. A query fails if it has no result after `timeout`. A list query gets a new timeout for each page. Once it
-    /// has lost a connection, its deadline is no longer extended.
+    /// Creates an empty table. A query fails if it has no result after `timeout`. For a list query, the timeout restarts with each page,
+    /// but only until the query loses its connection for the first time.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -194,7 +194,8 @@ impl Queries {
         self.pending.is_empty()
     }
 
-    /// Whether any query is queued for [`poll_step`](Queries::poll_step). This also counts queries that ended while they were queued.
+    /// Returns whether [`poll_step`](Queries::poll_step) may have a query. False positives are possible, because a query that has ended is
+    /// not removed from the queue at once.
     pub(crate) fn has_ready_queries(&self) -> bool {
         !self.ready_queries.is_empty()
     }
@@ -243,10 +244,10 @@ impl Queries {
         Ok(id)
     }
 
-    /// Cancels a query. Set `unsent` to `true` if the query's current step is still completely unsent.
+    /// Cancels a query. Set `unsent` to `true` if no byte of the query's current step has been sent.
     ///
-    /// If the query releases a lock and was already sent, it stays in the table until the reply arrives. The client uses this reply to
-    /// notify the local holder and waiters of the release.
+    /// A release that was already sent stays in the table until its reply arrives. The client needs the reply to tell the holder and the
+    /// waiters in this process that the lock was released.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
         let is_unanswered_force_release = self.is_unanswered_force_release(id, unsent);
         match self.pending.get_mut(&id) {
@@ -284,8 +285,8 @@ impl Queries {
         }
     }
 
-    /// Handles all information about the next key of a [`QueryStep::Read`] at once. `default_ttl` is used if the key has holders but no
-    /// remaining time.
+    /// Handles the tokens, the last fence and the TTL of the next key of a [`QueryStep::Read`] in one call. `default_ttl` is used if the
+    /// lock is held, but `info.remaining` is `None`.
     pub fn handle_key_info(&mut self, now: Tick, id: QueryId, info: &KeyInfo, default_ttl: Ttl) {
         self.handle_tokens(id, info.tokens.iter().map(|token| &**token));
         if let Some(pending) = self.pending.get_mut(&id) {
@@ -313,7 +314,8 @@ impl Queries {
         }
     }
 
-    /// Handles the holders of a shared lock on Redis, including expired ones. Each is a token and its expiry time in milliseconds.
+    /// Handles the holders of a shared lock on Redis, including those whose leases have expired. Each entry of `holders` is a token and its
+    /// expiry time in milliseconds.
     pub(crate) fn handle_shared_holders(&mut self, id: QueryId, holders: Vec<(Vec<u8>, u64)>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.shared_holders = holders;
@@ -329,7 +331,7 @@ impl Queries {
         let Some(&(_, last_expiry)) = holders.iter().max_by_key(|(_, expiry)| expiry) else {
             return;
         };
-        // The key expires together with its last holder, so its TTL reveals the server's time.
+        // The key expires at `last_expiry`, so the server's current time is `last_expiry` minus the key's TTL.
         let server_ms = match ttl {
             Ttl::Remaining(left) => last_expiry.saturating_sub(micros(left) / 1_000),
             _ => 0,
@@ -338,8 +340,8 @@ impl Queries {
         self.handle_tokens(id, live.map(|(token, _)| &token[..]));
     }
 
-    /// Call this after [`handle_token`](Queries::handle_token), for the same key. `counter` is the last fence of the lock, as decimal
-    /// digits, or `None` if there is no fence.
+    /// Handles the last fence of the current key. `counter` is the fence as decimal digits, or `None` if there is no fence. Call this after
+    /// [`handle_token`](Queries::handle_token).
     pub fn handle_last_fence(&mut self, id: QueryId, counter: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.last_fence = counter.and_then(decimal::parse);
@@ -412,7 +414,8 @@ impl Queries {
         self.finish(id, Err(error_report(failure, text)));
     }
 
-    /// Handles a step whose connection ended before the reply arrived. Set `maybe_executed` to `true` if any part of the step was sent.
+    /// Handles the loss of the connection while a step was waiting for its reply. Set `maybe_executed` to `true` if any part of the step
+    /// was sent.
     pub fn handle_no_reply(&mut self, id: QueryId, maybe_executed: bool, fault: ConnectionFault) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
@@ -445,7 +448,7 @@ impl Queries {
     }
 
     /// Ends the queries that have timed out. The `withdraw` callback tries to remove a query's current step from the transmit buffer. It
-    /// must return `true` only if the step was still completely unsent.
+    /// must return `false` if any byte of the step has been sent.
     pub fn handle_timeout(&mut self, now: Tick, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((_, id)) = self
             .deadlines
@@ -497,8 +500,7 @@ impl Queries {
         if let Some(list_result) = list.take_if_complete() {
             return self.finish(id, Ok(Answer::Listed(list_result)));
         }
-        // Extend the deadline after each step. Stop extending it once the query has restarted, so that restarts cannot keep the query
-        // running forever.
+        // Extend the deadline after each step, unless the query has restarted. Otherwise, restarts could keep the query running forever.
         if list.restarts == 0 {
             self.deadlines.remove(&(pending.deadline, id));
             pending.deadline = pending.deadline.max(now + self.timeout);

@@ -18,8 +18,8 @@ use crate::store::{
 };
 use crate::time::micros;
 
-/// A force-release note is kept for the remaining time of the removed lease, but at least one minute and at most 30 days. These are the two
-/// limits, in microseconds.
+/// The minimum and maximum TTL of a force-release note, in microseconds: one minute and 30 days. Within this range, the note expires when
+/// the removed lease would have ended.
 const NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
 /// The maximum number of waiters that one command admits to a shared lock.
@@ -31,8 +31,8 @@ pub type Bytes = Box<[u8]>;
 /// The data that a store keeps for one lock. All times are Unix time in microseconds, on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// The holder, or all holders of a shared lock. An expired holder is not removed at once, and can still renew its lease until it is
-    /// removed.
+    /// The holder, or all holders of a shared lock. A holder whose lease has expired stays in this list until a command removes it. Until
+    /// then, it can still renew its lease.
     pub holders: Vec<HolderEntry>,
     /// The fence that the holders of a shared lock have in common.
     pub shared_fence: Option<u64>,
@@ -128,8 +128,9 @@ impl Record {
         }
     }
 
-    /// Releases the lock by force, and records who did it. `released_by` is the label of the client that releases the lock. If
-    /// `expected_token` is set, removes only this token. Returns the first removed token, or `None` if nothing was removed.
+    /// Releases the lock by force: removes all holders, or only the holder of `expected_token` if it is set. Records `released_by`, the
+    /// label of the calling client, in the force-release note. Returns the token of the first removed holder, or `None` if nothing was
+    /// removed.
     pub fn remove(
         &mut self,
         now: u64,
@@ -179,7 +180,8 @@ impl Record {
         let expiry = latest_end.filter(|end| *end < u64::MAX);
         KeyInfo {
             tokens: holders.map(|holder| holder.token.clone()).collect(),
-            // Stores may round the expiry up to a millisecond. Round down here, so that the result never exceeds the lease.
+            // A store may have rounded the expiry time up to a whole millisecond. Round down, so that `remaining` never exceeds the lease
+            // length.
             remaining: expiry.map(|end| Duration::from_millis((end - now) / 1_000)),
             fence: self.fence,
         }
@@ -187,8 +189,8 @@ impl Record {
 
     /// Whether the record can be deleted.
     ///
-    /// A new fence is always at least the current time in microseconds. Once the clock has passed the last fence, the next fence will be
-    /// larger even without this record.
+    /// Fences must keep increasing, so the record is kept until `now` is greater than its last fence. After that, deleting it is safe,
+    /// because a new fence is never less than the current time in microseconds.
     pub fn can_be_deleted(&self, now: u64) -> bool {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
@@ -205,8 +207,8 @@ impl Record {
         Reply::Granted { fence }
     }
 
-    /// Grants the lock if it is reserved for this request. Also grants it if there is room for another holder and no waiter is ahead in the
-    /// queue. Otherwise the request joins the queue, unless the queue is full or the request is a single attempt.
+    /// Tries to acquire a fair lock. The request succeeds if the lock is reserved for it, or if there is room for another holder and no
+    /// waiter is ahead of it. Otherwise a request that wants to wait joins the queue, unless the queue is full.
     fn acquire_fair(
         &mut self,
         now: u64,
@@ -284,8 +286,7 @@ impl Record {
         attempt: u32,
         reserved_index: Option<usize>,
     ) -> Reply<'static> {
-        // All holders share one fence. If each had its own, the protected resource would reject all holders except the one with the highest
-        // fence.
+        // All holders share one fence. With different fences, the protected resource would accept only the holder with the highest one.
         let shared_fence = self
             .shared_fence
             .filter(|shared_fence| Some(*shared_fence) > command.fence);
@@ -346,7 +347,7 @@ impl Record {
                 let waiting_token = tokens.waiter_token();
                 self.leave_queue(waiting_token.as_bytes());
                 self.holders.retain(|holder| !has_own_token(holder));
-                // If the lock was reserved for this request, the reservation ends.
+                // The lock may have been reserved for this request while it was waiting. Remove that reservation too.
                 let previous_holder_count = self.holders.len();
                 let is_reserved = |holder: &HolderEntry| {
                     holder.until > now && *holder.token == *waiting_token.as_bytes()
@@ -382,7 +383,8 @@ impl Record {
         self.holders = vec![HolderEntry {
             token: waiter.token,
             until: now + micros(waiter.lease),
-            // Reserve the lock exclusively, even if the waiter wants a shared lock. Others can join after the waiter has acquired it.
+            // Reserve the lock exclusively, even if the waiter wants a shared lock. Other clients can share the lock only after the waiter
+            // has acquired it.
             sharing: Sharing::Exclusive,
         }];
     }
@@ -432,10 +434,10 @@ impl Record {
             .position(|holder| *holder.token == *token)
     }
 
-    /// Returns the state of the lock for a request whose token was not found.
+    /// Returns the state to report when the request's token is not among the holders.
     fn state_if_token_is_missing(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
-            // The holders of a shared lock do not replace each other, so report a missing token as gone, not as replaced.
+            // Do not report the other holders of a shared lock. The client would wrongly conclude that one of them has replaced its token.
             true => KeyState {
                 force_release_note: self.note(now),
                 ..KeyState::new(KeyHolder::Nobody)
@@ -444,7 +446,8 @@ impl Record {
         }
     }
 
-    /// Returns the state of the lock. If `own_index` is set, reports the holder at that index, even if its lease has ended.
+    /// Returns the state of the lock. `own_index` is the position of the request's own entry in `holders`, if known. That entry is reported
+    /// as the holder even if its lease has expired.
     fn state(&self, now: u64, own_index: Option<usize>) -> KeyState<'static> {
         let entry = match own_index {
             Some(own_index) => self.holders.get(own_index),
@@ -457,7 +460,7 @@ impl Record {
             }
             Some(entry) => KeyHolder::Token(Cow::Owned(entry.token.to_vec())),
         };
-        // Report the remaining time only for an exclusive lock. A shared lock has several leases, and this one may not be the first to end.
+        // Report the remaining time only for an exclusive lock. In a shared lock, another holder's lease may end sooner.
         let exclusive_holder = entry.filter(|entry| !entry.sharing.is_shared());
         let expiring_holder = exclusive_holder.filter(|entry| entry.until < u64::MAX);
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));
@@ -484,8 +487,7 @@ impl Record {
         Ok(self.fence)
     }
 
-    /// Returns a new queue entry for a waiter. If the waiter is already in the queue, the new entry keeps the earlier of the two join
-    /// times.
+    /// Returns a new queue entry for a waiter. A waiter that is already queued keeps its place: its `joined_at` never increases.
     fn queue_entry(&self, now: u64, token: &[u8], waiter: &Waiter) -> QueueEntry {
         let existing_entry = self.queue.iter().find(|entry| *entry.token == *token);
         let joined_at = now.saturating_sub(micros(waiter.waited));

@@ -12,8 +12,8 @@
 //! 4. Sleep until [`deadline`](RedisClient::deadline), until the transport is readable, or until another thread makes a request. If some
 //!    bytes could not be sent, also wake up when the transport is writable.
 //!
-//! Read the clock again for every call. If several threads share the client, each of them can make requests. A thread that makes a request
-//! must then run step 3 itself.
+//! Pass a fresh `now` to every call. If several threads share the client, any of them can make a request. That thread must then call
+//! `poll_output` itself, as in step 3.
 //!
 //! ```
 //! use core::time::Duration;
@@ -81,9 +81,9 @@ use events::{handle_push, report_no_notifications};
 use queries::RequestTag;
 use server_checks::ServerChecks;
 
-/// The client stops encoding operations when the transmit buffer has this many bytes. Operations are easier to cancel before encoding.
+/// When the transmit buffer reaches this size, further operations wait in their queue, where they are easier to cancel.
 const MAX_UNSENT_BYTES: usize = 16 * 1024;
-/// The upper bound of the delay before the first attempt to reconnect. The bound doubles with each failure, up to
+/// The maximum delay before the first attempt to reconnect. The maximum doubles with each failure, up to
 /// [`RedisConfig::max_reconnect_delay`].
 const MAX_FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(10);
 
@@ -128,8 +128,8 @@ enum Resubscribe {
 
 /// A client for Redis and Valkey. It does no I/O itself. The [module](self) describes how to drive it.
 ///
-/// A clone of the client holds the same locks with the same tokens, just like a process in a cloned virtual machine. If both copies use the
-/// same server, [token rotation](crate::leases::Options::rotate) detects the conflict.
+/// A clone of the client holds the same locks with the same tokens, just like a process in a cloned virtual machine. If the original and
+/// the clone use the same server, [token rotation](crate::leases::Options::rotate) detects that the lock has two holders.
 #[derive(Clone, Debug)]
 pub struct RedisClient {
     config: RedisConfig,
@@ -143,11 +143,11 @@ pub struct RedisClient {
     must_disconnect: bool,
     /// The number of failed connections since the last successful write to a lock.
     failed_connections: u32,
-    /// A fault that will end the connection after all received bytes are processed, and its error message.
+    /// A fault and its error message. The client first processes the remaining replies, and then ends the connection with this fault.
     pending_fault: Option<(ConnectionFault, Vec<u8>)>,
     resubscribe: Resubscribe,
     partial_reply: PartialReply,
-    /// The longest time that the server may wait for replicas during one of the unanswered commands.
+    /// An upper bound on how long any unanswered command can make the server wait for replicas.
     longest_replica_wait: Duration,
     /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to `None` when a notification arrives.
     reported_polling_reason: Option<NoNotifications>,
@@ -217,8 +217,8 @@ impl RedisClient {
         self.state == ConnectionState::Up && self.leases.needs_random()
     }
 
-    /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). The deadline does not cover pending output, so call
-    /// [`poll_output`](RedisClient::poll_output) before you sleep.
+    /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). Always call [`poll_output`](RedisClient::poll_output) before
+    /// you sleep: the deadline can be in the future even though output is pending.
     #[inline]
     pub fn deadline(&self) -> Deadline {
         let connection_deadline = match self.state {
@@ -238,7 +238,7 @@ impl RedisClient {
     /// Requests a lock. The result is reported as an event. After [`close`](RedisClient::close), the result is always a failure.
     ///
     /// # Errors
-    /// The errors of [`LeaseTable::acquire`]. In this case, no command is sent.
+    /// Fails in the same cases as [`LeaseTable::acquire`], without sending a command.
     pub fn acquire(
         &mut self,
         now: Tick,
@@ -267,14 +267,14 @@ impl RedisClient {
         self.leases.drop_guard(now, id);
     }
 
-    /// Like [`drop_guard`](RedisClient::drop_guard), but for a request whose lock was never handed to the application. See
-    /// [`LeaseTable::cancel`].
+    /// Cancels a request before the application has received the lock. Unlike [`drop_guard`](RedisClient::drop_guard), this ignores the
+    /// minimum hold time. See [`LeaseTable::cancel`].
     pub fn cancel(&mut self, now: Tick, id: LeaseId) {
         self.leases.cancel(now, id);
     }
 
-    /// Closes the client. Every request and query fails, and every holder gets an event that its lock is lost. The client continues to
-    /// release locks until [`is_finished`](RedisClient::is_finished) returns `true`.
+    /// Closes the client. All requests and queries fail, and all held locks are reported as lost. The client continues to release locks
+    /// until [`is_finished`](RedisClient::is_finished) returns `true`.
     pub fn close(&mut self, now: Tick) {
         self.leases.close(now);
         self.queries
@@ -297,7 +297,7 @@ impl RedisClient {
         }
     }
 
-    /// Like [`handle_connect_failed`](RedisClient::handle_connect_failed), but for a permanent TLS error, so waiting requests fail at once.
+    /// Like [`handle_connect_failed`](RedisClient::handle_connect_failed), but for a permanent TLS error. Waiting requests fail at once.
     /// The client keeps trying to connect, in case somebody replaces the certificate.
     pub fn handle_tls_refused(&mut self, now: Tick, reason_text: &str) {
         if matches!(self.state, ConnectionState::Opening(_)) {
@@ -334,7 +334,8 @@ impl RedisClient {
     }
 
     /// Tells the client that the transport has accepted the first `n` bytes of the last [`Output::Transmit`]. After each write to the
-    /// transport, call this before any other method. Otherwise, the client could treat a sent command as unsent, and drop it.
+    /// transport, call this before any other method. Until then, the client assumes that the bytes are unsent, and could discard a command
+    /// that is already on its way.
     pub fn transmitted(&mut self, _now: Tick, n: usize) {
         self.connection.transmitted(n);
     }
@@ -386,7 +387,7 @@ impl RedisClient {
                 return Output::Connect;
             }
             ConnectionState::Up => {
-                // Encode operations as late as possible, because they are easier to cancel before encoding.
+                // Fill the transmit buffer only up to the limit. Further operations stay in their queue, where they are easier to cancel.
                 while self.wants_to_send() && self.connection.unsent_len() < MAX_UNSENT_BYTES {
                     self.encode_next_request(now);
                 }
@@ -435,7 +436,8 @@ impl RedisClient {
                     if error == Some(ServerError::ReadOnly) {
                         self.pending_fault = Some((ConnectionFault::BecameReplica, Vec::new()));
                     }
-                    // Only a successful write shows that the server can grant leases. A replica answers reads, but refuses writes.
+                    // Treat the server as healthy again only after a successful write. A read is not enough: a replica answers reads, but
+                    // cannot grant locks.
                     let is_write = || match reply.tag {
                         RequestTag::Lease(exchange)
                             if reply.remaining_replies < exchange.extra_reply_count() =>
@@ -550,7 +552,7 @@ impl RedisClient {
         }
     }
 
-    /// Removes a cancelled operation from the transmit buffer, unless sending has already begun.
+    /// Removes a cancelled operation from the transmit buffer, unless part of it has already been sent.
     #[cold]
     fn withdraw(&mut self, now: Tick, op: &Op) {
         let is_same = |exchange: &Exchange| exchange.op.id == op.id && exchange.op.seq == op.seq;
@@ -631,8 +633,8 @@ impl RedisClient {
         self.state = ConnectionState::Down(now + self.reconnect_delay());
     }
 
-    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. The delay never exceeds a
-    /// quarter of any held lock's reply timeout.
+    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. While locks are held, the
+    /// delay is at most a quarter of their shortest reply timeout.
     fn reconnect_delay(&mut self) -> Duration {
         let max_delay = MAX_FIRST_RECONNECT_DELAY * (1 << self.failed_connections.min(7));
         let max_delay = max_delay

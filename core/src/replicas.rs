@@ -5,8 +5,8 @@
 //! instead.
 //!
 //! The client treats the write as failed if fewer than `n` replicas confirm it, or if the server returns an error or does not reply.
-//! However, the server does not roll the write back. So after an unconfirmed attempt to acquire a lock, the client has to remove its token
-//! from the server. An unconfirmed renewal is retried.
+//! However, the server does not roll the write back. If the write was an attempt to acquire a lock, the client therefore has to delete the
+//! token that it wrote. If the write was a renewal, the client retries it.
 //!
 //! ```
 //! use core::time::Duration;

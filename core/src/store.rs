@@ -74,26 +74,26 @@ pub enum Action<'a> {
         /// The queue options of a fair (first come, first served) lock. `None` for other locks.
         queue: Option<QueueOptions>,
     },
-    /// Compares and swaps the token: if the key contains the old token, writes the new token and restarts the TTL. In a plain renewal, both
-    /// tokens are the same.
+    /// Compares and swaps the token: if the key contains the old token, writes the new token and restarts the TTL. In a renewal without
+    /// token rotation, the old and the new token are the same.
     Swap {
         /// The attempt number of the old token.
         old_attempt: u32,
         /// The attempt number of the new token.
         new_attempt: u32,
     },
-    /// Reads the key. If the lock is still held, the key contains the token of `attempt`.
+    /// Reads the key. The request still holds the lock if the key contains the token that `attempt` wrote.
     Read {
         /// The attempt.
         attempt: u32,
     },
     /// Releases the lock if the key has the token of one of these attempts.
     Release {
-        /// The attempt numbers of the tokens to remove. The tokens of the held lock come first, followed by any that unanswered attempts
-        /// may have left behind.
+        /// The attempt numbers of the tokens to remove. The list starts with the tokens under which the request holds the lock. The rest
+        /// are leftover tokens, which unanswered attempts may have written.
         attempts: &'a [u32],
-        /// How many entries at the start of `attempts` belong to the held lock. If the key contains the token of such an entry, the store
-        /// sets `was_held` in [`Reply::Released`].
+        /// Splits `attempts` in two: entries before this index are tokens of the held lock, and the rest are leftover tokens. The store
+        /// sets `was_held` in [`Reply::Released`] only for a token in the first part.
         held_lock_attempt_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -108,13 +108,12 @@ pub enum AfterRelease<'a> {
     /// Keeps the key taken for this duration, by replacing the holder's token with [`TokenFactory::placeholder`]. If the key contains only
     /// a leftover token from an unanswered attempt, the store deletes the key instead.
     KeepTaken(Duration),
-    /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. Also removes the releasing request from the
-    /// queue.
+    /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. If this request is still in the queue, the store
+    /// removes it first.
     HandOver {
         /// The [`Waiter::lease`] of the request that releases the lock.
         waiter_lease: Duration,
-        /// The next request of the same process that waits for this lock. It joins the store's queue, or keeps its place if it is already
-        /// queued.
+        /// The next waiter for this lock in the same process. It joins the store's queue, or keeps its place if it is already queued.
         next_request: Option<(TokenFactory<'a>, Waiter)>,
     },
 }
@@ -122,7 +121,7 @@ pub enum AfterRelease<'a> {
 /// How a request for a fair lock uses the queue.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueOptions {
-    /// The waiter that joins the queue if the lock is taken. `None` for a request that does not wait.
+    /// If the lock is taken, the store adds this waiter to the queue. `None` for a request that does not wait.
     pub waiter: Option<Waiter>,
     /// If at least this many clients already wait, the request does not join the queue, and the reply is [`Reply::QueueFull`].
     pub max_waiters: Option<u32>,
@@ -220,7 +219,7 @@ pub enum KeyHolder<'a> {
     Unknown,
 }
 
-/// A piece of information that a store reports early, before the whole [`Reply`] is available.
+/// A part of a [`Reply`] that the store reports before the rest has arrived.
 #[derive(Clone, Copy, Debug)]
 pub enum ReplyPart<'a> {
     /// The key has this token.
@@ -261,8 +260,8 @@ impl<'a> TokenFactory<'a> {
         self.make_token(kind, secret, attempt)
     }
 
-    /// Returns the token that identifies this request in the queue. In a hand-over, the store writes this token to the key to reserve the
-    /// lock.
+    /// Returns the token that identifies this request in the queue. When the request's turn comes, the store reserves the lock by writing
+    /// this token to the key.
     pub fn waiter_token(&self) -> Token {
         self.make_token(TokenKind::Reserved, self.secret, 0)
     }
@@ -332,7 +331,7 @@ pub struct OwnedCommand {
     fence: Option<u64>,
     sharing: Sharing,
     unanswered_attempts: Box<[u32]>,
-    /// The action, with its two borrowed fields left empty. Owned copies of them are stored in `attempts` and `next_request` below.
+    /// The action without its borrowed data. The fields `attempts` and `next_request` below own that data.
     action: Action<'static>,
     attempts: Box<[u32]>,
     next_request: Option<(OwnedTokenFactory, Waiter)>,
@@ -348,7 +347,7 @@ struct OwnedTokenFactory {
 }
 
 impl Command<'_> {
-    /// Returns a copy of the command that borrows nothing.
+    /// Returns an owned copy of the command.
     pub fn to_owned(&self) -> OwnedCommand {
         let (mut owned_attempts, mut owned_next) = (Box::default(), None);
         let action = match self.action {

@@ -92,8 +92,8 @@ pub(crate) const fn micros(span: Duration) -> u64 {
 
 /// The time at which the driver has to call `handle_timeout`, and the reason.
 ///
-/// The deadline is `Now` while output is pending. Once the driver has polled all output, the deadline is either `Never` or in the future.
-/// If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never reported as held.
+/// The lease table returns `Now` while output is pending. Once the driver has polled all output, the deadline is either `Never` or in the
+/// future. If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never reported as held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deadline {
     /// Output is pending. The driver must poll it before going to sleep.
@@ -125,7 +125,7 @@ impl Deadline {
         }
     }
 
-    /// Returns the tick until which the driver can sleep: `now` for `Now`, and `None` for `Never`.
+    /// Returns the tick at which the driver must wake up. Returns `now` for [`Deadline::Now`], and `None` for [`Deadline::Never`].
     pub fn at(self, now: Tick) -> Option<Tick> {
         match self {
             Deadline::Now => Some(now),
@@ -143,7 +143,7 @@ pub enum DeadlineReason {
     RenewDue,
     /// The client gives up a held lock, because no renewal was confirmed in time.
     GiveUp,
-    /// The key may have changed, so a holder reads it again, or a waiter tries again to acquire the lock.
+    /// The key may have changed. A holder checks its key, and a waiter makes another attempt.
     ReadDue,
     /// A waiting request makes its next attempt.
     Retry,

@@ -108,7 +108,7 @@ pub(super) fn hand_over(
 }
 
 /// Measures scheduling delays by reading the clock in a busy loop. A long gap between two readings means that the operating system has
-/// paused this process. The same delays can occur during a lock operation.
+/// paused this process. Such pauses also slow down lock operations.
 pub(super) fn scheduling_delays(max_duration: Duration, stop: &AtomicBool) -> Measurement {
     let bench_start = Instant::now();
     let mut durations = Histogram::default();

@@ -28,7 +28,7 @@ const NAME_PREFIX: &str = "tenure-doctor";
 const LEASE: Duration = Duration::from_secs(5);
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
-/// The reply timeout for renewals when the lease is 1 s (see `LeaseConfig`). If a reply takes longer, the client reconnects.
+/// How long the client waits for the renewal of a 1 s lease before it reconnects (see `LeaseConfig`).
 const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 /// How long to wait until the server reports that a lock was released.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,8 +46,7 @@ impl<'a> Probe<'a> {
 
     /// Measures how long the store takes to reply to `inspect`. An error reply also counts as a round trip.
     ///
-    /// Returns `None` if a file store or a database reports an error. After such an error, the client may wait before it reconnects, which
-    /// would distort the measurement.
+    /// Returns `None` if a file store or a database reports an error, because the measured times could then include a reconnect delay.
     pub(super) fn measure_round_trips(&self) -> Option<Check> {
         let mut durations = Vec::with_capacity(ROUND_TRIP_COUNT);
         for _ in 0..ROUND_TRIP_COUNT {
@@ -81,8 +80,8 @@ impl<'a> Probe<'a> {
 
     /// Checks which operations this user is allowed to execute on the store.
     ///
-    /// If the test lock cannot be acquired, skips the remaining checks. After a permission error from Redis or Valkey, the checks continue,
-    /// because these servers may still allow other commands.
+    /// If the test lock cannot be acquired, skips the remaining checks. The exception is a permission error from Redis or Valkey, where
+    /// each command has its own permission.
     pub(super) fn check_operations(&self, config: &Config) -> Vec<Check> {
         let mut checks = match self.request().acquire() {
             Ok(lock) => self.check_renew_and_release(lock),
@@ -119,7 +118,7 @@ impl<'a> Probe<'a> {
         vec![Check::ok("acquire", "allowed"), renew_check, release_check]
     }
 
-    /// Checks the optional features. `docs/operations.md` lists the same features with the same permissions.
+    /// Checks the optional features. Keep the permissions here in sync with `docs/operations.md`.
     fn check_optional_features(&self) -> [Check; 7] {
         let name = &self.name;
         [
@@ -146,7 +145,7 @@ impl<'a> Probe<'a> {
                 },
             ),
             check_optional_feature("at-least", "+eval +evalsha +get +set", || {
-                // Release the lock before its minimum hold time ends. A later release would not test all of these permissions.
+                // Release the lock during its minimum hold time, because only an early release needs all these permissions.
                 let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
                 let request = self.locks.lock(format!("{name}:at-least"));
                 release(request.options(options).wait(LEASE).acquire()?)

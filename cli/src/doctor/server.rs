@@ -56,7 +56,7 @@ impl CheckedStore {
 
     /// Runs all checks.
     pub(super) fn run_checks(&self) -> Vec<Check> {
-        // Only Redis and Valkey connections report a server version. Do not wait for one if the store is a file or a database.
+        // Wait for the server version only with Redis or Valkey. Connections to other stores do not report it.
         let server = match self.config.endpoint() {
             Some(_) => self.reports.server(),
             None => ServerInfo::default(),

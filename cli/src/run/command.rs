@@ -122,7 +122,7 @@ fn spawn_error(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
             format!("{program}: {error}; a script must start with a line such as #!/bin/sh"),
         ),
         _ if error.kind() == ErrorKind::NotFound => {
-            // Show the lock name too. If the user forgot to give one, the first word of the command was used as the lock name.
+            // Show the lock name too. If the user forgets to name a lock, `tenure run make all` runs `all` under the lock `make`.
             let name = escape_unprintable(args.name.as_bytes());
             let text = format!("command `{program}` was not found (the lock is `{name}`)");
             ExitError::new(NOT_FOUND, "not-found", text)

@@ -56,7 +56,7 @@ impl EventLog {
         writer.write_line(fields(object).finish());
     }
 
-    /// Fails if writing an event has failed. A timeout is not an error: it only means that the other program reads slowly.
+    /// Fails if an earlier event could not be written. Ignores a timeout, which only means that the reader of the events is slow.
     pub(super) fn check_writable(&self) -> Result<(), ExitError> {
         match self.flush() {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {

@@ -1,7 +1,7 @@
 //! The guard process, which kills the command if `tenure` itself is killed.
 //!
-//! The guard process starts first and creates the process group that the command joins. `tenure` can therefore move the group to the
-//! foreground before the command reads any input. While the guard process lives, the system cannot reuse the group's ID.
+//! The guard process creates a process group, which the command joins later. Because the group exists first, `tenure` can give it the
+//! terminal before the command tries to read input. While the guard process lives, the system cannot reuse the group's ID.
 //!
 //! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe closes when `tenure` dies for any reason.
 //! The guard process then kills its group, including itself. After a normal run, `tenure` kills the guard process.

@@ -68,8 +68,8 @@ impl Refusal {
             return Ok(report_nested_run(args, name, messages, event_log));
         }
         if let (Refusal::TimedOut(Holder::UNKNOWN), None) = (self, &reply) {
-            // The store did not reply, so the lock may even be free. Report this as an error. If it were reported as a conflict,
-            // `--conflict-exit-code 0` would hide the problem.
+            // The store did not reply, so it is unknown whether the lock is held. Report an error instead of a conflict, because
+            // `--conflict-exit-code 0` makes a conflict look like success.
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
@@ -82,7 +82,7 @@ impl Refusal {
         let is_stale = args.stale_after.is_some_and(|limit| held_for > limit);
         let name = escape_unprintable(name.as_bytes());
         let advice = match self {
-            // The minimum hold time keeps the lock taken for longer than `RECOMMENDED_WAIT`, so `--wait 30s` would not help.
+            // Do not recommend `--wait 30s` if the minimum hold time keeps the lock taken for longer than that.
             Refusal::HeldByOther(_)
                 if holder_info.released_early && holder_info.remaining > Some(RECOMMENDED_WAIT) =>
             {

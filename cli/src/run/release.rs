@@ -30,7 +30,7 @@ pub(super) fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<Ru
     });
 }
 
-/// Releases the locks of a command that was not started, ignoring `--at-least`.
+/// Releases the locks at once, even with `--at-least`. Use this if the command was never started.
 pub(super) fn release_all_unused(lock: Lock, extra_locks: Vec<Lock>) {
     lock.release_unused();
     extra_locks.into_iter().for_each(Lock::release_unused);

@@ -19,8 +19,8 @@ const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, 
 
 /// Starts a thread that sends an event for every signal.
 ///
-/// On Linux, a forwarded signal that was ignored when `tenure` started stays ignored, both in `tenure` and in the command. `nohup` relies
-/// on this behaviour.
+/// A parent process such as `nohup` can start `tenure` with some of the [`FORWARDED_SIGNALS`] ignored. On Linux, these signals stay
+/// ignored, both in `tenure` and in the command.
 pub(super) fn start_receiving(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED_SIGNALS

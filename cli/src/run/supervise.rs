@@ -45,9 +45,9 @@ pub(super) struct Supervisor<'a> {
 /// How a command ended.
 struct FinishedCommand {
     ending: ProcessEnd,
-    /// `false` if a signal or a loss prevented the start of the command.
+    /// `false` if a signal arrived or a lock was lost before the command could start.
     was_started: bool,
-    /// The names of the locks whose loss was reported.
+    /// The locks that were already reported as lost.
     lost_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
@@ -64,7 +64,7 @@ struct RunningCommand<'a> {
     sent_signals: Vec<i32>,
     /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
     command_end: Option<ProcessEnd>,
-    /// The names of the locks whose loss was reported.
+    /// The locks that were already reported as lost.
     lost_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
@@ -82,7 +82,7 @@ struct RunningCommand<'a> {
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest delay between TERM and KILL on a system without `/proc`, where `tenure` cannot check whether the processes have ended.
 const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
-/// How long to wait for the processes to exit after KILL. A process that is stuck in the kernel can take longer. That is safe, because a
+/// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
 /// killed process never runs its own code again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that killed processes may need to exit on a busy machine. When a lock is lost, `tenure` sends KILL at least this long before
@@ -171,8 +171,8 @@ impl Supervisor<'_> {
             }
         }
         let command = command::spawn(self, store, command_group)?;
-        // Send the command's process ID to the guard process, because the command may be in another process group (always with
-        // --foreground). If `tenure` is killed before the guard process has read the ID, a command in another group keeps running.
+        // Send the command's process ID to the guard process. Killing the guard's group is not enough: the command can leave that group,
+        // and with --foreground it never joins. Such a command survives if `tenure` is killed before the guard process gets the ID.
         let _ = guard_process.watch_process(command);
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
@@ -223,7 +223,8 @@ impl Supervisor<'_> {
         } else {
             RELEASE_TIMEOUT
         };
-        // Without `--at-least`, a normal release is better even for unused locks, because it has a result to report.
+        // If `--at-least` is set but the command never started, skip the minimum hold time. Otherwise use `release_all`, which reports
+        // whether each release succeeded.
         let skips_min_hold = !was_started && args.min_hold.is_some();
         let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
             match skips_min_hold {
@@ -260,7 +261,7 @@ impl Supervisor<'_> {
             return RunResult {
                 ending: ProcessEnd::Status(args.lost_exit_code),
                 reason: "lost",
-                // A late loss does not restart the command, because the command had already finished when `tenure` noticed the loss.
+                // Do not restart the command if the loss was noticed only during the release: the command had already finished.
                 should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
             };
         }
@@ -308,7 +309,7 @@ fn describe_loss(lost: &Lost) -> String {
 }
 
 impl RunningCommand<'_> {
-    /// Handles events until the command has ended. If the whole group must end, also waits for the other processes.
+    /// Handles events until the command has ended. If `tenure` is terminating the command's process group, waits for the whole group.
     fn supervise(&mut self) -> ProcessEnd {
         loop {
             if let Some(ending) = self.command_end
@@ -489,7 +490,7 @@ impl RunningCommand<'_> {
     }
 
     fn handle_loss(&mut self, name: &OsStr, lost: &Lost) {
-        // Both `resume` and the callback of the lock can detect the same loss.
+        // Handle each lost lock only once, even if both `resume` and the `on_lost` callback report it.
         if self.lost_names.iter().any(|lost_name| lost_name == name) {
             return;
         }
@@ -501,7 +502,7 @@ impl RunningCommand<'_> {
             OnLost::Kill => Some(Duration::ZERO),
             OnLost::Ignore => None,
         };
-        // An earlier loss or a signal may already have set an earlier deadline.
+        // KILL may already be scheduled, because of a signal or another lost lock. Never postpone it.
         let time_left = self.kill_at.map_or(Duration::MAX, |at| {
             at.saturating_duration_since(Instant::now())
         });
@@ -537,7 +538,8 @@ impl RunningCommand<'_> {
             return self.send_signal(Signal::CONT);
         }
         if !can_be_resumed() {
-            // No shell could resume the command later. So if the terminal suspended the command, resume it now.
+            // Without a shell to resume it, the command would stay suspended. If the signal came from the terminal (such as Ctrl-Z), resume
+            // the command now.
             if is_stopped_by_terminal {
                 self.send_signal(Signal::CONT);
             }
@@ -586,7 +588,8 @@ impl RunningCommand<'_> {
                 losses.push((OsStr::from_bytes(lock.name()), lost));
             }
         }
-        // Handle the most urgent loss first, because a loss that leaves time to stop resumes the command.
+        // Start with the lock that has the shortest stop window. If one lock requires an immediate KILL, the command must not first be
+        // resumed to handle TERM for another lock.
         losses.sort_by_cached_key(|(_, lost)| self.supervisor.lock.stop_window(lost));
         for (name, lost) in losses {
             self.handle_loss(name, &lost);

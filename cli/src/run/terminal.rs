@@ -30,8 +30,8 @@ impl Terminal {
 
     /// Returns whether both standard input and standard output are terminals, which suggests that the command is interactive.
     ///
-    /// In a pipeline, another program such as a pager may need the terminal. The command then gets the terminal only when it tries to use
-    /// it.
+    /// An interactive command gets the terminal at once. A command in a pipeline gets it only on first use, because another program, such
+    /// as `less`, may need it.
     pub(super) fn has_terminal_input_and_output() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }
@@ -72,8 +72,8 @@ impl Drop for Terminal {
     }
 }
 
-/// Returns whether a shell could resume this process if it were suspended. The session leader counts as such a shell if it is alive and in
-/// another process group.
+/// Returns whether a shell could resume this process if it were suspended. Assumes that the session leader is the shell, and checks that it
+/// is alive and in another process group.
 pub(super) fn can_be_resumed() -> bool {
     getsid(None).is_ok_and(|shell| shell != getpgrp() && getpgid(Some(shell)).is_ok())
 }

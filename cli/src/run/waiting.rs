@@ -35,7 +35,8 @@ pub(super) enum WaitResult {
 
 /// The delay before `tenure` prints the message "waiting for NAME".
 const MESSAGE_DELAY: Duration = Duration::from_millis(50);
-/// The suffix for the name of a test lock. If the store does not grant a free lock, `tenure` requests a test lock to get an error message.
+/// The suffix for the name of a test lock. If a request keeps waiting although its lock is free, `tenure` tries to acquire `NAME:probe` to
+/// see which error the store returns.
 const TEST_LOCK_SUFFIX: &[u8] = b":probe";
 /// The lease of the test lock.
 const TEST_LOCK_LEASE: Duration = Duration::from_secs(5);
@@ -83,7 +84,7 @@ pub(super) fn acquire_all(
     }
 }
 
-/// Locks under which no command has run. Dropping this value releases them, ignoring `--at-least`.
+/// Locks that were acquired for a command that has not started yet. Dropping this value releases them at once, even with `--at-least`.
 struct UnusedLocks(Vec<Lock>);
 
 impl Drop for UnusedLocks {
@@ -211,7 +212,7 @@ fn send_request(
                 }
             },
         };
-        // If the main thread no longer receives events, the event is dropped, which releases the lock.
+        // If the main thread has dropped the receiver, `send` fails. The lock in `result` is then dropped and so released.
         let _ = sender.send(RunEvent::RequestFinished(result));
     })?;
     Ok(())
@@ -233,7 +234,7 @@ fn start_polling_holder(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free, but its name is too long to append the suffix. Do not request a test lock.
+                        // Skip the test lock, because its name would be too long.
                         None if name.len() + TEST_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }

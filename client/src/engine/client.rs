@@ -27,7 +27,8 @@ use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
-/// The time that a job gets even if its caller is about to time out. With less time, a healthy store would look unavailable.
+/// The minimum timeout of a job whose caller has almost reached its deadline. With a shorter timeout, even a healthy store might not reply
+/// in time.
 const MIN_JOB_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before the first attempt to open the store again. The delay doubles after each failure, up to the maximum reconnect delay.
 const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
@@ -74,8 +75,8 @@ pub(super) struct EngineClient<E: Engine> {
     machine_events: VecDeque<MachineEvent>,
     /// The latest result of [`Engine::polling_settings`].
     polling_settings: PollingSettings,
-    /// The waiters whose last attempt was refused. They all try again after any change by another client. This set is used only if the
-    /// store cannot report which keys have changed.
+    /// The requests that found their lock taken and are now waiting. Used only if the store cannot report which keys have changed. In that
+    /// case, all these requests try again whenever another client changes any key.
     refused_waiters: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
     last_checked_at: Option<Tick>,
@@ -126,10 +127,10 @@ impl<E: Engine> EngineClient<E> {
         match self.connection {
             EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
                 self.connection = EngineState::Opening;
-                // This job may run on the thread of a caller that waits for a lock, so it must not block long past that caller's deadline.
+                // A blocking caller may run this job on its own thread, so limit the timeout to the time that the caller has left.
                 let due = self.leases.earliest_caller_deadline().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
-                // If this attempt hangs, there must be time for another one before a held lock is lost.
+                // Opening the store can hang. Time out early enough to try again before a held lock is lost.
                 let time_left = time_left.min(self.leases.max_connect_time(now));
                 let timeout = self
                     .settings
@@ -170,7 +171,7 @@ impl<E: Engine> EngineClient<E> {
     /// Returns the timeout for an operation.
     fn op_timeout(&self, op: &Op, now: Tick) -> Duration {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
-            // The command may run on the caller's own thread, so it must not block long past the caller's deadline.
+            // A blocking caller may run this job on its own thread, so limit the timeout to the time that the caller has left.
             Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
@@ -201,7 +202,7 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
     fn next_change_check_at(&self) -> Option<Tick> {
-        // A store that sets `checks_while_idle` releases expired locks during this check. Such a store needs the check even if
+        // With `checks_while_idle`, the store also uses `Engine::changes` to release expired locks. So keep calling it even if
         // notifications are disabled.
         let is_enabled = self.settings.notifications || self.polling_settings.checks_while_idle;
         let can_check = is_enabled && self.connection == EngineState::Open;
@@ -232,7 +233,7 @@ impl<E: Engine> EngineClient<E> {
         if let Some(step) = self.clock_comparison.compare(clock_readings, margin) {
             self.machine_events
                 .push_back(MachineEvent::ClockStepped(step));
-            // The store's clock has jumped. Renew every lock, so that the store computes the expiry times from the new time.
+            // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
             self.leases.handle_connection_up(now);
         }
         match result {
@@ -275,8 +276,8 @@ impl<E: Engine> EngineClient<E> {
             JobResult::Queried(id, Err(error)) => {
                 let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
                 match error.fault {
-                    // The client retries the query after it has reopened the store. It does not retry a forced release that may already
-                    // have been executed.
+                    // The client reopens the store and retries the query. The exception is a forced release that may already have been
+                    // executed.
                     StoreFault::Io => {
                         self.queries
                             .handle_no_reply(id, error.maybe_executed, fault);
@@ -312,7 +313,8 @@ impl<E: Engine> EngineClient<E> {
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let text = ReplyPart::ErrorText(error.text.as_bytes());
         self.leases.handle_reply_part(op.id, text);
-        // If a release finds the connection broken, repeat it right after the reconnect. A failed release would be repeated only later.
+        // If the connection broke during a release, report `Unanswered`, so that the release is retried right after the reconnect. With
+        // `Failed`, the retry would be delayed.
         let needs_reconnect = op.kind == OpKind::Release && error.fault == StoreFault::Io;
         let reply = match error.maybe_executed || needs_reconnect {
             true => Reply::Unanswered {
@@ -331,16 +333,16 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
         match error.fault {
-            // The store is still open, but temporarily unusable. Report this to the lease table as a lost connection. The table then does
-            // not try to release locks whose leases end during the outage.
+            // The store is open, but temporarily unusable. Report a lost connection, so that the lease table does not try to release locks
+            // that expire in the meantime.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
             _ => self.reopen(now, error, EngineState::Open),
         }
     }
 
-    /// Marks the store as closed, and schedules the next attempt to open it. Does nothing if the connection is no longer in
-    /// `state_at_error`, the state in which the error occurred.
+    /// Marks the store as closed, and schedules the next attempt to open it. Does nothing if the state has changed since the error occurred
+    /// (`state_at_error`).
     fn reopen(&mut self, now: Tick, error: StoreError, state_at_error: EngineState) {
         if self.connection != state_at_error {
             return;
@@ -348,7 +350,7 @@ impl<E: Engine> EngineClient<E> {
         let was_open = self.connection == EngineState::Open;
         let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
         let delay = FIRST_REOPEN_DELAY * (1 << self.failures.min(10));
-        // While locks are held, try often enough to renew them soon after the outage ends.
+        // Limit the delay, so that held locks are renewed soon after the store is available again.
         let delay = delay.min(FIRST_REOPEN_DELAY.max(self.leases.shortest_reply_timeout() / 4));
         self.failures += 1;
         self.connection = EngineState::Closed(now + delay.min(self.settings.max_reconnect_delay));
@@ -448,7 +450,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                     engine.remove(&key, &released_by, expected_token.as_deref(), timeout)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
-                        // The holder or some waiters may belong to this client. Notify them at once.
+                        // This client may itself hold the removed lock or wait for it, so notify its lease table at once.
                         leases.handle_changed(now, &key);
                     }
                     queries

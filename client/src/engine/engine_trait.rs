@@ -11,9 +11,9 @@ pub use tenure_core::record::{Bytes, KeyInfo};
 
 /// Stores the keys of locks.
 ///
-/// All clients of a store must use the same clock. The store reads this clock within each atomic step. Once this clock says that a lease
-/// has expired, another client can acquire the lock. If no other client has acquired it, the holder can still renew the expired lease. This
-/// rule lets a holder keep its lock when the clock jumps forward.
+/// All clients of a store must use the same clock. The store reads this clock as part of each atomic step. When a lease has expired,
+/// another client can acquire the lock. Until another client does so, the holder can still renew its lease. This lets a holder keep its
+/// lock when the clock jumps forward.
 ///
 /// Other clients must see either all changes of a step or none of them.
 ///
@@ -55,10 +55,9 @@ pub trait Engine: Send + 'static {
 
     /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, removes the token only if it matches.
     ///
-    /// Also stores a note that tells the former holder who released its lock. The note has the format `{released_by}.{token}`. When the
-    /// former holder sends another command for this key, return the note in
-    /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note). Keep the note until the removed lease would have
-    /// expired, and for at least one minute.
+    /// The store must also save a note, `{released_by}.{token}`, which tells the former holder who released its lock. Return the note in
+    /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note) when that holder sends another command for this
+    /// key. Keep the note for the remaining lease time or for one minute, whichever is longer.
     ///
     /// # Errors
     /// Returns an error if the removal failed. After an error, the token still exists, unless
@@ -130,8 +129,8 @@ pub struct PollingSettings {
     /// than `interval_while_waiting`. A holder can take this long to notice a forced release, unless the store uses its [`ChangeNotifier`].
     /// Default: 500 ms.
     pub interval_while_held: Duration,
-    /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Set this to `true` while the store
-    /// relies on `changes` to release its expired locks. Default: `false`.
+    /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Use this if your implementation of
+    /// `changes` also releases expired locks. Default: `false`.
     pub checks_while_idle: bool,
 }
 

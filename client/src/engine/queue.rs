@@ -22,7 +22,8 @@ use crate::machine::JobRunner;
 use crate::process::OwnerProcess;
 use crate::watchers;
 
-/// The timeout for jobs that could delay the renewal of a short lease. A lower limit would mistake a locked row for a broken connection.
+/// The job timeout while the client holds a short lease. A longer timeout would let a hanging job delay renewals further. With a shorter
+/// one, waiting for a row lock could be mistaken for a broken connection.
 pub(super) const SHORT_LEASE_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The clock of the runtime.
@@ -40,7 +41,7 @@ pub(super) enum Job<E> {
 /// One step of a query.
 pub(super) type QueryJob<E> =
     Box<dyn FnOnce(&mut E, Duration) -> Result<QueryResultHandler, StoreError> + Send>;
-/// A function that passes the result of a query step to [`Queries`], and tells the lease table if the step has changed a key.
+/// A callback that passes the result of a query step to [`Queries`]. After a forced release, it also notifies the lease table.
 pub(super) type QueryResultHandler = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
 
 /// A lease operation, and the command that performs it.
@@ -192,8 +193,8 @@ impl<E: Engine> JobQueue<E> {
         };
         let engine = engine.as_mut()?;
         let (job, timeout) = lock(&self.state).jobs.pop_front()?;
-        // Read the clocks before the job runs. The client counts the lease from this reading, so a later reading would make the lease seem
-        // longer than it is.
+        // Read the clocks before the job runs, because this time becomes the start of the lease. With a later start, the client could still
+        // use the lock after it has expired in the store.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match job {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),

@@ -1,28 +1,28 @@
-//! Estimates the server's clock from the times in its replies.
+//! Estimates the server's clock from the timestamps in its replies.
 
 use std::cell::Cell;
 
 use crate::system::Clock;
 
-/// Estimates the clock of a database server, for [`Engine::unix_time_us`](super::Engine::unix_time_us). Pass in the first reading of the
-/// server's clock while you open the store.
+/// Estimates the clock of a database server, for [`Engine::unix_time_us`](super::Engine::unix_time_us). When you open the store, query the
+/// server's time and pass it to [`handle_reply`](ServerClock::handle_reply).
 #[derive(Debug, Default)]
 pub struct ServerClock {
-    /// The local clock, which also counts the time for which this machine was suspended.
+    /// The local clock, which keeps counting while this machine is suspended.
     local: Clock,
     /// The time at which the last statement was sent, in microseconds.
     sent_us: Cell<i64>,
     offset: Cell<ClockOffset>,
 }
 
-/// By how much the server's clock is ahead of the local one, in microseconds.
+/// How far the server's clock is ahead of the local clock, in microseconds.
 ///
-/// A reply gives only a range, which is as wide as the reply took. So `estimate` changes only if a reply contradicts the earlier ones.
-/// Otherwise a slow reply would look as if somebody had set the server's clock.
+/// A measurement is not exact: after a round trip of 50 ms, the offset is known only within a range of 50 ms. `estimate` changes only if a
+/// new range does not overlap `bounds`. This way, a slow reply is not mistaken for a jump of the server's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ClockOffset {
     estimate: i64,
-    /// The lowest and the highest possible value. `None` before the first reply.
+    /// The lowest and the highest possible offset. `None` before the first reply.
     bounds: Option<(i64, i64)>,
 }
 
@@ -32,7 +32,8 @@ impl ServerClock {
         self.sent_us.set(self.local_us());
     }
 
-    /// Records the server's time from the reply. The server read its clock at some time between the sending of the statement and now.
+    /// Updates the estimate with the timestamp from a reply. The server must have read its clock after the last call of
+    /// [`handle_sent`](ServerClock::handle_sent).
     pub fn handle_reply(&self, server_us: i64) {
         let least = server_us - self.local_us();
         let most = server_us - self.sent_us.get();
@@ -51,7 +52,7 @@ impl ServerClock {
 }
 
 impl ClockOffset {
-    /// Returns the new estimate after a reply with this range.
+    /// Returns the updated offset, given a new measurement that puts it between `least` and `most`.
     fn with_measurement(self, (least, most): (i64, i64)) -> ClockOffset {
         let Some((known_least, known_most)) = self.bounds else {
             return ClockOffset {
@@ -68,7 +69,7 @@ impl ClockOffset {
             estimate: self.estimate + by,
             bounds: Some(match by {
                 0 => (least.max(known_least), most.min(known_most)),
-                // The clock was set, or it runs a little faster or slower than the local one.
+                // The server's clock has jumped or drifted, so discard the old bounds.
                 _ => (least, most),
             }),
         }
@@ -83,7 +84,7 @@ mod tests {
 
     #[test]
     fn s12_slow_replies_are_not_mistaken_for_a_clock_change() {
-        // The first answer took 50 ms, the others 1 ms or a second.
+        // The three measurements have round-trip times of 50 ms, 1 ms and 1 s.
         let mut offset = ClockOffset::default().with_measurement((HOUR, HOUR + 50_000));
         let estimate = offset.estimate;
         for bounds in [

@@ -9,7 +9,8 @@ use super::engine_trait::{Bytes, ChangeNotifier, StoreError};
 
 /// A database session that can lock and unlock names.
 ///
-/// An error from a method does not always mean that the session has ended. The engine calls [`has_ended`](Session::has_ended) to find out.
+/// A session can stay alive after an error. The engine calls [`has_ended`](Session::has_ended) to check whether the session is still
+/// usable.
 pub trait Session: Send + 'static {
     /// Identifies a lock on the server.
     type Name: Clone + Eq + Hash + Send;
@@ -30,14 +31,14 @@ pub trait Session: Send + 'static {
     /// Returns whether the session is known to have ended. Does not contact the server.
     fn has_ended(&self) -> bool;
 
-    /// Returns the name under which the server stores the lock with this key. The engine calls this only after it has opened a session.
+    /// Converts a key to the name that the server uses for the lock. The engine calls this only after it has opened a session.
     fn name(&self, key: &[u8]) -> Self::Name;
 
     /// Sets how long the session can be idle before the server ends it. The new limit takes effect with the next statement. `None` removes
     /// the limit.
     fn set_idle_timeout(&mut self, timeout: Option<Duration>);
 
-    /// Locks the names that are free, without waiting for names that are taken. Returns for each name whether this call has locked it.
+    /// Tries to lock each name, without waiting. Returns one value per name: `true` if this call has locked it.
     ///
     /// # Errors
     /// Returns an error if a statement failed. The server may have locked some of the names in spite of the error.
@@ -56,8 +57,8 @@ pub trait Session: Send + 'static {
     /// Returns which session has locked each of these names.
     ///
     /// # Errors
-    /// Returns an error if the server did not reply. The engine also uses this method to check that the session is alive. So it must fail
-    /// if the session has ended, even if `names` is empty.
+    /// Returns an error if the server did not reply. If the session has ended, this method must fail even for an empty `names`, because the
+    /// engine uses it as a health check.
     fn owners(&mut self, names: &[Self::Name], timeout: Duration)
     -> Result<Vec<Owner>, StoreError>;
 

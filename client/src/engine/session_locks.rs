@@ -17,11 +17,11 @@ use super::session::{Owner, Session};
 const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 /// How long a key stays in `awaited_keys` after its last refused attempt.
 ///
-/// The engine does not know when a request stops waiting, so it removes the key after this time. It also reports the key as changed, which
-/// makes any waiting request try again. If that attempt is refused, the key is added again.
+/// The engine is not told when a request stops waiting, so the entries must expire. When an entry expires, the engine reports its key as
+/// changed. A request that is still waiting then tries again, which adds a new entry if the lock is still taken.
 const AWAITED_KEY_LIFETIME: Duration = Duration::from_secs(5);
-/// How long the engine keeps reporting lost locks after a session has ended. The engine reports their keys as changed. The client then
-/// checks each key, finds that the lock is lost, and notifies the holder.
+/// How long [`Engine::changes`] keeps returning the keys of lost locks after a session has ended. The client checks each returned key,
+/// finds that the lock is lost, and notifies the holder.
 const LOSS_REPORT_PERIOD: Duration = Duration::from_secs(5);
 
 /// An [`Engine`] whose locks belong to one [`Session`].
@@ -40,8 +40,8 @@ pub struct SessionLocks<S: Session> {
     locked: HashMap<S::Name, LockedName>,
     /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
-    /// The keys whose locks were lost when the session ended. The engine reports each key as changed until the client has checked it, or
-    /// until the deadline `report_losses_until` has passed.
+    /// The keys whose locks were lost when the session ended. [`Engine::changes`] keeps returning each key until the client has checked it,
+    /// but not after `report_losses_until`.
     lost_keys: HashSet<Bytes>,
     report_losses_until: Tick,
     change_notifier: ChangeNotifier,
@@ -53,8 +53,8 @@ struct LockedName {
     key: Bytes,
     token: Bytes,
     lease: Duration,
-    /// The end of the lease, when the engine unlocks the name. The initial value is the time of the attempt, so a lock counts as expired
-    /// until the server confirms it.
+    /// The end of the lease, after which the engine unlocks the name. Until the server confirms the lock, this time is in the past, so the
+    /// lock counts as expired.
     held_until: Tick,
 }
 
@@ -134,7 +134,8 @@ impl<S: Session> SessionLocks<S> {
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns whether the name is recorded in `locked` with the token of this attempt. The server may not have confirmed the lock.
+    /// Returns whether this attempt has locked the name, or may have locked it. Checks only the token in `locked`, and does not ask the
+    /// server.
     fn is_locked_by_attempt(
         &self,
         (name, command): &CommandWithLockName<'_, S::Name>,
@@ -186,8 +187,8 @@ impl<S: Session> SessionLocks<S> {
         }
         let (now, had_no_locks) = (self.session.now(), self.locked.is_empty());
         for (name, command) in named_commands {
-            // Record the name before sending the statement. If the reply is lost, the name may be locked, and the engine must unlock it
-            // later. With `held_until: now`, the lock counts as expired until the server confirms it.
+            // Record the name first, so that the engine unlocks it later even if the server's reply is lost. The entry starts as expired
+            // (`held_until: now`), and is extended when the server confirms the lock.
             let locked = LockedName {
                 key: command.key.into(),
                 token: new_token(command),
@@ -230,8 +231,7 @@ impl<S: Session> SessionLocks<S> {
         granted.into_iter().map(reply).map(Ok).collect()
     }
 
-    /// Locks the names that are free. If the session has ended but held no locks, nothing was lost, so this method opens a new session and
-    /// tries again.
+    /// Locks the names that are free. If the session has ended while it held no locks, opens a new session and tries again.
     fn lock(
         &mut self,
         names: &[S::Name],
@@ -334,8 +334,8 @@ impl<S: Session> SessionLocks<S> {
 
     /// Decides whether to keep the session after an error, and returns the error for the client.
     ///
-    /// The session is kept only if it still exists and holds at least one lock. Otherwise, the engine closes the session. The server then
-    /// releases all locks of the session, including any lock whose grant never reached the client.
+    /// Keeps the session if it is alive and holds at least one lock. Otherwise closes it, which makes the server release all its locks.
+    /// This includes locks that the client does not know about because a reply was lost.
     fn handle_error(&mut self, error: StoreError) -> StoreError {
         let now = self.session.now();
         let is_in_use = self.locked.values().any(|locked| locked.held_until > now);
@@ -367,8 +367,8 @@ impl<S: Session> SessionLocks<S> {
 
     /// Returns the reason why the session is closed, or `None` if it is open.
     ///
-    /// The client reacts to the error by opening a new session, but it must learn about its lost locks first. So while the engine is still
-    /// reporting lost locks, this method returns `Busy`, which makes the client wait.
+    /// The client must learn which locks it has lost before it opens a new session. Until those locks are reported, the returned fault is
+    /// `Busy`, so that the client waits instead of reconnecting.
     fn session_error(&self) -> Option<StoreError> {
         let error = self.session_error.clone()?;
         let are_losses_reported =
@@ -385,15 +385,15 @@ impl<S: Session> SessionLocks<S> {
     /// Sets the session's idle limit to the longest lease among its locks. If the client freezes, the server ends the idle session, so the
     /// locks become free soon after their leases end.
     ///
-    /// The session cannot time out before a lease ends. The lease starts when the client sends a statement, but the idle time starts later,
-    /// when the server receives it.
+    /// The idle timeout never cuts a lease short. The lease starts when the client sends a statement, and the server's idle timer starts
+    /// only after that statement has arrived.
     fn set_idle_timeout(&mut self) {
         let longest_lease = self.locked.values().map(|locked| locked.lease).max();
         self.session.set_idle_timeout(longest_lease);
     }
 
-    /// Unlocks the names whose leases have ended, and returns the keys that waiting requests should try again. A key is returned if its
-    /// lock is free, or if its last attempt is older than [`AWAITED_KEY_LIFETIME`].
+    /// Unlocks the names whose leases have ended, and returns the keys that waiting requests should try again. These are the keys whose
+    /// locks are now free, and the keys that no request has tried for [`AWAITED_KEY_LIFETIME`].
     fn check_changes(&mut self, timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -418,7 +418,7 @@ impl<S: Session> SessionLocks<S> {
         Ok(changed)
     }
 
-    /// Removes a key from `awaited_keys`. The key is added again when another attempt for it is refused.
+    /// Stops checking whether the lock with this key is free, until a request finds it taken again.
     fn remove_awaited_key(&mut self, key: &[u8]) {
         if self.awaited_keys.remove(key).is_some() {
             local_waiters::stop_waiting(&self.change_notifier, key);
@@ -475,8 +475,8 @@ impl<S: Session> Engine for SessionLocks<S> {
             }
         }
         if self.session_error.is_some() {
-            // The session is closed, so the replies to renewals and releases already tell the client that these locks are lost. Remove
-            // their keys from `lost_keys`, because they need no second report.
+            // If the client has just tried to renew or release a lost lock, the reply tells it about the loss. Remove the key from
+            // `lost_keys`, so that the loss is not reported twice.
             let is_acquire =
                 |command: &Command<'_>| matches!(command.action, Action::Acquire { .. });
             let renewals_and_releases = commands.iter().filter(|command| !is_acquire(command));

@@ -37,9 +37,11 @@ const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Durati
 /// waits until every lock has been released or has expired.
 ///
 /// If the driver is dropped earlier, for example because its runtime shuts down, the client is closed. Requests then fail, and held locks
-/// are reported as lost. Dropping the driver blocks the thread until the server has confirmed the pending releases. The thread waits at
-/// most 1 s for each reply, and at most 5 s in total. Locks with [replicas](crate::LockOptions::replicas) use a second connection, which
-/// can double both limits.
+/// are reported as lost.
+///
+/// Dropping the driver blocks the thread until the server has confirmed the pending releases. The thread waits at most 1 s for each reply,
+/// and at most 5 s in total. These limits apply to each connection, and a client that uses [replicas](crate::LockOptions::replicas) has two
+/// connections.
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
 pub struct Driver {
     /// The driver of the main connection.
@@ -67,7 +69,7 @@ impl Driver {
         }
     }
 
-    /// Returns a reader with which other threads can read replies. This method may change before version 1.0.
+    /// Returns a [`BlockingReader`], which lets a thread read the reply to its own request. This method may change before version 1.0.
     pub fn blocking_reader(&self) -> BlockingReader {
         self.blocking_reader.clone()
     }
@@ -80,7 +82,7 @@ impl Future for Driver {
         if !self.has_main_driver_ended {
             self.has_main_driver_ended = self.main_driver.as_mut().poll(cx).is_ready();
         }
-        // Most clients never use the second connection. Its driver then only needs a current waker, and a last poll at the end.
+        // Most clients never use the second connection. While it is unused, poll its driver only when the waker changes, and at shutdown.
         let is_used = &self.blocking_reader.uses_second_connection;
         let last_waker = self.replica_driver_waker.as_ref();
         let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));
@@ -115,7 +117,7 @@ struct ConnectionDriver<M: Machine, R: Runtime> {
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<R::Timer>>>,
     reusable_buffers: ReusableBuffers,
-    /// Whether the driver has already yielded for the current batch. It yields once, to let other tasks add their requests.
+    /// Whether the driver has already yielded. It yields once before it sends a batch, so that other tasks can add their requests.
     has_yielded: bool,
 }
 
@@ -165,7 +167,8 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
             let mut received = state.machine.poll_receive(cx);
             let mut now = received.received_at.unwrap_or_else(|| shared.runtime.now());
             if !received.may_have_more && state.machine.deadline(now).is_some_and(|at| at <= now) {
-                // After a pause of the process, the runtime may not know yet that a reply has arrived. Read the socket directly (rule S2).
+                // A timeout is due. If the process was paused, the reply may be in the socket although the runtime has not reported it yet.
+                // Read the socket directly to find out (rule S2).
                 let direct_read = state.machine.receive();
                 if let Some(received_at) = direct_read.received_at {
                     (received, now) = (direct_read, received_at);
@@ -209,7 +212,7 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
             if state.timer_deadline == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
-            // The timer has fired. Mark it as not set, so that the next round sets it again.
+            // The timer has fired. Clear its deadline, so that the next round sets a new one.
             state.timer_deadline = Tick::MAX;
         }
         cx.waker().wake_by_ref();
@@ -242,8 +245,8 @@ impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
             return self.shared.leak();
         }
         let is_observed = self.shared.is_observed();
-        // Close the client first, so that it sends its last commands and reports its last events. Then wait for the replies, and report any
-        // release without a reply as unconfirmed.
+        // Close the client, so that it sends its last commands and reports its last events. Then wait for the replies. Releases that get no
+        // reply are reported as unconfirmed.
         self.shared.change_state(|state, now, _| state.close(now));
         self.shared.wait_for_releases();
         let driver_waker = self.shared.change_state(|state, now, wakers| {
@@ -256,7 +259,7 @@ impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
 }
 
 impl<M: Machine, R: Runtime> Shared<M, R> {
-    /// Blocks until a file or a database has executed the last releases.
+    /// Blocks until the pending releases have been written to the file or database. Does nothing for other stores.
     pub(super) fn wait_for_last_jobs(&self) {
         let Some(job_runner) = &self.job_runner else {
             return;
@@ -268,10 +271,11 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         }
     }
 
-    /// Blocks until the server has replied to the last releases. If the socket were closed earlier, the server might never execute them.
-    /// This thread reads the replies itself, because the runtime has shut down or the process is about to exit.
+    /// Blocks until the server has replied to the pending releases. Closing the socket too early could make the server discard these
+    /// commands. This thread reads the replies itself, because the runtime has shut down or the process is about to exit.
     ///
-    /// The driver may still be running and read a reply first. A wait on the socket would miss that reply, so this method polls in a loop.
+    /// This method polls instead of blocking on the socket. If the driver is still running, it could read the reply first, and a blocked
+    /// thread would not wake up.
     pub(super) fn wait_for_releases(&self) {
         let latest_end = Instant::now() + MAX_TOTAL_WAIT;
         let (mut awaited, mut give_up_at) = (None, latest_end);

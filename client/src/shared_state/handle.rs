@@ -88,7 +88,7 @@ impl<M: Machine, R: Runtime> Drop for Handle<M, R> {
         });
         if driver_ended || self.shared.runtime.driver_is_detached() {
             self.shared.wait_for_releases();
-            // A caller of `close_within` has already waited as long as it wanted to.
+            // Do not wait again after an explicit close, because that could exceed the time limit given to `close_within`.
             if !was_closed {
                 self.shared.wait_for_last_jobs();
             }
@@ -150,8 +150,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
             return Ok(());
         };
         let is_observed = self.shared.is_observed();
-        // A caller of `release` awaits the reply, so the driver has time to send the command. When a guard is dropped, the process could
-        // exit right afterwards, so this thread must send the command now.
+        // Only `release` can leave the command to the driver, because its caller awaits the reply. In all other cases, such as a dropped
+        // guard, send the command now: the process could exit before the driver runs.
         let driver_may_send = end_action == EndAction::Release;
         self.shared
             .apply_change(driver_may_send, |state, now, wakers| {
@@ -161,7 +161,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                     false => None,
                 };
                 let ended = lock_state.begin_release(wakers);
-                // If the lock was already reported as lost, treat the release like a dropped guard: only the key still has to be removed.
+                // `release` on a lost lock returns an error without waiting for the server. Remove the key in the background, as for a
+                // dropped guard.
                 let end_action = match end_action {
                     EndAction::Release if ended == Ended::Lost => EndAction::Drop,
                     end_action => end_action,
@@ -189,8 +190,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                         });
                 }
                 state.machine.end(now, id, end_action);
-                // The store can forget the lock if there is nothing left to report: the caller no longer waits for a result, or already
-                // knows that the lock is lost.
+                // Remove the `LockState` if the caller needs no more events: the guard or future was dropped, or the loss was already
+                // reported.
                 if was_dropped || ended == Ended::Lost {
                     let slot = state.locks.get_mut(id.index());
                     slot.and_then(|slot| slot.take_if(|present| Arc::ptr_eq(present, lock_state)));

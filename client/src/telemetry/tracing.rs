@@ -11,8 +11,8 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 /// Writes spans and log events with the crate [`tracing`](::tracing).
 ///
 /// Each request has a span named `tenure.acquire`, with the fields `tenure.lock.name` and `tenure.lock.outcome`. Its parent is the span in
-/// which the request was made. The span covers only the wait for the lock, so it can be exported at once, even if the lock is then held for
-/// days.
+/// which the request was made. The span covers only the wait for the lock. A span is exported when it ends, so including the hold time
+/// could delay the export by days.
 ///
 /// Events after the end of the request have no parent span. Their levels are:
 ///

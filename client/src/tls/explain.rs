@@ -64,8 +64,7 @@ pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io:
 
 fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
     let what = match error {
-        // `BadSignature` means that a trusted authority has the issuer's name but a different key. Usually, the authority was recreated
-        // with a new key.
+        // `BadSignature` usually means that the certificate authority was recreated with the same name but a new key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "is not signed by a trusted authority; set ca to the certificate of its authority"
         }

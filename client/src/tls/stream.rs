@@ -12,8 +12,9 @@ use crate::runtime::Stream;
 
 /// An open TLS connection. It wraps the runtime's stream (the inner stream), which carries the encrypted data.
 ///
-/// Encrypted data that the inner stream does not accept is buffered, and reported to the caller as written. Until the buffer is empty,
-/// [`Stream::is_flushed`] returns `false`, and this stream accepts no more data. This limits the buffer to one write (at most 64 KiB).
+/// If the inner stream cannot take all encrypted data, this stream buffers the rest, and the write still succeeds. Until the buffer is
+/// empty, [`Stream::is_flushed`] returns `false`, and this stream accepts no more data. The buffer therefore holds the data of only one
+/// write (at most 64 KiB).
 ///
 /// The client closes the connection without sending `close_notify`, the TLS alert that protects against truncated data. Truncation is
 /// harmless here, because the server ignores incomplete commands.
@@ -113,8 +114,8 @@ impl<S: Stream> TlsStream<S> {
         }
     }
 
-    /// Reads all available data into `bytes`. Data must not stay in the TLS buffer, because nothing would wake the caller to read it. If an
-    /// error occurs after some data was read, the next read returns the error.
+    /// Reads all available data into `bytes`. The runtime wakes the caller only for new data on the socket, so data left in the TLS buffer
+    /// would go unnoticed. If an error occurs after some data was read, the next read returns the error.
     fn fill_buffer(
         &mut self,
         bytes: &mut [u8],
@@ -226,8 +227,8 @@ type OptionalContext<'a, 'b> = Option<&'a mut Context<'b>>;
 struct StreamReader<'a, 'b, S> {
     stream: &'a mut S,
     cx: OptionalContext<'a, 'b>,
-    /// Whether the last read found no data. A `WouldBlock` error alone does not show this, because the inner stream can also return that
-    /// error for other reasons.
+    /// Whether the last read found no data. Rustls receives a `WouldBlock` error in that case. This flag distinguishes it from a real error
+    /// of the inner stream.
     pending: bool,
 }
 

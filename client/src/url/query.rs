@@ -20,8 +20,9 @@ impl<'a> UrlQuery<'a> {
     /// Parses the parameters. Fails if a parameter is unknown or occurs twice, so that typos are noticed. `known[0]` lists the allowed
     /// names. For a server URL, `known[1]` lists the names that are allowed only with TLS.
     ///
-    /// An unknown parameter could really be part of a password. The error message therefore shows its name only if the parameter has the
-    /// form `word=value` and `text` contains no `@`. Otherwise, the message shows the parameter's position.
+    /// If a password contains an unescaped `?`, the rest of the password looks like an unknown parameter. To keep it secret, the error
+    /// message identifies an unknown parameter by its position. The name is shown only if the parameter has the form `word=value` and
+    /// `text` contains no `@`.
     pub(super) fn parse(text: &'a str, known: &[&str]) -> Result<UrlQuery<'a>, Error> {
         let mut query = UrlQuery(Vec::new());
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
@@ -48,8 +49,8 @@ impl<'a> UrlQuery<'a> {
     /// Parses the parameters that `known` lists. Returns them together with a query string of all other parameters.
     pub(super) fn split_known(text: &'a str, known: &str) -> Result<(UrlQuery<'a>, String), Error> {
         let (mut query, mut unknown) = (UrlQuery::default(), Vec::new());
-        // Some database drivers also have a `connect_timeout` parameter, which takes a plain number of seconds. If the value has no unit,
-        // pass the parameter on to the database driver.
+        // Both Tenure and some database drivers have a `connect_timeout` parameter. A value with a unit (`5s`) is for Tenure. A plain
+        // number (`5`) is for the driver.
         let is_seconds = |value: &str| value.bytes().all(|byte| byte.is_ascii_digit());
         let is_known = |name: &str, value: &str| {
             known.split(", ").any(|known_name| known_name == name)

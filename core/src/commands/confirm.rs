@@ -18,8 +18,8 @@ pub(super) fn wait_command(replicas: Replicas, mut on_command: impl FnMut(&[Arg<
 
 /// Returns a failure if too few replicas have confirmed the write, and `None` otherwise.
 ///
-/// `WAIT` must be sent on the same connection as the write. On a connection without writes, the server replies immediately, even if the
-/// replicas do not have the write yet.
+/// `WAIT` covers only the writes of its own connection. If it is sent on another connection, it can report success before the replicas have
+/// the write.
 pub(super) fn parse_confirmation(replicas: Replicas, reply: &Value<'_>) -> Option<Failure> {
     let number_at = |at: usize| reply.as_items()?.iter().nth(at)?.as_int();
     let (primary_count, replica_count) = match replicas.on_disk {

@@ -63,11 +63,10 @@ pub struct Exchange {
     pub op: Op,
     /// Which commands perform the operation, for example `SET` or a script.
     pub form: CommandForm,
-    /// Whether to subscribe to changes of the key. Only a read can subscribe. An operation that reads the key subscribes with its last read
-    /// command. An operation that writes the key sends an extra `GET` after the write.
+    /// Whether to subscribe to changes of the key. Redis creates a subscription only when a client reads the key. So if the operation is a
+    /// write, the client sends an extra `GET` after it. Otherwise, the operation's last read creates the subscription.
     pub subscribes: bool,
-    /// How many replicas have to confirm the write. `WAIT` or `WAITAOF` then follows the write. `None` if the operation needs no
-    /// confirmation.
+    /// How many replicas have to confirm the write. If set, the client sends `WAIT` or `WAITAOF` after the write.
     pub replicas: Option<Replicas>,
 }
 
@@ -109,8 +108,8 @@ impl Exchange {
             subscribes: false,
             replicas: None,
         };
-        // Only a waiter subscribes to the key as part of its operation. A holder subscribes later, with a separate read, because each
-        // renewal writes the key and a write cancels the writer's subscription.
+        // A waiter subscribes to the key during its attempt. A holder loses its subscription whenever it writes the key, so it subscribes
+        // with a separate read after each grant or renewal.
         let is_waiting_request = op.waits && (exchange.joins_queue() || form.reads_ttl());
         exchange.subscribes = capabilities.is_tracking()
             && (is_waiting_request || form == CommandForm::ReadAndSubscribe);
@@ -165,8 +164,8 @@ impl Exchange {
     /// Ends an exchange whose connection was lost before all replies arrived. Pass `false` for `maybe_executed` only if no byte of the
     /// exchange was sent.
     ///
-    /// Call this once for each unanswered exchange, in the order in which the exchanges were sent. Any replies stored in `partial` belong
-    /// to the oldest exchange. Afterwards, call [`LeaseTable::handle_connection_down`].
+    /// Call this once for each unanswered exchange, starting with the oldest, because the first call consumes the replies in `partial`.
+    /// Afterwards, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
         now: Tick,
@@ -205,7 +204,7 @@ impl Exchange {
         leases.handle_reply(now, &op, sent_at, fallback_reply.unwrap_or(unanswered));
     }
 
-    /// Whether the operation, when successful, writes a token or a TTL. A release does not count as a write.
+    /// Whether this exchange writes a token or a TTL if it succeeds. Always `false` for a release.
     fn writes(&self) -> bool {
         let is_write = matches!(
             self.form,
@@ -389,7 +388,7 @@ impl Exchange {
                 leases.make_fair(op.id);
                 ParsedReply::Resend(capabilities.form(&Op { fair: true, ..op }))
             }
-            // Locks are stored as sorted sets or strings, so assume that an unknown client holds the lock.
+            // A string or a sorted set could be a lock, so assume that an unknown client holds the lock.
             (CommandForm::ReadType, Value::Simple(b"zset" | b"string")) => {
                 refused_reply(KeyHolder::Unknown)
             }
@@ -408,8 +407,8 @@ impl Exchange {
             (CommandForm::ReadAndSubscribe, _) => {
                 ParsedReply::Resend(CommandForm::ReadNoteAndToken)
             }
-            // Subscribe only if the key still has this request's token. A subscription to a missing key would stay on the server until a
-            // client writes the key.
+            // The lock is still held, so subscribe to its key now. The check comes first to avoid subscribing to a deleted key: the server
+            // would keep that subscription until the key is written again.
             (CommandForm::ReadNoteAndToken, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
@@ -462,7 +461,7 @@ impl Exchange {
     }
 
     /// Handles a reply to a release. A request can have several tokens to remove, one for each attempt. The client sends either one script
-    /// for all tokens, or one command per token. With separate commands, the tokens of the held lock come first.
+    /// for all tokens, or one command per token. Separate commands start with the tokens of `held_lock_attempts`.
     fn parse_release(
         &self,
         reply: &Response<'_, Exchange>,
@@ -491,8 +490,8 @@ impl Exchange {
         match details.error {
             _ if reply.remaining_replies > 0 => None,
             None => Some(released_reply(details.was_held)),
-            // An earlier command may have released the lock before this error. Pass on `was_held`, because a retry would find the key
-            // already deleted and could not tell whether this request held the lock.
+            // One command failed, but an earlier one may already have released the lock. Report that with `was_held`. Otherwise a retry
+            // would find no key and conclude that the lock was lost.
             Some(error) => Some(capabilities.handle_error(form, &op, error, details.was_held)),
         }
     }
@@ -514,7 +513,7 @@ impl Exchange {
             capabilities.tracking = Tracking::Off;
         }
         if let ParsedReply::Reply(store::Reply::Refused(key_state)) = &mut parsed_reply {
-            // The client subscribes to the key by reading it with `PTTL`. If `PTTL` failed, the client must not rely on notifications.
+            // `PTTL` is also the read that subscribes to the key. If it failed, the client cannot rely on notifications.
             let will_notify = self.subscribes
                 && !details.subscription_failed
                 && capabilities.tracking == Tracking::On;
@@ -560,8 +559,8 @@ impl Exchange {
         }
         let mut outcome = None;
         if let ParsedReply::Reply(store::Reply::Refused(key_state)) = parsed_reply {
-            // The key may have changed between the refused attempt and this `GET`. That matters only if the lock is now free, or was handed
-            // over to this request.
+            // The key may have changed between the refused attempt and this `GET`. The waiter needs to react only if the lock is now free,
+            // or has been handed over to it.
             let is_own_token = token.is_some_and(|token| {
                 tokens.waiter_token().as_bytes() == token || tokens.attempt_of(token).is_some()
             });
@@ -576,8 +575,8 @@ impl Exchange {
             });
         }
         if self.replicas.is_some() {
-            // Forget the notifications received so far, because the reply to `GET` already reflects those changes. A notification that
-            // arrives during `WAIT` reports a newer change.
+            // Discard the notifications received so far, because `GET` has just read the current value. Any later notification then means
+            // that the key has changed again while the client was waiting for the replicas.
             leases.clear_notification(now, self.op.id, outcome);
         }
     }
@@ -609,8 +608,8 @@ impl Exchange {
         expected_token.is_some_and(|expected_token| expected_token.as_bytes() == token)
     }
 
-    /// Returns whether the token found in the key belongs to this request. Another holder's token is copied to the lease table now, because
-    /// the next read overwrites the receive buffer.
+    /// Identifies the holder from the token in the key. If the token belongs to another request, saves a copy in the lease table, because
+    /// the receive buffer will be overwritten.
     fn report_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
         let tokens = leases.tokens(self.op.id);
         let own_attempt = tokens.and_then(|tokens| tokens.attempt_of(token));
@@ -620,8 +619,10 @@ impl Exchange {
         KeyHolder::KnownToken(own_attempt)
     }
 
-    /// Handles a reply that says only that the key does not contain the expected token. If an earlier token rotation got no reply, assumes
-    /// that the rotation succeeded. Otherwise, assumes that nobody holds the lock.
+    /// Guesses who holds the lock when the server reports a token mismatch without returning the actual token.
+    ///
+    /// If this request has tried to rotate its token and got no reply, the guess is that the key contains the new token. Otherwise the
+    /// guess is that nobody holds the lock.
     fn handle_token_mismatch(&self, leases: &LeaseTable) -> ParsedReply {
         let rotated_attempt = leases
             .lease(self.op.id)
@@ -650,7 +651,7 @@ impl Exchange {
         leases.needs_force_release_note(&self.op).then_some(loss)
     }
 
-    /// Passes the result of the operation to the lease table. If the operation needs more commands, returns their form instead.
+    /// Passes the result of the operation to the lease table. If the operation is not complete yet, returns which commands to send next.
     fn apply_reply(
         &self,
         now: Tick,
@@ -714,7 +715,7 @@ fn renews(kind: OpKind) -> bool {
     matches!(kind, OpKind::Renew { .. } | OpKind::Rotate { .. })
 }
 
-/// Returns which token the operation expects in the key. A token is identified by its attempt number.
+/// Returns the number of the attempt whose token the operation expects in the key.
 fn expected_attempt(kind: OpKind) -> Option<u32> {
     match kind {
         OpKind::Adopt { old, .. } | OpKind::Rotate { old, .. } => Some(old),

@@ -8,8 +8,7 @@ use crate::names::escape;
 use crate::queries::{Queries, QueryId};
 use crate::resp::{Arg, Value};
 
-/// The sections of `INFO` that [`build_info_commands`] requests, in this order. That function sends `TIME` first, so that the slow `INFO`
-/// commands do not delay the clock reading.
+/// The sections of `INFO` that [`build_info_commands`] requests, in this order.
 const STORE_INFO_SECTIONS: [&str; 4] = ["server", "memory", "persistence", "replication"];
 
 /// A section of `INFO` that can reveal a [`Risk`].
@@ -84,7 +83,8 @@ impl InfoSection {
     }
 }
 
-/// Builds the commands that read facts about the server, and passes the arguments of each to `on_command`.
+/// Builds the commands that read facts about the server, and passes the arguments of each to `on_command`. `TIME` comes first, so that the
+/// slow `INFO` commands do not delay it.
 pub(super) fn build_info_commands(mut on_command: impl FnMut(&[Arg<'_>])) {
     on_command(&["TIME".into()]);
     for section in STORE_INFO_SECTIONS {

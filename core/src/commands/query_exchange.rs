@@ -173,8 +173,8 @@ impl QueryExchange {
                     leases.handle_changed(now, key);
                 }
             }
-            // The query may have deleted expired keys, but the client does not know which ones. `SCAN` does not return expired keys. For a
-            // cancelled query (`None`), the client no longer has the list of keys.
+            // The query may have deleted expired keys, but the client does not know which ones. `SCAN` omits them from its reply. If the
+            // query was cancelled (`None`), the client has already forgotten which keys it asked for.
             (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
                 leases.handle_maybe_expired(now);
             }

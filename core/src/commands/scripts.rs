@@ -34,8 +34,8 @@ pub enum ScriptForm {
 impl CachedScripts {
     /// Returns how to send a script: as text until the server has executed it once on this connection, and as a hash after that.
     ///
-    /// If the server does not know a hash, it replies with `NOSCRIPT`, and the client has to retry. A process that exits right after it
-    /// releases a lock might never send that retry.
+    /// Trying the hash first would be risky. If the server replies with `NOSCRIPT`, the client has to resend the script as text. A process
+    /// that exits right after a release would not do that, and its lock would stay taken.
     pub(super) fn form_for(self, script: &Script) -> ScriptForm {
         match self.0 & script.cache_bit {
             0 => ScriptForm::Text,
@@ -60,7 +60,7 @@ impl Script {
             OpKind::Acquire { .. } if op.fair => &ACQUIRE_FAIR,
             OpKind::Adopt { .. } if op.shared => &ACQUIRE_FAIR,
             OpKind::Acquire { .. } | OpKind::Adopt { .. } if op.fenced => &ACQUIRE_FENCED,
-            // A fair lock needs no hand-over here: the first waiter gets the lock when the minimum hold time ends.
+            // This includes fair locks, because the first waiter must not get the lock until the minimum hold time ends.
             OpKind::Release if op.keep_taken => &RELEASE_WITH_MIN_HOLD,
             OpKind::Release if op.fair => &HAND_OVER,
             OpKind::Release => &RELEASE,
@@ -81,8 +81,8 @@ impl Script {
 
 /// Returns whether a script may have written something before it failed with this error.
 ///
-/// Errors such as `OOM` and `READONLY` mean that the script wrote nothing, because the server checks for them only at the script's first
-/// write. This applies to all errors about the server's memory, role, replicas and disk.
+/// The server checks its memory, role, replicas and disk only before a script's first write. If one of these checks fails, for example with
+/// `OOM` or `READONLY`, the script has written nothing.
 pub(super) fn may_have_written(error: ServerError) -> bool {
     matches!(
         error,
@@ -142,7 +142,7 @@ v,set=false,true end "
 /// The key of a shared lock is a sorted set with three kinds of members:
 ///
 /// - The token of a holder. The score is the expiry time of the holder's lease.
-/// - A limit on the number of holders. The score is `-t`, where `t` is the latest expiry time of the leases with this limit.
+/// - A limit on the number of holders. The limit applies until all holders that requested it have expired. The score is that time, negated.
 /// - The fence, with the prefix `f`. The score is negative.
 macro_rules! count_holders {
     () => {
@@ -158,8 +158,8 @@ if held==0 then redis.call('DEL',KEYS[1]) set,most,common=false,1/0,nil end end 
 /// Defines two Lua functions. `add` adds a holder to a shared lock. `admit` takes waiters from the queue and adds them as holders, at most
 /// 100 at once.
 ///
-/// An admitted waiter holds the lock with the token from its queue entry. This token expires after the waiter lease (see [`ACQUIRE_FAIR`]).
-/// For a shared lock, a queue entry ends with the maximum number of holders, or with `*` for no limit.
+/// `admit` uses the token from the waiter's queue entry, and makes it valid for one waiter lease (see [`ACQUIRE_FAIR`]). For a shared lock,
+/// a queue entry ends with the maximum number of holders, or with `*` for no limit.
 macro_rules! add_holders {
     () => {
         "local function add(token,last,limit) \
@@ -182,8 +182,8 @@ redis.call('ZREM',q,m) redis.call('ZREM',a,m) end "
     };
 }
 
-/// Hands the lock over to the first waiter, `h[1]`, and removes that waiter from the queue. The key gets the waiter lease as its TTL, so a
-/// waiter that has crashed cannot block the lock for long.
+/// Hands the lock over to the first waiter, `h[1]`, and removes that waiter from the queue. The key expires after one waiter lease (see
+/// [`ACQUIRE_FAIR`]), so a waiter that has crashed cannot block the lock for long.
 macro_rules! hand_over {
     () => {
         "local p,e=string.match(h[1],'^(%d+) (.+)$') \
@@ -207,9 +207,9 @@ redis.call('PEXPIREAT',q,last) redis.call('PEXPIREAT',a,last) "
 ///
 /// If the waiter is already in the queue, the script uses the lower of the old and the new score:
 ///
-/// - A delayed command produces a score that is too high. The old score stays, so the waiter keeps its place.
-/// - If the server's clock is set back, new waiters get lower scores and overtake older waiters. At its next attempt, an older waiter gets
-///   a lower score too, and so regains its place.
+/// - If a command reaches the server late, the new score is too high. Using the old score keeps the waiter in its place.
+/// - If the server's clock is set back, new waiters get lower scores and overtake older waiters. Each older waiter regains its place at its
+///   next attempt, when its score is recomputed with the changed clock.
 macro_rules! compute_score {
     ($age:literal) => {
         concat!(
@@ -291,14 +291,13 @@ redis.pcall('SET',KEYS[2],ARGV[1]..'.'..(note or v),'PX',string.format('%d',ttl)
     cache_bit: 8,
 };
 
-/// Acquires a lock and creates a [fence](crate::fence::new_fence). If an earlier attempt has already acquired the lock, the script can
-/// take the lock over by replacing that attempt's token.
+/// Acquires a lock and creates a [fence](crate::fence::new_fence). If an earlier attempt of the same request has left its token in the key,
+/// the script can replace that token.
 ///
 /// A helper key stores the last fence. A fence is a Unix timestamp in microseconds, and the helper key expires one day after that
 /// timestamp.
 ///
-/// Arguments: the token, the TTL in milliseconds, the floor, and optionally the token of the earlier attempt. The new fence is always
-/// higher than the floor.
+/// Arguments: the token, the TTL in milliseconds, the floor (a number that the new fence must exceed), and optionally the token to replace.
 ///
 /// Returns the fence if the lock was acquired. Otherwise the script has written nothing, and returns one of these values:
 ///
@@ -325,8 +324,8 @@ local t=redis.call('TIME') local now=t[1]*1000000+t[2] ",
 /// Arguments: the old token, the TTL in milliseconds, the new token, and the maximum number of holders (`*` for no limit). The two tokens
 /// differ only if token rotation is on.
 ///
-/// The script works even if the server is out of memory. Such a server refuses a script only if the script's first write needs memory.
-/// Here, the first write is always a `ZREM`, which needs none.
+/// The script works even if the server is out of memory. The server checks its memory only at a script's first write. This script's first
+/// write is `ZREM`, which is allowed even when memory is full.
 pub const RENEW_SHARED: Script = Script {
     text: "local v=redis.pcall('ZSCORE',KEYS[1],ARGV[1]) or redis.pcall('ZSCORE',KEYS[1],ARGV[3]) \
 if type(v)=='table' then if not (v.err and string.find(v.err,'WRONGTYPE',1,true)) then return v end \
@@ -347,7 +346,7 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// - The lock has room for another holder, and no other request has waited longer.
 ///
 /// Otherwise the request joins the queue. If the lock is free but another waiter is first, the script hands the lock over to that waiter.
-/// If the script has granted a shared lock, running it again with the same arguments also succeeds.
+/// For a shared lock, the script is safe to retry: it also succeeds if the token is already among the holders.
 ///
 /// The queue consists of two sorted sets with the same entries. In the first set, the score is the time when the waiter began to wait. In
 /// the second set, the score is the time when the entry expires. Each attempt keeps the entry alive for a fixed duration, called the
@@ -373,9 +372,13 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// - the limit of a shared lock, or `*` for no limit
 /// - the tokens of earlier attempts for a shared lock, which the script removes
 ///
-/// On success, returns the fence, or 1 if no fence was requested. If the lock is taken, returns the holder's token and the TTL, followed by
-/// a 1 if the queue is full. If the queue has room and the lock is shared, the TTL is -1, because the key's TTL does not show when another
-/// holder can join. The error codes are the same as for [`ACQUIRE_FENCED`].
+/// Returns one of these values:
+///
+/// - the fence if the lock was acquired, or 1 if it was acquired without a fence
+/// - `{token, ttl, 1}` if the lock is taken and the queue is full
+/// - `{token, ttl}` if the lock has an exclusive holder
+/// - `{token, -1}` if the lock has shared holders (the TTL would not show when there is room for another holder)
+/// - one of the error codes of [`ACQUIRE_FENCED`]
 pub const ACQUIRE_FAIR: Script = Script {
     text: concat!(
         read_token_or_holders!(),
@@ -467,8 +470,8 @@ if found then local h=redis.call('ZRANGE',q,0,0) if h[1] then ",
 /// Releases a lock before its minimum hold time ends. The script replaces the token with a placeholder, which blocks other clients for the
 /// remaining time.
 ///
-/// The key may instead contain the token of an attempt whose reply was lost. In that case the caller never got the lock, so the script
-/// simply deletes the key.
+/// If the key contains a token that a failed attempt has left behind, the script simply deletes the key. No work was done under that token,
+/// so the minimum hold time does not apply.
 ///
 /// Arguments:
 ///

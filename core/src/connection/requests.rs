@@ -32,7 +32,7 @@ struct QueuedRequest<T> {
     tag: T,
     /// The end of the request, as a byte offset in the outgoing stream. Each request starts where the previous one ends.
     end_position: u64,
-    /// The time at which the first byte was sent. Until then, the value is only a placeholder.
+    /// The time at which the first byte was sent. Not valid while the request is unsent.
     sent_at: Tick,
     timeout: Duration,
     /// The number of replies that are still to come.
@@ -90,8 +90,7 @@ impl<T: Copy> Requests<T> {
         });
     }
 
-    /// Returns the bytes to send, and remembers `now`. When the transport accepts the first byte of a request, the remembered time becomes
-    /// the request's `sent_at`.
+    /// Returns the bytes to send. Saves `now`, which `transmitted` later records as the send time.
     pub(super) fn transmit(&mut self, now: Tick) -> &[u8] {
         self.last_transmit_at = now;
         self.unsent.chunk()

@@ -34,11 +34,10 @@ impl Lease {
                 ..
             } if matches!(self.state, State::Acquiring | State::Adopting) => {
                 self.confirmed_attempt = seen_attempt;
-                // The key contains the token of `seen_attempt`, and the next operation tries to replace it. Remember the attempt, so that a
-                // clean-up can delete the token.
+                // The next operation will try to replace the token of `seen_attempt`. If it fails, the clean-up must delete that token.
                 //
-                // If a proxy sends every command twice, the server refuses each duplicate, and this branch runs again and again. The limit
-                // in `remember_attempt` ends that loop.
+                // `remember_attempt` also limits the number of attempts. Without the limit, a proxy that sends every command twice would
+                // cause an endless loop: each duplicate finds the token that the original has just written.
                 match self.remember_attempt(seen_attempt) {
                     true => Input::FoundOwnToken,
                     false => Input::FinalFailure,
@@ -49,8 +48,8 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
-                // Remember the attempt, so that the clean-up deletes its token. Skip this for a holder that rotates its token: a clone of
-                // this process may have written the token, and the clone must keep its lock.
+                // If the key contains a token of this request, remember to delete it during the clean-up. The exception is a held lock with
+                // token rotation. There, the token may belong to a clone of this process, and deleting it would release the clone's lock.
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
                 {
@@ -69,8 +68,8 @@ impl Lease {
                 Input::FinalFailure
             }
             Outcome::Gone => {
-                // The key does not exist, so the reply names no holder. Set `last_failure`, because `None` would mean that the holder is
-                // known.
+                // The key does not exist, so there is no holder to report. Record a failure, because `last_failure == None` means "the
+                // server has told us who holds the lock".
                 self.last_failure = Some(Failure::NoReply);
                 self.handle_refused(KeyLoss::Gone, Some(now), false)
             }
@@ -78,7 +77,7 @@ impl Lease {
                 self.attempts_on_server.remove(self.confirmed_attempt);
                 Input::FoundOwnToken
             }
-            // A missing token normally means that the lock was lost. But if an earlier clean-up got no reply, that clean-up may have
+            // Normally, a release that finds no token means that the lock was lost. But if this release is a retry, the first try may have
             // removed the token.
             Outcome::Released { was_held }
                 if was_held || self.attempts_on_server.may_have_been_removed =>
@@ -101,8 +100,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                // This attempt could not join the queue, but the request may be in the queue anyway. When a process releases a fair lock,
-                // it also queues its next waiter, even if the server is out of memory.
+                // The server had no memory to add this request to the queue, but the request may already be there. When a process releases
+                // a fair lock, the script adds that process's next waiter to the queue, even if memory is full.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
                     self.remember_queue_place();
                 }
@@ -131,8 +130,8 @@ impl Lease {
         if holder.change_detection == ChangeDetection::EarlyPoll
             && holder.valid_until.is_some_and(|end| now < end)
         {
-            // Polling found the lock free before the previous holder's lease ended, so the store failed to send a notification. After the
-            // end of that lease, no notification is expected: one holder of a shared lock can expire without any change to the key.
+            // The previous holder released the lock early, but the client noticed this only by polling. A notification was therefore
+            // missed. Expired leases do not count, because a holder of a shared lock can expire without causing a notification.
             self.watch.notification = Some(Notification::Missed);
         }
         self.attempts_on_server.may_be_in_queue = false;
@@ -230,8 +229,7 @@ impl Lease {
         }
     }
 
-    /// Cancels the current operation if the state `next` no longer needs it. A clean-up continues as long as the lease stays in
-    /// `State::Ending`.
+    /// Cancels the current operation if the state `next` no longer needs it. A clean-up is not cancelled if `next` is `State::Ending`.
     fn cancel_current_op(&mut self, input: Input, next: State) {
         let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Taken(kind) if kind == OpKind::Release);
         if input == Input::OperationTaken || (is_clean_up && next == State::Ending) {
@@ -321,8 +319,8 @@ impl Lease {
             }
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
-                // If the error is permanent, the clean-up would be retried forever. Call `handle_connection_down` to set
-                // `all_tokens_expire_at`: the retries stop at that time.
+                // Do not retry forever. `handle_connection_down` computes when all tokens will have expired, and the retries stop at that
+                // time.
                 self.handle_connection_down(now);
             }
             Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),

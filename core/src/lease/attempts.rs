@@ -3,14 +3,16 @@
 /// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
 const MAX_UNANSWERED_ATTEMPTS: usize = 6;
 
-/// The capacity of `AttemptsOnServer`. One extra entry holds the attempt that exceeds `MAX_UNANSWERED_ATTEMPTS`. The other holds an attempt
-/// whose token the client later finds in the key.
+/// The capacity of `AttemptsOnServer`. It has room for two extra attempts:
+///
+/// - the attempt that exceeds the limit and makes the request fail
+/// - an attempt whose token the client finds in the key later
 const CAPACITY: usize = MAX_UNANSWERED_ATTEMPTS + 2;
 
 /// A short list of the attempts that may have left a token on the server.
 ///
-/// The list starts with the attempts that belong to the held lock. The first of them is the last attempt that the server confirmed. The
-/// others are token rotations that got no reply.
+/// The list starts with the attempts that may have written the holder's current token. These are the last confirmed attempt, followed by
+/// any token rotations that got no reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptsOnServer {
     attempts: [u32; CAPACITY],
@@ -28,7 +30,8 @@ impl AttemptsOnServer {
         &self.attempts[..usize::from(self.len)]
     }
 
-    /// Returns the attempts that belong to the held lock. The request holds the lock as long as the key contains one of their tokens.
+    /// Returns the attempts that may have written the holder's current token. The request holds the lock as long as the key contains the
+    /// token of one of them.
     pub fn held_lock_attempts(&self) -> &[u32] {
         &self.attempts[..usize::from(self.held_lock_attempt_count)]
     }

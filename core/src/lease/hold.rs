@@ -14,11 +14,9 @@ pub(super) struct Hold {
     pub(super) validity_start: Tick,
     /// The time at which the grant was reported. `None` if the caller never got the lock.
     pub(super) granted_at: Option<Tick>,
-    /// Whether the key was deleted or overwritten, or `None` if neither is known. [`Lease::handle_key_loss`] sets this field as soon as
-    /// the first part of a reply shows the loss.
+    /// How the key was lost: deleted or overwritten. `None` until a reply shows a loss.
     pub(super) key_loss: Option<KeyLoss>,
-    /// When the lock is released or lost, the lease waits for a reply from the server before it reports the event. This is the deadline for
-    /// that reply. After the deadline, the lease reports the event anyway.
+    /// The latest time to report that the lock was released or lost. Until then, the lease waits for the server's reply.
     pub(super) report_deadline: Option<Tick>,
 }
 
@@ -41,7 +39,7 @@ impl Lease {
         }
     }
 
-    /// Returns the time at which the lock expires for the client. The result does not change if the lock is lost earlier.
+    /// Returns the time at which the lock expires for the client, even if the lock has already been lost.
     pub(super) fn validity_end(&self) -> Option<Tick> {
         let hold = self.hold()?;
         Some(hold.validity_start + self.timing().validity())
@@ -85,9 +83,9 @@ impl Lease {
     /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
     /// left, or if the lock was never granted.
     ///
-    /// If the holder releases the lock at `now`, other clients still have to wait this long. This applies only if the key contains a token
-    /// from [`AttemptsOnServer::held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts). If the key contains the token of another
-    /// attempt of this request, the release deletes the key at once.
+    /// A release at `now` must keep the lock taken for this long if the key contains the holder's token (see
+    /// [`held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts)). A token that a failed attempt has left behind is deleted at
+    /// once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_on_server.held_lock_attempts().is_empty())
@@ -103,11 +101,11 @@ impl Lease {
         }
     }
 
-    /// Records that the key was deleted or overwritten. Call this as soon as a partial reply shows the loss. From now on, the lock no
-    /// longer counts as held.
+    /// Records that the key was deleted or overwritten, so the lock no longer counts as held. Call this as soon as you know of the loss,
+    /// even if the operation is still waiting for more replies.
     ///
-    /// The lease reports the loss when the rest of the reply arrives, at the latest after the reply timeout for renewals. If the lease has
-    /// already run out, this call does nothing, because the key may simply have expired.
+    /// The lease reports the loss when the operation completes, or when the reply timeout for renewals has passed. If the lease has already
+    /// run out, this call does nothing, because the key may simply have expired.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
@@ -165,12 +163,11 @@ impl Lease {
             stop_by = hold.validity_start + self.timing().validity();
             self.attempts_on_server
                 .push_confirmed(self.confirmed_attempt);
-            // Another client may hold the lock by now, but the server has not reported one. Set `last_failure`, because `None` would mean
-            // that the holder is known.
+            // The client does not know who holds the lock now. Record a failure, because `last_failure == None` means "the server has told
+            // us who holds the lock".
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.needs_check_after_reconnect() {
-            // Unanswered renewals need no clean-up. They can succeed only while the key contains this holder's token, and that token is
-            // gone.
+            // The holder's token is gone, so a renewal that reaches the server late will fail. It leaves nothing to clean up.
             self.attempts_on_server.remove_held_lock_attempts();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));

@@ -11,8 +11,8 @@
 //! - *Outputs* say what the driver has to do: [`poll_op`](Lease::poll_op), [`poll_event`](Lease::poll_event). Call them until they return
 //!   `None`.
 //!
-//! After each input or request, take all outputs and then read the deadline. Taking an output late is safe, and only causes a
-//! delay. A call that does not apply to the current state is ignored.
+//! After each input or request, poll for all outputs and then read the deadline. Polling late delays the lease's work, but is safe. The
+//! lease ignores a call that does not apply to its current state.
 //!
 //! ```
 //! use core::time::Duration;
@@ -109,8 +109,8 @@ pub struct Lease {
     settings: LeaseSettings,
     /// The time at which the next attempt, renewal or clean-up is due.
     next_action_at: Option<Tick>,
-    /// The time by which all tokens of this lease will have expired on the server. A lost connection or a failed clean-up sets this field.
-    /// The next operation that writes or renews a token resets it to `None`.
+    /// The time by which all tokens of this lease will have expired on the server. After this time, no clean-up is needed. The field is set
+    /// when the connection is lost or a clean-up fails, and cleared when an operation writes or renews a token.
     all_tokens_expire_at: Option<Tick>,
     /// The last failure. It is reset to `None` when a reply shows who holds the lock.
     last_failure: Option<Failure>,
@@ -125,8 +125,7 @@ pub struct Lease {
     attempts_on_server: AttemptsOnServer,
     rotation: Rotation,
     watch: Watch,
-    /// The next event for the driver. While this field is occupied, newer events are discarded. The final event is never discarded this
-    /// way, because it is stored in `end_event`.
+    /// The next event for the driver. Further events are discarded until the driver has taken this one. `end_event` is not affected.
     next_event: Option<LeaseEvent>,
     /// The final event, which reports how the request or the held lock has ended. `None` after the driver has taken the event.
     end_event: Option<LeaseEvent>,
@@ -188,8 +187,8 @@ impl Lease {
     /// Makes the lock fair if `waiter_lease` is set. A fair lock is granted in the order of the requests, and the store keeps a queue of
     /// the waiters. A waiter keeps its place for `waiter_lease` after each attempt.
     ///
-    /// For a fair lock, the store has two more tasks. On [`OpKind::Acquire`], it grants the lock only to the first waiter, and gives every
-    /// other waiter a place in the queue. On [`OpKind::Release`], it also removes the waiter's place.
+    /// The store has to maintain this queue. On [`OpKind::Acquire`], it grants the lock only to the first waiter, and adds any other waiter
+    /// to the queue. On [`OpKind::Release`], it also removes the waiter from the queue.
     pub fn with_fair(mut self, waiter_lease: Option<Duration>) -> Lease {
         self.settings.waiter_lease_ms =
             waiter_lease.and_then(|lease| NonZeroU32::new(millis(lease)));
@@ -203,8 +202,10 @@ impl Lease {
         self.remember_queue_place();
     }
 
-    /// Remembers that this request may be in the store's queue for a fair lock. This is possible even before the first attempt, because a
-    /// release command also queues the next waiter of the same process.
+    /// Remembers that this request may be in the store's queue for a fair lock, so that the clean-up removes it from there.
+    ///
+    /// A request can be in that queue even before its first attempt: when a process releases a fair lock, the same command adds the
+    /// process's next waiter to the queue.
     fn remember_queue_place(&mut self) {
         self.attempts_on_server.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
@@ -287,7 +288,8 @@ impl Lease {
     /// Returns how long the driver waits for the reply to the current operation. If no reply arrives in this time, the driver closes the
     /// connection.
     ///
-    /// While the lock is held, this is the reply timeout for renewals. Otherwise, it is the reply timeout for all other operations.
+    /// A held lock uses [`Timing::reply_timeout`]. In all other states, the lease uses the value from
+    /// [`with_reply_timeout`](Lease::with_reply_timeout).
     pub fn reply_timeout(&self) -> Duration {
         match self.state.is_held() {
             true => self.timing().reply_timeout(),
@@ -295,8 +297,8 @@ impl Lease {
         }
     }
 
-    /// Returns the timeout for a connection attempt that begins at `now`. The attempt may use half of the time that is left to renew the
-    /// lease. The result is never shorter than the reply timeout for renewals.
+    /// Returns the timeout for a connection attempt that begins at `now`. The timeout is half of the time until the lock would be reported
+    /// as lost, but at least [`Timing::reply_timeout`].
     pub fn max_connect_time(&self, now: Tick) -> Duration {
         let half_of_time_left = self.give_up_at().unwrap_or(Tick::MAX).saturating_since(now) / 2;
         half_of_time_left.max(self.timing().reply_timeout())
@@ -334,7 +336,7 @@ impl Lease {
                 at(report_deadline, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
-            // A lost lock has a deadline only after `close`, which sets `next_action_at` to the time when the key will have expired.
+            // A lost lock waits for its guard to be dropped. This wait has a deadline only after `close` was called.
             State::Lost => at(self.next_action_at, DeadlineReason::CleanUpUnneeded),
             State::Ending => clean_up_deadline(),
             State::Done => Deadline::Never,
@@ -354,8 +356,8 @@ impl Lease {
         | OpKind::Rotate { attempt, .. }
         | OpKind::Renew { attempt } = kind
         {
-            // Advance the attempt counter only now, when the driver takes the operation. An attempt that is cancelled earlier does not use
-            // up a number.
+            // Advance the attempt counter only when the driver takes the operation. If the operation is cancelled before that, the next
+            // attempt can reuse its number.
             self.attempt = self.attempt.max(attempt);
             self.all_tokens_expire_at = None;
         }
@@ -437,8 +439,8 @@ impl Lease {
 
     /// Ends the lease because the caller has dropped the future or the guard.
     ///
-    /// If the lock was granted, or may have been granted, it is released. This call also deletes the token of a lost lock. Deleting that
-    /// token earlier would be unsafe, because the holder may keep working until it drops the guard.
+    /// If the lock was granted, or may have been granted, it is released. If the lock was lost, its token is deleted only now. Until the
+    /// guard is dropped, the holder may still be working, so an earlier deletion would be unsafe.
     pub fn drop_guard(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
@@ -451,8 +453,8 @@ impl Lease {
         self.check_expiry(now);
         self.apply(Input::Close, now);
         if self.state == State::Lost && self.next_action_at.is_none() {
-            // The client must be able to close even if the guard is never dropped. So stop waiting for the guard after one lease length,
-            // when the key has expired.
+            // A lost lock waits for its guard to be dropped before it deletes its key. Limit this wait to the duration of the lease, so
+            // that a leaked guard cannot keep the client from closing. By then, the key has expired.
             self.all_tokens_expire_at = Some(now + self.timing().lease());
             self.next_action_at = self.all_tokens_expire_at;
         }
@@ -489,11 +491,12 @@ impl Lease {
     /// Handles the loss of the connection. For operations that were sent, also call [`handle_outcome`](Lease::handle_outcome).
     pub fn handle_connection_down(&mut self, now: Tick) {
         let (lease, validity) = (self.timing().lease(), self.timing().validity());
-        // A fair waiter's token can stay on the server for twice its waiter lease: first in the queue, then in the lock's key.
+        // A waiter for a fair lock can stay in the store's queue for `waiter_lease`. After that, the lock can stay reserved for another
+        // `waiter_lease`.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
-        // The margin is added because the client's clock may run faster than the server's. The millisecond is added because the server
-        // rounds expiry times up.
+        // Add the safety margin, because the client's clock may run faster than the server's. Add 1 ms, because the server rounds expiry
+        // times up.
         let all_tokens_expire_at =
             now + (lease - validity) + longest_lease + Duration::from_millis(1);
         self.all_tokens_expire_at
@@ -502,8 +505,8 @@ impl Lease {
 
     /// Handles a failed attempt to connect. This ends the request if it makes only one attempt, or if the failure is not temporary.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
-        // The failure affects only a request that is waiting for a connection. It does not end a held lock or a clean-up. If an operation
-        // was already sent, the driver reports its failure through `handle_outcome`.
+        // Only a request that is waiting for a connection can fail here. Held locks and clean-ups continue. Operations that were already
+        // sent fail through `handle_outcome` instead.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
             State::Adopting | State::Confirming => self.has_op(),

@@ -13,8 +13,10 @@ pub(super) enum Rotation {
 }
 
 impl Lease {
-    /// If `rotate` is `true`, every renewal writes a new token. If this machine is cloned, both copies believe that they hold the lock.
-    /// After the first renewal by one copy, the other copy finds that it has lost the lock.
+    /// If `rotate` is `true`, every renewal writes a new token.
+    ///
+    /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the holder. With rotation, the first copy to
+    /// renew the lease replaces the token, and the other copy loses the lock.
     ///
     /// This works only if the two copies write different tokens, so every [rotation](OpKind::Rotate) needs fresh random bytes.
     pub fn with_rotation(mut self, rotate: bool) -> Lease {
@@ -24,8 +26,8 @@ impl Lease {
         self
     }
 
-    /// Returns the last confirmed attempt, followed by the unanswered rotations from oldest to newest. If the key contains the token of any
-    /// of them, this lease still holds the lock.
+    /// Returns the attempts whose tokens prove that this lease still holds the lock. The last confirmed attempt comes first. The token
+    /// rotations that got no reply follow, from oldest to newest.
     pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
         let unanswered_renewals = self.attempts_on_server.held_lock_attempts().iter().copied();
         core::iter::once(self.confirmed_attempt)
@@ -52,10 +54,10 @@ impl Lease {
         }
     }
 
-    /// Returns whether this holder wrote the token of `seen_attempt`. Call this when the server has found that token in the key and has
-    /// refused the operation.
+    /// Returns whether this holder wrote the token of `seen_attempt`. Call this when the server has refused an operation because the key
+    /// contains that token.
     ///
-    /// A holder can be refused because of its own token in two cases:
+    /// There are two ways in which the key can get a newer token than the holder expects:
     ///
     /// - An earlier rotation wrote the token, but the reply was lost.
     /// - A proxy sent the current rotation twice. The first copy wrote the token, so the server refused the second copy.
@@ -76,8 +78,8 @@ impl Lease {
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
-        // Rotate only if `attempts_on_server` has room for the new attempt. If the reply is lost, the clean-up needs that entry to delete
-        // the new token.
+        // If a rotation gets no reply, it must be recorded in `attempts_on_server`, so that the clean-up can delete its token. So keep the
+        // current token while that list is full.
         let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
         match self.rotation == Rotation::On && !self.attempts_on_server.is_full() {
             true => OpKind::Rotate { attempt, old },
@@ -95,8 +97,8 @@ impl Lease {
             }
             OpKind::Rotate { attempt, .. } => {
                 self.confirmed_attempt = attempt;
-                // Forget the earlier unanswered rotations. Even if they still reach the server, they fail, because the token that they
-                // expect has been replaced.
+                // Forget the earlier rotations that got no reply. They can no longer succeed, because the key no longer contains the old
+                // token.
                 self.attempts_on_server.remove_held_lock_attempts();
             }
             OpKind::Renew { .. } if self.rotation == Rotation::Paused => {

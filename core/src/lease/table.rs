@@ -1,7 +1,7 @@
 //! The transition table of a lease.
 //!
-//! [`RULES`] lists what a lease does on each input in each state. If no rule matches, the lease ignores the input. This happens only for
-//! late or repeated calls. A test uses the rules to generate the state diagram in `docs/architecture.md`.
+//! [`RULES`] lists what a lease does on each input in each state. A late or repeated input may match no rule, and is then ignored. A test
+//! uses the rules to generate the state diagram in `docs/architecture.md`.
 
 /// The states of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -59,23 +59,23 @@ pub enum Input {
     OperationTaken,
     /// The lock was granted, or its lease was renewed.
     Granted,
-    /// The lock was granted, but less than half of the validity was left when the reply arrived. The lease is then renewed once before the
-    /// caller gets the lock. The reply to this renewal counts as late if less than a quarter of the validity is left.
+    /// The lock was granted, but the reply was slow: less than half of the validity period is left. The lease is then renewed once before
+    /// the caller gets the lock. If less than a quarter is left after that renewal, the request fails.
     GrantedLate,
     /// The operation was refused: the key does not exist, or has the token of another client.
     Refused,
     /// The operation was refused, and the request ends because it makes only one attempt.
     FinalRefusal,
-    /// The key contains one of this request's own tokens. It is either the last confirmed token, or a token whose write got no reply.
+    /// The key contains a token that this request has written, even if the write was never confirmed.
     FoundOwnToken,
-    /// The clean-up has removed the token of the held lock.
+    /// The clean-up has removed the holder's token.
     TokenRemoved,
-    /// The clean-up has not found the token of the held lock.
+    /// The clean-up did not find the holder's token in the key.
     TokenNotFound,
     /// The server returned a temporary error.
     Failed,
-    /// The operation failed, and a retry is impossible or would not help. A waiting request ends, but a held lock stays held and a clean-up
-    /// continues.
+    /// The operation failed, and a retry is impossible or would not help. This ends a request that is still waiting for the lock. Held
+    /// locks and clean-ups continue.
     FinalFailure,
     /// No byte of the operation was sent.
     Unsent,

@@ -17,7 +17,7 @@ pub struct LeaseOp {
     pub kind: OpKind,
 }
 
-/// What an operation does. Every attempt has a number and writes a token of its own.
+/// What an operation does. The attempts of a request are numbered, and each attempt has its own token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
     /// If the key does not exist, writes the token of `attempt`. The key expires when the lease ends.
@@ -25,12 +25,12 @@ pub enum OpKind {
         /// The attempt whose token is written.
         attempt: u32,
     },
-    /// Replaces the token of attempt `old` with the token of `attempt`, and starts a new lease. This is needed if the lock was granted to
-    /// `old`, but the reply was lost.
+    /// Replaces the token of attempt `old` with the token of `attempt`, and restarts the lease. The client sends this operation if attempt
+    /// `old` acquired the lock, but its reply was lost.
     Adopt {
         /// The attempt whose token is written.
         attempt: u32,
-        /// The earlier attempt whose token is expected in the key.
+        /// The attempt whose token is replaced.
         old: u32,
     },
     /// Renews a held lock, and replaces the token of attempt `old` with the token of `attempt`. See
@@ -38,17 +38,17 @@ pub enum OpKind {
     Rotate {
         /// The attempt whose token is written.
         attempt: u32,
-        /// The attempt whose token is expected in the key.
+        /// The attempt whose token is replaced.
         old: u32,
     },
     /// Renews the lease if the key still contains the token of `attempt`.
     Renew {
-        /// The attempt whose token is expected in the key.
+        /// The attempt that wrote the holder's token.
         attempt: u32,
     },
     /// Checks whether the key still has the token of `attempt`.
     Read {
-        /// The attempt whose token is expected in the key.
+        /// The attempt that wrote the holder's token.
         attempt: u32,
     },
     /// Deletes the key if it contains one of this lease's tokens. The store tries the tokens in the order given by
@@ -74,15 +74,14 @@ pub enum Outcome {
         /// [`handle_changed`](super::Lease::handle_changed).
         will_notify: bool,
     },
-    /// The key was read, and it has the token of the held lock.
+    /// The key was read, and it still contains the holder's token.
     StillHeld,
     /// The key does not exist.
     Gone,
     /// The clean-up was executed.
     Released {
-        /// Whether this lease still held the lock when the clean-up ran.
-        /// [`AttemptsOnServer::held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts) lists the attempts that count as holding
-        /// the lock.
+        /// Whether this lease still held the lock when the clean-up ran. That is the case if the key contained a token from
+        /// [`AttemptsOnServer::held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts).
         was_held: bool,
     },
     /// The store returned an error.
@@ -94,7 +93,7 @@ pub enum Outcome {
     },
     /// The store has not replied, and no reply will arrive.
     Unanswered {
-        /// Whether the store may have executed the operation. This is possible once the first byte was sent.
+        /// Whether the store may have executed the operation. `true` if any part of the command was sent.
         maybe_executed: bool,
         /// The reason.
         failure: Failure,

@@ -15,8 +15,8 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
 const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// How long a waiter assumes that the server is still reachable after this process has released the lock. If the wait ends later than this
-/// and the server has not replied, the waiter reports an error instead of a timeout.
+/// How long the server may take to reply to the next waiter after this process has released the lock. If the wait ends within this time,
+/// the waiter reports a normal timeout. If it ends later and there is still no reply, the waiter reports `Failure::NoReply`.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
@@ -39,8 +39,8 @@ pub(super) struct Waiting {
     pub(super) last_held_at: Option<Tick>,
     /// The round-trip time of the last command, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
-    /// The number of failed attempts, or `None` once the last attempt before the timeout has begun. After that attempt, the request stops
-    /// polling, but still tries again if the key changes.
+    /// The number of failed attempts. `None` once the request has begun its last scheduled attempt, shortly before the timeout. From then
+    /// on, the request stops polling, but still tries again if the key changes.
     failed_attempts: Option<u8>,
 }
 
@@ -60,8 +60,8 @@ pub(super) enum ChangeDetection {
     Polling,
     /// The store sends a notification.
     Notification,
-    /// The store sends a notification, but the request also polls long before the holder's lease ends. If this poll finds the lock free,
-    /// the request knows that it has missed a notification.
+    /// Like `Notification`, but the next attempt is due long before the holder's lease ends. If that attempt finds the lock free, a
+    /// notification was missed.
     EarlyPoll,
 }
 
@@ -118,11 +118,11 @@ impl Lease {
         }
     }
 
-    /// Records what another request in the same process knows about the holder. When the wait ends, the request reports a timeout if the
-    /// holder is known, and an error otherwise.
+    /// Tells this request what another request in the same process has learned about the lock. This decides what is reported when the wait
+    /// ends: a timeout if the lock is known to be taken, and an error otherwise.
     ///
-    /// `failure` is the last failure of the other request, or `None` if that request knows the holder. If this process was the holder,
-    /// `released_at` is the time of the release.
+    /// `failure` is the last failure of the other request, or `None` if that request knows who holds the lock. If the other request held
+    /// the lock itself, `released_at` is the time of its release.
     pub fn handle_known_holder(&mut self, failure: Option<Failure>, released_at: Option<Tick>) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             self.last_failure = failure;
@@ -179,8 +179,8 @@ impl Lease {
                 next_attempt_at.min(end + self.rng.duration_up_to(MIN_BACKOFF) + MIN_BACKOFF);
         }
         if let Some(lease) = waiter_lease {
-            // Every attempt renews the waiter's place in the queue. Make at least three attempts per waiter lease, so that the place
-            // survives two failed attempts.
+            // A waiter loses its place in the queue unless an attempt renews the place within `waiter_lease`. Make at least three attempts
+            // in that time, so that two of them can fail.
             next_attempt_at =
                 next_attempt_at.min(now + lease / 3 - self.rng.duration_up_to(lease / 12));
         }
@@ -188,8 +188,8 @@ impl Lease {
             .min(wait.last_attempt_at())
             .max(now + Duration::from_micros(1));
         self.next_action_at = Some(next_attempt_at);
-        // Only an early attempt can reveal a missed notification. A later attempt may succeed simply because the holder's lease has
-        // expired: the server's clock may be ahead, and the attempt takes time to arrive.
+        // If an attempt succeeds long before the holder's lease ends, a notification was missed. Near the end of the lease, a success
+        // proves nothing: the key may have expired already, because of clock drift or network delay.
         let time_to_arrival = (next_attempt_at + wait.round_trip()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification
@@ -205,7 +205,8 @@ impl Lease {
         let is_reply_overdue =
             last_held_at.is_some_and(|at| now > at + MAX_REPLY_TIME_AFTER_RELEASE);
         if is_reply_overdue && self.attempts_on_server.contains(self.attempt) {
-            // This process has released the lock, and the server has not reported a new holder.
+            // This process no longer holds the lock, and the server has not replied since. It is unknown whether the lock is taken, so
+            // report an error instead of a timeout.
             self.last_failure.get_or_insert(Failure::NoReply);
         }
         match self.last_failure {

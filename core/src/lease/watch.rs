@@ -10,8 +10,8 @@ use super::{Lease, State};
 use crate::error::Failure;
 use crate::time::Tick;
 
-/// The delay between a grant or renewal and the first read of the key. Reading a key subscribes the client to notifications about it. The
-/// delay saves this read for most locks, because they are released sooner.
+/// The delay between a grant or renewal and the first read of the key. Reading a key subscribes the client to notifications about it. Most
+/// locks are released within this delay, and so never need the read.
 const FIRST_READ_DELAY: Duration = Duration::from_millis(100);
 
 /// The last notification about the key, and when to read the key next.
@@ -20,16 +20,16 @@ pub(super) struct Watch {
     /// The last notification. It is cleared when the next operation completes.
     pub(super) notification: Option<Notification>,
     pub(super) key_read: KeyRead,
-    /// The earliest time for the next read of the key. The first notification after a grant ignores this limit and causes a read at once.
+    /// The earliest time for the next read of the key. As an exception, the first notification after a grant causes a read at once.
     pub(super) earliest_read_at: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification came before the client had read the key. This can happen when the client writes to an expired key: the store first
-    /// deletes the old key, and reports that deletion.
+    /// The notification came before the client had subscribed by reading the key. For example, when the client overwrites an expired key,
+    /// the store first deletes the old key and sends a notification about the deletion.
     Unexpected,
-    /// The notification came after the key was read.
+    /// The notification came after the client had subscribed by reading the key.
     Expected,
     /// An attempt found the lock free, but the store had not sent the expected notification.
     Missed,
@@ -40,7 +40,7 @@ pub(super) enum Notification {
 pub(super) enum KeyRead {
     #[default]
     NotDue,
-    /// A read is scheduled for `earliest_read_at`. It is the first read after a grant, a retry of a failed read, or a postponed read.
+    /// A read is scheduled for `earliest_read_at`. This happens after a grant, after a failed read, and when notifications arrive too fast.
     Due,
     /// A grant or renewal is under way. Afterwards, the client has to read the key to subscribe to notifications.
     DueAfterGrant,
@@ -74,8 +74,8 @@ impl Lease {
         self.is_notified() || self.needs_check_after_reconnect()
     }
 
-    /// Returns whether the client has reconnected and has not read the key since then. The read is needed because the client may now be
-    /// connected to a promoted replica, which may lack the newest token.
+    /// Returns whether the client has reconnected and has not read the key since then. After a failover, the new primary may not have the
+    /// holder's token.
     pub(super) fn needs_check_after_reconnect(&self) -> bool {
         self.attempts_on_server.held_lock_attempts().first() == Some(&self.confirmed_attempt)
     }
@@ -85,7 +85,8 @@ impl Lease {
         self.watch.notification.is_some()
     }
 
-    /// Removes the last notification. Returns `true` if this notification came after the client had read the key.
+    /// Clears the last notification. Returns `true` if it was expected, which means that the client had already subscribed by reading the
+    /// key.
     pub fn take_notification(&mut self) -> bool {
         self.watch.notification.take() == Some(Notification::Expected)
     }
@@ -96,16 +97,19 @@ impl Lease {
         self.watch.notification.take_if(is_missed).is_some()
     }
 
-    /// Schedules a read of the key 100 ms after the current grant or renewal. The read subscribes the client to notifications. If the
-    /// operation did not read the key itself, call this before [`handle_outcome`](Lease::handle_outcome).
+    /// Schedules a read of the key, which subscribes the client to notifications. The read is due 100 ms after the current grant or
+    /// renewal.
+    ///
+    /// Call this before [`handle_outcome`](Lease::handle_outcome), unless the grant or renewal has already read the key.
     pub fn request_first_read(&mut self) {
         self.watch.key_read = KeyRead::DueAfterGrant;
     }
 
     /// Handles a notification that the key has probably changed. A waiter tries to acquire the lock, and a holder reads the key.
     ///
-    /// If an operation is already under way, no extra command is needed. The reply to that operation follows the notification, so it
-    /// reflects the change. The exception is a write that waits for replicas: after such a write, the client reads the key.
+    /// If an operation is already under way, no extra command is needed: its reply arrives after the notification, so it shows the new
+    /// state of the key. However, a write that waits for replicas may have been executed before the change, so the client reads the key
+    /// after such a write.
     pub fn handle_changed(&mut self, now: Tick) {
         self.check_expiry(now);
         self.forget_holder();
@@ -124,8 +128,8 @@ impl Lease {
         }
     }
 
-    /// Makes a waiter try again. Call this when a write by this process may have freed the lock, because the store sends no notification to
-    /// the writer.
+    /// Makes a waiter try again. Call this when this process may have freed the lock itself. The store does not notify a process of its own
+    /// writes.
     pub fn handle_maybe_free(&mut self, now: Tick) {
         self.forget_holder();
         self.apply(Input::KeyChanged, now);
@@ -134,9 +138,10 @@ impl Lease {
     /// Schedules a new attempt, which subscribes the waiter to the key again.
     ///
     /// A process loses its subscription whenever it writes the key. Normally, the lease table wakes the waiter when the reply to the write
-    /// arrives. Call this method if the table will ignore that reply.
+    /// arrives. But the table ignores the reply if a holder abandons a shared lock during a renewal. Call this method in that case.
     ///
-    /// The waiter makes a new attempt even if one is already under way, because the store may execute the older attempt before the write.
+    /// An attempt that is already under way is not enough: the store may execute it before the write, which then ends the subscription
+    /// again.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::Adopting => self.watch.schedule_read(now),
@@ -145,7 +150,7 @@ impl Lease {
         }
     }
 
-    /// Makes a waiter try again if it does not know when the holder's lease ends. Call this after a command such as `SCAN`, which can
+    /// Makes a waiter try again, unless the waiter knows when the holder's lease ends. Call this after a command such as `SCAN`, which can
     /// delete expired keys without sending notifications.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self

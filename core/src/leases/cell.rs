@@ -1,5 +1,5 @@
-//! Storage for one lease. To save memory, a held lock is stored in a compact form while it is idle. In a large table, this applies to most
-//! leases.
+//! Storage for one lease. Most leases in a large table are held locks that wait for their next renewal. To save memory, they are stored in
+//! a compact form.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -13,7 +13,7 @@ use crate::lease::{CompactHold, Lease, LeaseSettings};
 pub(super) struct LeaseCell {
     /// The full form. It is restored from `compact` on first use.
     full: OnceCell<Box<Lease>>,
-    /// The compact form. Any mutable access to the lease resets it to `None`.
+    /// The compact form. It is discarded when the lease is borrowed mutably.
     compact: Option<(CompactHold, Arc<LeaseSettings>)>,
 }
 
@@ -25,8 +25,8 @@ impl LeaseCell {
         }
     }
 
-    /// Converts the lease to its compact form if no operation is under way. If the lease's settings are equal to `cached`, the lease shares
-    /// that allocation. Otherwise, its settings replace `cached`.
+    /// Converts the lease to its compact form if no operation is under way. `cached` lets leases with equal settings share one allocation.
+    /// If this lease has different settings, they replace the cached ones.
     pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;

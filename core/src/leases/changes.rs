@@ -10,12 +10,11 @@ use crate::time::Tick;
 const MAX_NEEDLESS_NOTIFICATIONS: u32 = 100;
 /// Two notifications count as consecutive if the time between them is shorter than this.
 const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
-/// If the expiry time of a key has moved by less than this, the client assumes that the lease was not renewed.
+/// Two estimates of a key's expiry time count as equal if they differ by less than this.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
 impl LeaseTable {
-    /// Schedules a read of the key after the current grant. The read subscribes the client to notifications, which the grant alone does not
-    /// do. See [`Lease::request_first_read`].
+    /// Schedules a read of the key, which subscribes the holder to notifications. See [`Lease::request_first_read`].
     pub(crate) fn request_first_read(&mut self, id: LeaseId) {
         if let Some(slot) = self.slot_mut(id) {
             slot.lease.request_first_read();
@@ -41,16 +40,16 @@ impl LeaseTable {
 
     /// Updates the count of needless notifications. A notification is needless if `outcome` shows that the key has not changed.
     ///
-    /// The store can track only a limited number of keys. To make room, it stops tracking a key and sends a notification about it. The
-    /// client then reads that key again, which pushes out another key and causes the next notification.
+    /// Many needless notifications suggest that the server's table of tracked keys is full. The server then evicts a key from that table
+    /// and notifies the client. The client reads the key again, which evicts another key, and so on.
     #[cold]
     fn count_needless_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         if self
             .last_flush
             .is_some_and(|at| now < at + MAX_NOTIFICATION_GAP)
         {
-            // Do not count a notification right after a flush. The server also reports flushes of its other databases, which leave the
-            // locks unchanged.
+            // Do not count notifications right after a flush. If another database on the same server was flushed, the client is notified
+            // although its keys are unchanged.
             return;
         }
         let is_needless = match outcome {
@@ -78,9 +77,9 @@ impl LeaseTable {
         self.last_notification_at = now;
     }
 
-    /// Handles a notification about this key: a waiter tries to acquire the lock, and a holder reads the key. If the key has not changed,
-    /// this call costs one unnecessary command. If you do not call this after a change, waiters notice a free lock only at their next
-    /// regular attempt.
+    /// Handles a notification about this key: a waiter tries to acquire the lock, and a holder reads the key.
+    ///
+    /// An unnecessary call only costs one command. If a call is missing, waiters do not notice a free lock until they poll again.
     pub fn handle_changed(&mut self, now: Tick, key: &[u8]) {
         let now = self.advance_clock(now);
         if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
@@ -115,8 +114,8 @@ impl LeaseTable {
         core::mem::take(&mut self.missed_notification)
     }
 
-    /// Returns `true` if the store seems to have reached its limit of tracked keys, because it keeps sending notifications about unchanged
-    /// keys. The count of these notifications then restarts at zero.
+    /// Returns `true` if the store keeps sending notifications about unchanged keys, which suggests that its table of tracked keys is full.
+    /// Returning `true` resets the count of these notifications.
     pub fn take_tracking_overflow(&mut self) -> bool {
         let are_too_many = self.needless_notifications >= MAX_NEEDLESS_NOTIFICATIONS;
         if are_too_many {

@@ -15,7 +15,7 @@ use crate::time::Tick;
 
 impl LeaseTable {
     /// Returns the command for an operation, or `None` if the lease has ended. You can call this several times for the same operation.
-    // Most callers need only a part of the command. Inlining lets the compiler skip the rest.
+    // Most callers use only a few fields of the command. With inlining, the other fields are never computed.
     #[inline(always)]
     pub fn command(&self, op: &Op) -> Option<Command<'_>> {
         let slot = self.slot(op.id)?;
@@ -28,7 +28,7 @@ impl LeaseTable {
                     new_attempt: attempt,
                 }
             }
-            // For a shared lock, `Adopt` is sent as a normal `Acquire`, which also removes the tokens of the request's earlier attempts.
+            // A shared lock needs no special command for `Adopt`, because `Acquire` already removes the request's earlier tokens.
             OpKind::Acquire { attempt } | OpKind::Adopt { attempt, .. } => {
                 fence = slot.fence_floor();
                 let queue = op.fair.then(|| QueueOptions {
@@ -69,7 +69,7 @@ impl LeaseTable {
         })
     }
 
-    /// Returns the tokens of a request, to compare them with a reply. Returns `None` if the lease has ended.
+    /// Returns the factory that creates and recognizes the tokens of a request. Returns `None` if the lease has ended.
     pub fn tokens(&self, id: LeaseId) -> Option<TokenFactory<'_>> {
         self.slot(id).map(|slot| self.tokens_of(slot))
     }
@@ -99,8 +99,8 @@ impl LeaseTable {
             .is_some_and(|lease| lease.awaits_reply(op.seq))
     }
 
-    /// Returns whether the store has to look up the note of a forced release if `op` does not find its token. The note says which client
-    /// released the lock.
+    /// Returns whether the store should check for a forced release if `op` finds that the holder's token is gone. A forced release leaves a
+    /// note in the store with the label of the client that released the lock.
     pub fn needs_force_release_note(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
@@ -187,14 +187,13 @@ impl LeaseTable {
         }
     }
 
-    /// Converts the `KeyState` of a refusal into an outcome. This also handles reads, because the store returns their result as
-    /// `Reply::Refused`.
+    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. The store also uses this reply for a successful read of the key.
     fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_force_release(op.id, force_release_note);
         }
-        // For a shared lock, the store reports only that the expected token is missing, not which tokens exist. If a rotation got no reply,
-        // the server may already have the new token. So try the new token next.
+        // If the holder's token is missing, an earlier rotation may have replaced it although the reply was lost. For a shared lock, the
+        // store does not report which tokens it has. So assume that the rotation succeeded, and retry with the rotated token.
         let unconfirmed_attempt = self
             .lease(op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -249,15 +248,15 @@ impl LeaseTable {
         let waiter_lease = slot.lease.waiter_lease();
         match waiter_lease {
             _ if op.keep_taken => {
-                // Use at least 1 ms, because the store needs a positive TTL. The minimum hold time may have run out since `poll_op`.
+                // The minimum hold time may have ended since `poll_op`. Use at least 1 ms, because the store needs a positive TTL.
                 let min_hold_left = slot.lease.min_hold_left(self.now).unwrap_or_default();
                 AfterRelease::KeepTaken(min_hold_left.max(Duration::from_millis(1)))
             }
             Some(waiter_lease) => AfterRelease::HandOver {
                 waiter_lease,
                 next_request: self.next_waiter(slot).and_then(|next| {
-                    // If either request is for a shared lock, the store may already have granted the next waiter's pending attempt. In that
-                    // case, the waiter must not be queued again.
+                    // The release normally adds this process's next waiter to the store's queue. Skip this if the waiter has an attempt in
+                    // flight and either request is for a shared lock. That attempt may already have acquired the lock.
                     let is_under_way = matches!(
                         next.lease.state(),
                         State::Acquiring | State::Adopting | State::Confirming
@@ -303,8 +302,7 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force, according to `force_release_note`. Ignores a note that refers to another
-    /// holder's token.
+    /// Remembers which client released this lock by force. Ignores `force_release_note` if it is about the removal of another holder.
     fn record_force_release(&mut self, id: LeaseId, force_release_note: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;

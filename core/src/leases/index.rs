@@ -127,7 +127,7 @@ impl KeyIndex {
         let bucket = hash as usize & mask;
         match bucket < self.buckets.len() {
             true => bucket,
-            // This bucket does not exist yet. Drop the highest bit to get the bucket that still contains its entries.
+            // This bucket has not been split off yet. Clear the highest bit of the index to get its parent bucket.
             false => bucket & mask >> 1,
         }
     }

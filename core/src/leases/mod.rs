@@ -4,8 +4,8 @@
 //! [`LeaseTable::handle_reply`] receives the reply. [`store`](crate::store) describes what a store has to do. Drive the table like a single
 //! [`lease`](crate::lease): pass in the inputs, take all outputs, and then read the deadline.
 //!
-//! If several requests of a process wait for the same lock, only the first request in the queue makes attempts. A request that makes only
-//! one attempt does not join the queue. If this process already holds the lock, such a request fails at once, without a command.
+//! If several requests of a process wait for the same lock, only the first request in the queue makes attempts. A single-attempt request
+//! does not join the queue. It fails without contacting the store if this process already holds the lock.
 //!
 //! ```
 //! use core::time::Duration;
@@ -90,12 +90,12 @@ struct LastSeen {
 struct LeaseExtras {
     /// The number that the fencing token must exceed, if a fencing token was requested.
     ///
-    /// This number stays the same after a grant, because the request may have to try again if the grant arrives too late. All holders of a
-    /// shared lock have the same fencing token, so the retry must still accept that token.
+    /// Do not raise this number after a grant. If the grant arrives too late, the request may have to acquire the lock again. A shared lock
+    /// can then return the same fencing token, because all its holders share one.
     fence_floor: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
-    /// The time of the request. It determines the place in the queue.
+    /// The time of the request, which determines its place in the queue of a fair lock.
     requested_at: Tick,
     max_waiters: Option<u32>,
     sharing: Sharing,
@@ -281,8 +281,8 @@ impl LeaseTable {
         !self.refused_waiters.is_empty()
     }
 
-    /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. If
-    /// the attempt times out, there is still time to connect again before a lock is lost.
+    /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. This
+    /// limit leaves time for a second connection attempt before a lock is lost.
     pub fn max_connect_time(&self, now: Tick) -> Duration {
         self.min_over_held_locks(|lease| lease.max_connect_time(now))
     }
@@ -297,7 +297,8 @@ impl LeaseTable {
         self.min_over_held_locks(|lease| lease.timing().lease() - lease.timing().validity())
     }
 
-    /// Returns the earliest deadline of the leases that are being acquired or released. A caller may be waiting for it.
+    /// Returns the earliest deadline of the leases that are being acquired or released. Callers may be waiting for these leases, so the
+    /// driver should not block for long after this deadline.
     pub fn earliest_caller_deadline(&self) -> Deadline {
         let not_held = self.slots.iter().filter(|slot| !slot.state.is_held());
         let deadlines = not_held.map(|slot| slot.lease.deadline());
@@ -311,7 +312,7 @@ impl LeaseTable {
         times.min().unwrap_or(Duration::MAX)
     }
 
-    /// Returns whether [`poll_op`](LeaseTable::poll_op) may have an operation. If the result is `false`, there is certainly none.
+    /// Returns whether [`poll_op`](LeaseTable::poll_op) may have an operation. False positives are possible.
     pub(crate) fn has_queued_ops(&self) -> bool {
         !self.op_queue.is_empty()
     }
@@ -319,8 +320,8 @@ impl LeaseTable {
     /// Returns the time at which to call [`handle_timeout`](LeaseTable::handle_timeout). Returns `Now` while there are operations or events
     /// to take.
     ///
-    /// While the store is unreachable, use [`timer`](LeaseTable::timer) instead. The driver cannot take operations then, so this method
-    /// would keep returning `Now`.
+    /// While the store is unreachable, use [`timer`](LeaseTable::timer) instead. The operations stay pending until there is a connection,
+    /// so `deadline` would keep returning `Now`.
     pub fn deadline(&self) -> Deadline {
         if self.events.is_empty() && self.op_queue.is_empty() {
             self.timer()
@@ -384,8 +385,8 @@ impl LeaseTable {
         self.wake(now, waiter);
     }
 
-    /// Returns the local waiter that has to try again after `outcome`, for example because the lock may now be free. The table has to wake
-    /// this waiter itself, because a process gets no notifications about its own writes.
+    /// Returns the waiter in this process that should try again after `outcome`, for example after a release. The table has to wake this
+    /// waiter, because the store does not notify a process of its own writes.
     fn waiter_to_wake(&self, id: LeaseId, outcome: Outcome) -> Option<u32> {
         let slot = self.slot(id)?;
         let may_be_free = match outcome {
@@ -480,8 +481,8 @@ impl LeaseTable {
                 continue;
             }
             if self.slots[index as usize].lease.state() == State::Queued {
-                // This request times out while it is still queued, so it does not know whether the lock is taken or the server is
-                // failing. Copy that information from the first request in the queue.
+                // This request has timed out in the local queue. Its result depends on whether the lock is taken or the server is failing.
+                // Only the first request in the queue talks to the server, so copy what that request has seen.
                 let key = &self.slots[index as usize].key;
                 if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
                     self.copy_last_seen(now, first_in_queue, index);
@@ -496,7 +497,7 @@ impl LeaseTable {
 
     // ---- helpers ----
 
-    /// Advances the table's clock to `now`, and returns the clock's time. The clock never moves backwards.
+    /// Advances the table's clock to `now`, and returns the new time. The clock never moves backwards.
     fn advance_clock(&mut self, now: Tick) -> Tick {
         self.now = self.now.max(now);
         self.now

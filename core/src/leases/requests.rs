@@ -111,9 +111,8 @@ impl LeaseTable {
 
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        // Renewing a shared lock writes the key, which unsubscribes this process from notifications. Normally, the reply to the renewal
-        // wakes the local waiter, and the waiter subscribes again. But if a renewal is under way now, the table will ignore its reply. So
-        // wake the waiter here.
+        // A renewal of a shared lock may be in flight. It writes the key, which unsubscribes this process from notifications. Its reply
+        // would normally make the local waiter subscribe again, but replies for an abandoned lease are ignored. So wake the waiter here.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
         let waiter =
             shared_slot.and_then(|slot| self.queues.first_in_queue(&self.slots, &slot.key));

@@ -36,8 +36,8 @@ impl LeaseTable {
     /// tokens.
     ///
     /// If you never call this, the new tokens are derived from the request's secret. Two clones of a process then write the same tokens, so
-    /// each clone can renew or release the other's lock. If the reply to a renewal is lost, a clone can even mistake the other's token for
-    /// its own and stay undetected.
+    /// each clone can renew or release the other's lock. After a lost reply, a clone can even believe that it wrote the other clone's
+    /// token. Both clones then keep the lock.
     ///
     /// ```
     /// # use core::time::Duration;

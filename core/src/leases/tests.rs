@@ -112,7 +112,7 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     grant_all(&mut leases, START);
     let due_at = |id: &LeaseId| leases.lease(*id).unwrap().deadline().at(START).unwrap();
     let first = ids.iter().map(due_at).min().unwrap();
-    // The first renewal also triggers all renewals that are due soon: within 1/64 of the renewal interval of 200 ms.
+    // The batch includes every renewal that is due within 1/64 of the renewal interval (200 ms) after the first one.
     let due_soon_until = first + MS * 200 / 64;
     let mut expected: Vec<LeaseId> = ids
         .iter()
@@ -296,7 +296,7 @@ fn s12_clock_going_back_does_not_end_a_cleanup_early() {
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
     grant_all(&mut leases, START);
     leases.handle_timeout(START + MS * 500);
-    // The clock jumps back from 500 ms to 100 ms. The table must still use 500 ms to compute when the key expires.
+    // The clock jumps back from 500 ms to 100 ms. The table must ignore the jump when it computes the expiry time of the key.
     leases.handle_connection_down(START + MS * 100);
     leases.release(START + MS * 500, id);
     leases.handle_timeout(START + MS * 1_450);

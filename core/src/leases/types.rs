@@ -16,8 +16,7 @@ pub struct LeaseId {
 }
 
 impl LeaseId {
-    /// Returns the position of the lease in the table, which is a small number. When this lease has ended, a new lease can get the same
-    /// position.
+    /// Returns the index of the lease in the table. Indexes are small, and are reused after a lease has ended.
     pub fn index(self) -> usize {
         self.index as usize
     }
@@ -27,7 +26,7 @@ impl LeaseId {
         u64::from(self.generation) << 32 | u64::from(self.index)
     }
 
-    /// Returns the id for a number from [`to_bits`](LeaseId::to_bits).
+    /// Converts the result of [`to_bits`](LeaseId::to_bits) back into an id.
     pub fn from_bits(bits: u64) -> LeaseId {
         LeaseId {
             index: bits as u32,
@@ -57,15 +56,16 @@ pub struct LeaseRequest<'a> {
 /// The options of a lock. Default: none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// If set, the store returns a [fencing token](crate::fence) above this number with the grant.
+    /// If set, the lock is granted with a [fencing token](crate::fence) that is greater than this number.
     pub fence_above: Option<u64>,
     /// If set, the lock is fair: it is granted in the order of the requests. After each attempt, a waiter keeps its place in the queue for
     /// this duration.
     pub fair_waiter_lease: Option<Duration>,
     /// The maximum number of waiters in the queue, including the new request. If the queue is full, the request fails with
-    /// [`Failure::QueueFull`](crate::error::Failure::QueueFull). The store has a queue only if you also set
-    /// [`fair_waiter_lease`](Options::fair_waiter_lease). The store counts each process as one waiter. Each process also applies the limit
-    /// to its local queue.
+    /// [`Failure::QueueFull`](crate::error::Failure::QueueFull).
+    ///
+    /// The limit applies to the local queue of this process. For a [fair](Options::fair_waiter_lease) or shared lock, it also applies to
+    /// the store's queue, where each process counts as one waiter.
     pub max_waiters: Option<u32>,
     /// If set, [replicas](crate::replicas) have to confirm every write.
     pub replicas: Option<Replicas>,

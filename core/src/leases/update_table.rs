@@ -83,7 +83,7 @@ impl LeaseTable {
         }
     }
 
-    #[inline(never)] // If inlined, this computes the fields of all event kinds for every event.
+    #[inline(never)] // With inlining, the compiler would compute the fields of all match arms for every event.
     fn event_kind(&mut self, now: Tick, index: u32, event: lease::LeaseEvent) -> EventKind {
         let last_seen = self.slots[index as usize].last_seen.as_deref();
         let holder = || last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone());
@@ -148,7 +148,7 @@ impl LeaseTable {
         last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone())
     }
 
-    /// Copies the last seen holder and error between two requests for the same lock.
+    /// Copies the last seen holder and error from request `from` to request `to`. Both requests are for the same lock.
     pub(super) fn copy_last_seen(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
         let is_held_here = source.state.is_held() && source.lease.state() != State::Lost;
@@ -161,8 +161,7 @@ impl LeaseTable {
             (None, last_seen)
         } else {
             let last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
-            // Copy only temporary errors of the server or the connection. Other errors may be caused by the options of the source request,
-            // so they may not apply to the target.
+            // Copy only temporary errors of the server or the connection. Other errors may be specific to the options of request `from`.
             let failure = source.lease.last_failure().map(|failure| match failure {
                 Failure::Server(_) | Failure::Connection(_) if failure.is_temporary() => failure,
                 _ => Failure::NoReply,
@@ -172,7 +171,7 @@ impl LeaseTable {
         let slot = &mut self.slots[to as usize];
         slot.lease
             .handle_known_holder(failure, is_held_here.then_some(now));
-        // If the source has no error text, keep the target's own text. The target may have just received it as the first part of a reply.
+        // If `from` has no error text, keep the text of `to`. It may belong to an error reply that `to` is still receiving.
         let own_text = slot
             .last_seen
             .take()
@@ -192,7 +191,8 @@ impl LeaseTable {
                 true => self.promote_next(now, index),
                 false => None,
             },
-            // Only a newly granted lease moves to the front. `!was_held` excludes a former holder that still believes it holds the lock.
+            // `!was_held` limits this case to a new grant. An earlier holder that has not noticed its loss yet must not return to the
+            // front.
             state if state.is_held() && !place.is_first && !was_held => {
                 // This lease got the lock although it was not first in the queue. Move it to the front, where the holder belongs.
                 self.queues.move_to_front(&mut self.slots, index);
@@ -200,8 +200,7 @@ impl LeaseTable {
                 (former_first != NO_LEASE).then(|| {
                     let lease = &mut self.slots[former_first as usize].lease;
                     lease.pause_attempts(now);
-                    // `former_first` may still believe that it holds the lock, if its key was deleted. Renew its lease now, so that it
-                    // notices the loss.
+                    // If `former_first` was the holder, its key must have been deleted. Renew its lease now, so that it notices the loss.
                     lease.renew_now(now);
                     former_first
                 })
@@ -220,7 +219,7 @@ impl LeaseTable {
     /// Removes a lease from the local queue. If the lease was at the front, starts the next request and returns that request's index.
     fn promote_next(&mut self, now: Tick, index: u32) -> Option<u32> {
         let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
-        // The promoted request may time out before it gets a reply. Pass on the last known holder, so that the timeout can name it.
+        // The next request may time out before it gets a reply. Give it the last known holder for its `TimedOut` event.
         self.copy_last_seen(now, index, promoted);
         self.slots[promoted as usize].lease.start_attempts(now);
         Some(promoted)

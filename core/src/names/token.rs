@@ -146,7 +146,7 @@ impl Token {
             .find(|known| [known.letter()] == kind.as_bytes())?;
         let (time, rest) = rest.split_once(':')?;
         let (rest, attempt) = rest.rsplit_once('.')?;
-        // On Redis, the token of a waiter for a shared lock is followed by a space and the limit.
+        // On Redis, the token of a waiter for a shared lock ends with a space and the maximum number of holders. Ignore this suffix.
         let attempt = match attempt.split_once(' ') {
             Some((attempt, _)) if kind == TokenKind::Reserved => attempt,
             _ => attempt,

@@ -107,7 +107,7 @@ impl LockInfo {
             label: parsed.map(|parsed| parsed.label.into()),
             requested_at_ms: parsed.and_then(|parsed| parsed.requested_at_ms),
             remaining: None,
-            // A token shows whether the holder has a fence, but does not contain the number. Use 0 until `with_fence` fills it in.
+            // A token shows whether the holder has a fence, but not its value. 0 is a placeholder that `with_fence` replaces.
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
             released_early: kind == Some(TokenKind::Placeholder),
             other_holders: Vec::new(),
@@ -120,7 +120,7 @@ impl LockInfo {
         }
     }
 
-    /// Sets the fence to the last fence of the lock, if the holder has requested one.
+    /// Sets `fence` to `last_fence`. Does nothing if the holder did not request a fence.
     pub(super) fn with_fence(mut self, last_fence: Option<u64>) -> LockInfo {
         self.fence = self.fence.and(last_fence);
         self

@@ -8,8 +8,7 @@ use super::{LockInfo, LockList, Query, QueryStep, StoreFacts};
 use crate::error::ConfigError;
 use crate::names::{Names, glob_pattern};
 
-/// The maximum number of keys to read in one step. Each key causes up to four replies, and the connection counts a step's replies in a
-/// `u8`.
+/// The maximum number of keys to read in one step. Each key causes up to four replies, and the number of replies must fit into a `u8`.
 const MAX_BATCH_SIZE: usize = 60;
 /// The preferred number of keys per page of a scan. A page of this size fits into one reply, even with the longest lock names.
 const PREFERRED_PAGE_SIZE: u64 = 64;
@@ -158,8 +157,7 @@ impl ListProgress {
             self.found_locks.insert(name, None);
             self.unread_keys.push_back(key.to_vec());
         }
-        // Aim for `PREFERRED_PAGE_SIZE` matches per page. If this page had few matches, scan more keys next time. If it had too many, scan
-        // fewer.
+        // Aim for `PREFERRED_PAGE_SIZE` matches per page: scan more keys after a small page, and fewer keys after a large page.
         if key_count <= PREFERRED_PAGE_SIZE / 4 {
             self.scan_count = (self.scan_count * 2).min(MAX_SCAN_COUNT);
         } else if key_count > PREFERRED_PAGE_SIZE {

@@ -16,12 +16,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The settings of a [`RedisClient`](super::RedisClient).
 #[derive(Clone, Debug)]
 pub struct RedisConfig {
-    /// The prefix of the keys, and the label in the tokens.
+    /// The key prefix, and the label that identifies this client in its tokens.
     pub names: Names,
     /// The settings of the handshake.
     pub connection: ConnectionConfig,
-    /// The timeout for connecting, including the handshake. Default: 5 s. While a lock is held, the client shortens the timeout if
-    /// necessary, to leave time for a second attempt before the lock is lost.
+    /// The timeout for connecting, including the handshake. Default: 5 s. While it holds a lock, the client may use a shorter timeout, so
+    /// that it can try to connect twice before the lock is lost.
     pub connect_timeout: Duration,
     /// The reply timeout for every operation except renewals. Default: 5 s.
     pub reply_timeout: Duration,

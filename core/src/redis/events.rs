@@ -82,8 +82,8 @@ pub(super) fn report_no_notifications(
     }
 }
 
-/// Handles an `invalidate` push message, which contains the changed keys, or null if the server has deleted all keys. Returns `false` for
-/// any other push message.
+/// Handles an `invalidate` push message. The message lists the changed keys, or contains null if a database was flushed. Returns `false`
+/// for any other push message.
 pub(super) fn handle_push(push: &Value<'_>, now: Tick, leases: &mut LeaseTable) -> bool {
     let mut items = push.as_items().into_iter().flat_map(|items| items.iter());
     if items.next().and_then(|kind| kind.as_bytes()) != Some(b"invalidate") {

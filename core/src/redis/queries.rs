@@ -8,7 +8,7 @@ use crate::queries::{Query, QueryId};
 use crate::resp::encode_to;
 use crate::time::Tick;
 
-/// Identifies what a request was sent for. The connection returns this tag with each reply to the request.
+/// Says whether a request belongs to a lease, a query or a server check. Each reply carries the tag of its request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestTag {
     Lease(Exchange),
@@ -20,7 +20,7 @@ impl RedisClient {
     /// Starts a query. The result is always reported as an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// A list query gets a new timeout for each page. Once it has lost a connection, its deadline is no longer extended.
+    /// For a list query, the timeout restarts with each page of results, unless the connection was lost earlier in the query.
     ///
     /// If the connection is lost, the client retries read-only queries. A query that releases a lock is retried only if it has not been
     /// sent yet. Otherwise it fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
@@ -48,7 +48,7 @@ impl RedisClient {
         Ok(id)
     }
 
-    /// Cancels a query. The client reports no result for it. A query that releases a lock still takes effect if sending has already begun.
+    /// Cancels a query. The client reports no result for it. It is too late to cancel a release once the client has started to send it.
     pub fn cancel_query(&mut self, id: QueryId) {
         let unsent = withdraw(&mut self.connection, id);
         self.queries.cancel_query(id, unsent);
@@ -72,8 +72,8 @@ impl RedisClient {
     }
 }
 
-/// Removes the current step of a query from the transmit buffer. Returns `false` if sending has already begun, or if the step is not in the
-/// buffer.
+/// Removes the current step of a query from the transmit buffer. Returns `false` if part of the step has already been sent, or if it is not
+/// in the buffer.
 pub(super) fn withdraw(connection: &mut Connection<RequestTag>, id: QueryId) -> bool {
     connection.remove_unsent(
         |tag| matches!(tag, RequestTag::Query(query_exchange) if query_exchange.id == id),

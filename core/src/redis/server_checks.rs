@@ -65,7 +65,7 @@ impl ServerChecks {
     /// Handles the reply to a check. Returns the [`ServerInfo`] if the server has just passed the eviction check and is now ready for use.
     ///
     /// # Errors
-    /// The reason to refuse the server, and a text for the error report.
+    /// If the client must refuse the server, returns the fault and an error message.
     pub(super) fn handle_reply(
         &mut self,
         section: InfoSection,
@@ -91,8 +91,7 @@ impl ServerChecks {
     }
 }
 
-/// Checks the reply to `INFO memory`. Returns the reason to refuse the server, and a text for the error report. Returns `None` if the
-/// client can use the server.
+/// Checks the reply to `INFO memory`. If the client must refuse the server, returns the fault and an error message.
 fn reason_to_refuse(
     reply: &Value<'_>,
     risk: &Option<Option<Risk>>,

@@ -88,7 +88,7 @@ impl Buffer {
     fn make_room(&mut self, min_len: usize) {
         let count = self.remaining();
         // Move the queued bytes to the start of the memory. If that would free too little space, first grow the memory to at least twice
-        // its size. Doubling keeps moves rare, so the amortized cost per byte is constant.
+        // its size. With doubling, the bytes rarely have to move, so appending a byte takes amortized constant time.
         if count > self.start || self.memory.len() - count < min_len {
             let needed = self.end.saturating_add(min_len);
             self.memory.resize(needed.max(2 * self.memory.len()), 0);

@@ -134,8 +134,8 @@ impl Frame for Resp3Frame {
                 },
                 text: data,
             },
-            // These frames are never valid replies. Convert them to the status `?`. No command expects this status, so the client treats
-            // the outcome as unknown. Do not convert them to null: a null reply to `SET NX GET` means that the lock was granted.
+            // These frames are never valid replies. Convert them to the status `?`, which the client treats as an unknown outcome.
+            // `Value::Null` would be dangerous here: as a reply to `SET NX GET`, null means that the lock was granted.
             Self::Hello { .. } | Self::ChunkedString(_) => Value::Simple(b"?"),
             Self::Array { data, .. } => {
                 return FrameContent::Aggregate(b'*', data.iter().collect());

@@ -148,7 +148,7 @@ impl Arg<'_> {
     fn len(&self) -> usize {
         match *self {
             Self::Bytes(bytes) => bytes.len(),
-            // Use a saturating sum: the parts can overlap in memory, so their total length can exceed `usize::MAX`.
+            // The same large slice can appear many times in `parts`, so a plain sum could overflow.
             Self::Parts(parts) => parts
                 .iter()
                 .fold(0, |sum, part| sum.saturating_add(part.len())),

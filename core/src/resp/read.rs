@@ -103,7 +103,7 @@ impl<'a> Value<'a> {
 /// ```
 ///
 /// This function never panics, even for bytes that no scanner has checked. A value becomes [`Value::Null`] if it is invalid, incomplete, or
-/// nested deeper than [`MAX_DEPTH`]. If an aggregate announces more elements than could fit in the frame, its length is reduced to fit.
+/// nested deeper than [`MAX_DEPTH`]. The length of an aggregate is capped at the number of elements that could fit in the frame.
 pub fn read(frame: &[u8]) -> Value<'_> {
     let mut values = ValueIter {
         rest: frame,
@@ -134,8 +134,8 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Limits `count` to `bytes.len() / 3`, because each element has at least three bytes. This guards against a false count in a frame
-    /// that the scanner has not validated.
+    /// Limits `count` to `bytes.len() / 3`, because each element has at least three bytes. If the scanner has not validated the frame,
+    /// `count` can be arbitrarily large.
     fn new(bytes: &'a [u8], count: u64, depth: u8) -> Self {
         let max_count = bytes.len() / 3;
         let count = usize::try_from(count).map_or(max_count, |count| count.min(max_count));
@@ -196,8 +196,8 @@ impl PartialEq for Items<'_> {
 struct ValueIter<'a> {
     rest: &'a [u8],
     remaining_values: usize,
-    /// The number of values to skip before the next element. If the previous element was an aggregate, `rest` still starts with the values
-    /// nested in it.
+    /// The number of values to skip before the next element. When the iterator returns an aggregate, it consumes only the header, and skips
+    /// the nested values in the next call.
     values_to_skip: u64,
     depth: u8,
 }

@@ -218,10 +218,10 @@ impl Scanner {
         (is_complete && self.accept_fast_path_frame(end + 2)).then_some(start..end)
     }
 
-    /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may exceed a limit. Also returns `false`
-    /// after an error, or in the middle of a frame.
+    /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may exceed a limit. Also returns `false` if
+    /// the scanner has already failed, or has already scanned a part of this frame.
     ///
-    /// The check of `Limits::line` assumes that the frame's first line has at most three bytes of content.
+    /// The fast paths match only lines of up to three bytes, such as the `999` in `$999`, so `Limits::line` only has to be at least 3.
     fn accept_fast_path_frame(&mut self, len: usize) -> bool {
         let is_frame_start = self.position == 0 && self.error.is_none();
         if !is_frame_start || len > self.limits.frame || self.limits.line < 3 {
@@ -263,7 +263,7 @@ impl Scanner {
                         return Ok(None);
                     };
                     self.check_type(type_byte)?;
-                    // Every line ends with CR LF. Fail now if these two bytes would already exceed the frame limit.
+                    // Every line ends with CR LF. Fail early if the frame limit leaves no room for these two bytes.
                     if self.limits.frame.saturating_sub(self.position) < 2 {
                         return Err(self.frame_too_long());
                     }
@@ -348,7 +348,7 @@ impl Scanner {
                 return Ok(());
             }
             b';' | b'.' => ProtocolError::Streamed,
-            // Look for TLS and HTTP only in the first byte of a connection. Anywhere else, these bytes mean that the stream is corrupt.
+            // These bytes indicate a TLS or HTTP server, but only at the very start of a connection. Later, they mean corrupt data.
             0x15 | 0x16 if self.is_first_frame && self.position == 1 => ProtocolError::TlsPeer,
             b'H' if self.is_first_frame && self.position == 1 => ProtocolError::HttpPeer,
             other => ProtocolError::UnknownType(other),

@@ -33,8 +33,7 @@ struct TestedLease {
     is_lost: bool,
     /// Whether the caller has dropped the guard or the future.
     guard_dropped: bool,
-    /// Whether clean-ups are the only operations that the lease is still allowed to send. Set when the caller releases the lock or receives
-    /// the final event.
+    /// Whether the lease must send nothing but clean-ups from now on. Set when the caller releases the lock or receives the final event.
     allows_only_cleanup: bool,
     released_attempts: Vec<u32>,
     newest_attempt: u32,

@@ -183,7 +183,7 @@ fn s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
 
 #[test]
 fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
-    // A proxy sends each command twice. The client receives only the reply to the second copy, which the server always refuses.
+    // A proxy sends each command twice. The server executes the original and refuses the duplicate. The client sees only the refusal.
     let mut lease = ready_lease(Wait::Forever);
     for attempt in 1..=7 {
         assert_eq!(lease.poll_event(), None, "{attempt}");
@@ -501,7 +501,7 @@ fn s9_late_refusal_is_followed_by_one_last_attempt() {
         will_notify: false,
     };
     lease.handle_outcome(refused_at, first_op.seq, refused);
-    // The last attempt is overdue. A lease sets only future deadlines, so it schedules the attempt for just after `refused_at`.
+    // The last attempt is overdue, so the lease schedules it for the earliest possible time, just after `refused_at`.
     let last_attempt_at = lease.deadline().at(refused_at).unwrap();
     assert!(last_attempt_at > refused_at && last_attempt_at < START + MS * 97);
     lease.handle_timeout(last_attempt_at);
@@ -551,7 +551,7 @@ fn s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
         let expires_at = now + MS * 10;
         now = lease.deadline().at(now).unwrap();
         assert!(now <= expires_at + MS * 4);
-        // The server rounds the holder's remaining time down, so the request waits a little longer than the server has reported.
+        // The server rounds the key's TTL down, so the request waits a little longer than the reported TTL.
         attempts_after_expiry += u32::from(now >= expires_at + MS * 2);
         lease.handle_timeout(now);
     }

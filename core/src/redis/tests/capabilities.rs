@@ -1,4 +1,4 @@
-//! Tests of the commands that the client sends to each kind of server. They also cover servers that do not support a command.
+//! Tests of the commands that the client sends to each kind of server, and of the fallbacks for unsupported commands.
 
 use std::format;
 use std::string::{String, ToString};
@@ -45,7 +45,7 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
         .collect()
 }
 
-/// Acquires, renews and releases a lock. Returns the names of the commands that the client sent in each of the three steps.
+/// Acquires, renews and releases a lock. Returns the names of the commands sent to acquire it, to renew it and to release it.
 fn acquire_renew_release(server: Server) -> (Vec<String>, Vec<String>, Vec<String>, World) {
     let mut world = World::new(server);
     world.run(ms(10));
@@ -186,8 +186,8 @@ fn client_omits_get_if_the_user_has_no_read_permission() {
     assert_eq!(acquire, ["SET NX GET", "SET NX"]);
     assert_eq!(renew, ["SET IFEQ"]);
     assert_eq!(release, ["DELIFEQ"]);
-    // The user has no permission to read tokens, so the client does not know who holds a lock. If another client replaces the token of a
-    // held lock, the holder cannot see the new token. The holder then reports that the key is gone.
+    // The user has no permission to read tokens, so the client does not know who holds a lock. For the same reason, it reports a replaced
+    // token as `Cause::Gone`, not as `Cause::Replaced`.
     world.server.put("lock:b", b"other", None);
     let log_len = world.server.log.len();
     let id = world.acquire("b", timing(ms(3_000)), Wait::Now);
@@ -409,7 +409,7 @@ fn first_release_sends_the_full_script_text() {
     assert_eq!(command_names(&world, log_len), ["EVALSHA clear"]);
 }
 
-/// Returns an operation of the given kind. Its other fields come from a real lease table.
+/// Takes an operation from a real lease table, and changes its kind to `kind`.
 fn op(kind: OpKind) -> Op {
     let mut leases = LeaseTable::new(Names::new("lock:", "me").unwrap(), 1);
     let request = LeaseRequest {
@@ -464,7 +464,7 @@ fn renewal_still_works_when_the_server_is_out_of_memory_but_adoption_fails() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ParsedReply::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // A server that is out of memory rejects a new token, even from a script. The adoption fails without a write and needs no cleanup.
+    // `Adopt` writes a new token, which an out-of-memory server rejects even in a script. Nothing is written, so no cleanup is needed.
     assert_eq!(
         meaning_of_error(OpKind::Adopt { attempt: 2, old: 1 }),
         ParsedReply::Reply(Reply::Failed {

@@ -70,8 +70,7 @@ fn s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
     world.disconnect();
     world.run(ms(50));
     assert!(world.is_held(id));
-    // The key is deleted, and then attempt 1 creates it again. In between, another client could have acquired the lock, so the release has
-    // to report a loss.
+    // Delete the key. The delayed attempt 1 then creates it again. The lock was free for a while, so the release must report a loss.
     world.server.keys.clear();
     world.run(ms(3_000));
     assert_eq!(
@@ -175,7 +174,7 @@ fn s15_lock_held_by_the_same_process_is_refused_without_a_command() {
         .valid_until()
         .unwrap()
         .saturating_since(world.now);
-    // Add the safety margin (3 s): the key expires at `valid_until` plus this margin.
+    // The key expires 3 s (the safety margin) after `valid_until`.
     let remaining = remaining + ms(3_000);
     assert_eq!(
         world.events_of(second_request),

@@ -826,8 +826,8 @@ fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
         .map(|name| world.acquire(name, timing(LEASE), Wait::Forever))
         .collect();
     world.run(ms(5));
-    // Simulate lazy expiry: the server deletes a previous holder's expired key only when the client acquires the lock. Each deletion causes
-    // a notification.
+    // Redis may delete an expired key only at the next access. Acquiring a lock can therefore cause a notification about the previous
+    // holder's key. Simulate this for every lock.
     for name in &names {
         let notification = format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n+lock:{name}\r\n");
         world
@@ -846,8 +846,8 @@ fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     world.run(ms(2_000));
     assert!(ids[2..].iter().all(|id| world.is_held(*id)));
     assert!(reasons_for_polling(&world).is_empty());
-    // Now the client gets notifications that it cannot explain: the locks are no longer new, and no database was flushed. It
-    // concludes that the server's tracking table is full, and starts to poll.
+    // Now trigger notifications that neither an expired key nor a flush can explain. The tokens are unchanged, so the client concludes that
+    // the server's tracking table is full, and starts to poll.
     world.server.change_keys(|server| {
         for (_, expires_at) in server.keys.values_mut() {
             *expires_at = expires_at.map(|expires_at| expires_at + 1);

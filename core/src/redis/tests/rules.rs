@@ -256,8 +256,7 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
     let _ = world.client.poll_output(world.now);
     world.client.transmitted(world.now, 1);
     world.write_limit = usize::MAX;
-    // The first byte of the renewal bypassed the simulated server, so the server could not parse the rest. Check the client's output
-    // directly instead.
+    // The simulated server never received that first byte, so it cannot parse the renewal. Check the client's output directly instead.
     world.client.release(world.now, id);
     let crate::redis::Output::Transmit(bytes) = world.client.poll_output(world.now) else {
         panic!()
@@ -309,8 +308,7 @@ fn s5_validity_of_an_adopted_attempt_starts_at_its_adoption() {
     world.disconnect();
     world.run(ms(100));
     assert!(world.is_held(id));
-    // The server refused attempt 2, because the key had the token of attempt 1. Attempt 3 then replaced this token, and set the full TTL
-    // again.
+    // The server refused attempt 2, because the key had the token of attempt 1. Attempt 3 then wrote its own token and restarted the TTL.
     assert_eq!(
         world.stored_token("a").unwrap().rsplit('.').next(),
         Some("3")

@@ -48,7 +48,7 @@ pub(super) struct Server {
     pub(super) tracking_error: Option<&'static str>,
     /// Whether the client has turned on tracking.
     pub(super) is_tracking: bool,
-    /// Set by `CLIENT CACHING`. If the next command reads a key, the client is subscribed to that key.
+    /// Set by `CLIENT CACHING`. Makes the server subscribe the client to the key that the next command reads.
     pub(super) subscribe_on_next_read: bool,
     /// The keys that the client has subscribed to. When one of them changes, the server sends a notification and ends that subscription.
     pub(super) subscribed_keys: BTreeSet<Vec<u8>>,
@@ -63,8 +63,8 @@ pub(super) struct Server {
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
     pub(super) wait_error: Option<&'static str>,
-    /// Whether this connection has written anything. If not, `WAIT` has nothing to wait for and succeeds at once. It then reports nine
-    /// replicas, an arbitrary high number.
+    /// Whether this connection has written anything. Until the first write, `WAIT` succeeds at once and reports 9 replicas (an arbitrary
+    /// high number).
     pub(super) connection_has_written: bool,
     /// How long the last command blocks this connection, in microseconds. The server sends the reply after this time.
     pub(super) blocked_us: u64,
@@ -116,7 +116,7 @@ impl Server {
         }
     }
 
-    /// Returns a server of an older version, which supports neither `HELLO` nor commands that compare the token.
+    /// Returns an old server, without `HELLO`, `SET NX GET`, `SET IFEQ` or `DELEX`.
     pub(super) fn older_version() -> Server {
         Server {
             hello_reply: None,

@@ -171,7 +171,7 @@ fn s9_waiter_sends_no_command_while_its_own_process_holds_the_lock() {
         .unwrap()
         .valid_until()
         .unwrap();
-    // Add the safety margin (3 s): the key expires at `valid_until` plus this margin.
+    // The key expires 3 s (the safety margin) after `valid_until`.
     let remaining = valid_until.saturating_since(requested_at + ms(250)) + ms(3_000);
     let timed_out = EventKind::TimedOut(Holder::labelled("me", Some(remaining)));
     assert_eq!(
@@ -210,7 +210,7 @@ fn s9_late_grant_is_renewed_before_the_caller_gets_it() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);
-    // The lock is valid for 900 ms. After the pause, the client reads the reply with only 300 ms left.
+    // The lock is valid for 900 ms, so only 300 ms remain when the client reads the reply after this pause.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty() && !world.is_held(id));
@@ -232,8 +232,8 @@ fn s9_confirming_a_late_grant_may_take_longer_than_a_renewal() {
     let timing = timing(ms(3_000));
     let id = world.acquire("a", timing, Wait::Forever);
     world.pause(ms(1_600));
-    // The confirmation is so slow that a normal renewal would time out. The client can safely wait longer here, because the caller is not
-    // using the lock yet.
+    // The grant arrives late, so the client confirms it with a renewal. At this latency, a normal renewal would time out. This renewal is
+    // allowed to take longer, because the caller is not using the lock yet.
     world.latency = ms(200);
     assert!(world.latency * 2 > timing.reply_timeout());
     let resumed_at = world.now;
@@ -636,7 +636,7 @@ fn close_ends_all_requests_and_locks_within_one_lease() {
         &EventKind::Released { confirmed: true }
     );
     assert!(!world.client.is_finished());
-    // The client finishes when the lease expires, even though the caller never drops the guard of the lost lock.
+    // The caller never drops the guard of the lost lock. The client still finishes closing when the lease expires.
     world.run(ms(3_000));
     assert!(world.client.is_finished());
     world.disconnect();
