@@ -247,7 +247,7 @@ impl StoreArgs {
 impl Args {
     /// Parses the command line. The first argument is the name of this program.
     pub(crate) fn from_command_line(arguments: &[OsString]) -> Result<Args, clap::Error> {
-        match is_name_missing(arguments) {
+        match is_lock_name_missing(arguments) {
             true => Err(missing_name_error(&arguments[1])),
             false => Args::parse_arguments(arguments),
         }
@@ -286,7 +286,7 @@ impl Args {
 
 /// Returns whether `run` or `lead` has no lock name before the first `--`. Without this check, `tenure run -- make test` would run the
 /// command `test` under the lock `make`.
-fn is_name_missing(arguments: &[OsString]) -> bool {
+fn is_lock_name_missing(arguments: &[OsString]) -> bool {
     let first_dashes = arguments.iter().position(|argument| argument == "--");
     let (Some(dashes_at), true) = (first_dashes, is_run_or_lead(arguments)) else {
         return false;

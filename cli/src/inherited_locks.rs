@@ -27,7 +27,11 @@ pub(crate) fn is_inherited(name: &[u8], inspection: &Inspection) -> bool {
 
 /// Returns whether waiting would deadlock, because the `tenure run` processes that started this one leave no room for another holder. Each
 /// of them has its own holder limit, and this process has `limit`. The lowest limit applies.
-pub(crate) fn would_wait_for_itself(name: &[u8], inspection: &Inspection, limit: u32) -> bool {
+pub(crate) fn would_deadlock_with_outer_run(
+    name: &[u8],
+    inspection: &Inspection,
+    limit: u32,
+) -> bool {
     let limits = inherited_limits(name, inspection).into_iter().flatten();
     let (count, lowest_limit) = limits.fold((0, limit), |(count, lowest), limit| {
         (count + 1, lowest.min(limit))
@@ -69,7 +73,10 @@ pub(crate) fn inherited_limits(name: &[u8], inspection: &Inspection) -> Vec<Opti
 }
 
 /// Returns the list that this process passes to its command: the inherited list, and the locks that this process has acquired.
-pub(crate) fn list_for_command<'a>(locks: impl Iterator<Item = &'a Lock>, limit: u32) -> String {
+pub(crate) fn lock_list_for_command<'a>(
+    locks: impl Iterator<Item = &'a Lock>,
+    limit: u32,
+) -> String {
     let entry = |lock: &Lock| {
         let token = lock.token()?;
         let hash = fingerprint(lock.name(), token_without_secret(token.as_str())?);

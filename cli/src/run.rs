@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_signals_are_kept_when_the_leader_starts_again() {
+    fn replacing_the_channel_keeps_only_signal_events() {
         let (old_sender, old_inbox) = channel();
         let signal_sender = Mutex::new(old_sender.clone());
         let send_events = |signal| {

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_clock_step_beyond_the_margin_is_reported_once_with_its_size() {
+    fn s12_large_clock_step_is_reported_once_with_its_size() {
         for (set_to, forwards) in [(3 * HOUR_US, true), (HOUR_US, false)] {
             let mut clock_comparison = ClockComparison::default();
             assert_eq!(

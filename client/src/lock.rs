@@ -261,7 +261,7 @@ impl Held {
             watcher_id: None,
         };
         let is_awaited = || self.lock_state.finished_renewals() == renewals_before;
-        std::future::poll_fn(|cx| match self.store.reads_own_reply(&is_awaited, cx)? {
+        std::future::poll_fn(|cx| match self.store.try_read_own_reply(&is_awaited, cx)? {
             true => Poll::Pending,
             false => self
                 .lock_state
@@ -299,7 +299,7 @@ impl Future for Release {
         if !std::mem::replace(has_ended, true) {
             store.end(lock_state, EndAction::Release)?;
         }
-        if store.reads_own_reply(&|| lock_state.is_releasing(), cx)? {
+        if store.try_read_own_reply(&|| lock_state.is_releasing(), cx)? {
             return Poll::Pending;
         }
         let result = lock_state.poll_released(cx).map_err(Error::Lost);

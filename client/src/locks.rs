@@ -469,7 +469,7 @@ impl Future for TryAcquire {
             // The caller has polled the future again after it completed, which is not allowed.
             return Poll::Ready(Err(Error::NotHeld));
         };
-        let result = match store.reads_own_reply(&|| lock_state.is_pending(), cx)? {
+        let result = match store.try_read_own_reply(&|| lock_state.is_pending(), cx)? {
             true => Poll::Pending,
             false => lock_state.poll_acquired(cx),
         };

@@ -370,7 +370,7 @@ impl LockOptions {
     /// ```
     pub const fn replicas(mut self, count: u8, within: Duration) -> LockOptions {
         let (ms, max_ms) = (within.as_nanos().div_ceil(1_000_000), u32::MAX as u128);
-        let mut replicas = self.current_replicas();
+        let mut replicas = self.replica_settings();
         replicas.count = count;
         replicas.within_ms = if ms > max_ms { u32::MAX } else { ms as u32 };
         self.options.replicas = Some(replicas);
@@ -392,7 +392,7 @@ impl LockOptions {
     /// # Ok(()) }
     /// ```
     pub const fn on_disk(mut self) -> LockOptions {
-        let mut replicas = self.current_replicas();
+        let mut replicas = self.replica_settings();
         replicas.on_disk = true;
         self.options.replicas = Some(replicas);
         self
@@ -415,7 +415,7 @@ impl LockOptions {
         self
     }
 
-    const fn current_replicas(&self) -> Replicas {
+    const fn replica_settings(&self) -> Replicas {
         match self.options.replicas {
             Some(replicas) => replicas,
             // A count of zero is invalid, so a request fails if it uses `on_disk` without `replicas`.

@@ -68,7 +68,7 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
             driver_ended: false,
             observer_events: VecDeque::new(),
             is_notifying_observers: false,
-            last_timing: None,
+            cached_timing: None,
         }),
         runtime,
     }))
@@ -155,7 +155,7 @@ struct ClientState<M> {
     /// Whether a thread is calling the observers.
     is_notifying_observers: bool,
     /// Caches the most recently validated lease settings, because most requests have the same settings as the previous request.
-    last_timing: Option<(LeaseConfig, Timing)>,
+    cached_timing: Option<(LeaseConfig, Timing)>,
 }
 
 impl<M: Machine, R: Runtime> Shared<M, R> {
@@ -201,11 +201,11 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         let result = change(&mut state, now, &mut wakers);
         // A request that fails immediately leaves an event in the lease table. Deliver that event now: before the driver runs, a new
         // request could reuse the slot of the failed one.
-        let is_left_to_driver = driver_may_send
+        let should_batch = driver_may_send
             && state.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && state.has_commands_in_flight()
             && !state.machine.leases().has_events();
-        if is_left_to_driver {
+        if should_batch {
             state.batched_request_count += 1;
             if state.batched_request_count == 1 {
                 wakers.extend(state.driver_waker.clone());
@@ -266,7 +266,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// connection. The driver resumes reading after [`CALLER_MAX_READ_TIME`], in case the task has stopped polling its future.
     ///
     /// Returns `true` if the task is now waiting on the socket, and will be woken when data arrives.
-    fn reads_own_reply(&self, cx: &mut Context<'_>) -> bool {
+    fn try_read_own_reply(&self, cx: &mut Context<'_>) -> bool {
         let mut wakers = Vec::new();
         let mut state = self.lock();
         let is_other_task = |waker: &Waker| !waker.will_wake(cx.waker());
@@ -428,11 +428,11 @@ impl<M: Machine> ClientState<M> {
     }
 
     fn timing(&mut self, config: &LeaseConfig) -> Result<Timing, ConfigError> {
-        match &self.last_timing {
+        match &self.cached_timing {
             Some((known, timing)) if known == config => Ok(*timing),
             _ => {
                 let timing = config.build()?;
-                self.last_timing = Some((*config, timing));
+                self.cached_timing = Some((*config, timing));
                 Ok(timing)
             }
         }

@@ -46,7 +46,7 @@ pub trait Store: Send + Sync + 'static {
     /// # Errors
     /// Returns [`Error::Forked`] in a forked process. The caller must then not use the [`LockState`], because locking its mutex could block
     /// forever.
-    fn reads_own_reply(
+    fn try_read_own_reply(
         &self,
         is_awaited: &dyn Fn() -> bool,
         cx: &mut Context<'_>,

@@ -16,10 +16,10 @@ use query::{
 
 const SQLITE_SCHEME: &str = "sqlite:";
 const DEFAULT_PORT: u16 = 6379;
-const ALLOWED_URLS: &str = "allowed are redis://[user[:password]@]host[:port][/database], the same with valkey://, with \
+const URL_SYNTAX_HINT: &str = "allowed are redis://[user[:password]@]host[:port][/database], the same with valkey://, with \
     rediss:// or valkeys:// for TLS, redis+unix://[user[:password]@]/path[?db=database], sqlite:PATH for a file, postgres://, mysql:// and mariadb:// for a database, and memory: for this process";
 
-const ALLOWED_FILE_URLS: &str =
+const FILE_URL_SYNTAX_HINT: &str =
     "allowed are sqlite:path, sqlite:/path and sqlite:///path, with parameters after a `?`";
 
 /// The parts of a URL.
@@ -200,7 +200,7 @@ fn parse_file(rest: &str) -> Result<(PathBuf, UrlQuery<'_>), Error> {
         Some(local) if local.starts_with('/') => local,
         Some(_) => {
             return Err(Error::invalid_input(format!(
-                "the URL of a file has no host; write sqlite:path, or three slashes before an absolute path; {ALLOWED_FILE_URLS}"
+                "the URL of a file has no host; write sqlite:path, or three slashes before an absolute path; {FILE_URL_SYNTAX_HINT}"
             )));
         }
         None => path,
@@ -208,7 +208,7 @@ fn parse_file(rest: &str) -> Result<(PathBuf, UrlQuery<'_>), Error> {
     let path = decode(path, "path")?;
     if path.is_empty() || path.ends_with('/') {
         return Err(Error::invalid_input(format!(
-            "the URL names no file; {ALLOWED_FILE_URLS}"
+            "the URL names no file; {FILE_URL_SYNTAX_HINT}"
         )));
     }
     if path == "~" || path.starts_with("~/") {
@@ -270,9 +270,9 @@ fn parse_database_url(url: &str) -> Result<(DatabaseUrl, UrlQuery<'_>), Error> {
 fn unknown_scheme_error(scheme: &str) -> Error {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"+-.".contains(&b);
     Error::invalid_input(match scheme.len() <= 32 && scheme.bytes().all(is_plain) {
-        true => format!("the scheme `{scheme}` is not known; {ALLOWED_URLS}"),
+        true => format!("the scheme `{scheme}` is not known; {URL_SYNTAX_HINT}"),
         // This text is not a scheme. Do not show it, because it could be a password.
-        false => format!("the URL has no valid scheme; {ALLOWED_URLS}"),
+        false => format!("the URL has no valid scheme; {URL_SYNTAX_HINT}"),
     })
 }
 
@@ -284,9 +284,9 @@ fn missing_scheme_error(url: &str) -> Error {
             unknown_scheme_error(scheme)
         }
         None if looks_like_a_path(url) => Error::invalid_input(format!(
-            "the URL has no scheme; did you mean sqlite:{url}? {ALLOWED_URLS}"
+            "the URL has no scheme; did you mean sqlite:{url}? {URL_SYNTAX_HINT}"
         )),
-        _ => Error::invalid_input(format!("the URL has no scheme; {ALLOWED_URLS}")),
+        _ => Error::invalid_input(format!("the URL has no scheme; {URL_SYNTAX_HINT}")),
     }
 }
 
@@ -304,12 +304,12 @@ fn looks_like_a_path(text: &str) -> bool {
 fn parse_unix_endpoint(host: &str, path: &str) -> Result<Endpoint, Error> {
     if path.is_empty() {
         return Err(Error::invalid_input(format!(
-            "the URL names no socket path; {ALLOWED_URLS}"
+            "the URL names no socket path; {URL_SYNTAX_HINT}"
         )));
     }
     if !host.is_empty() {
         return Err(Error::invalid_input(format!(
-            "the URL of a Unix socket has no host; write three slashes before the path; {ALLOWED_URLS}"
+            "the URL of a Unix socket has no host; write three slashes before the path; {URL_SYNTAX_HINT}"
         )));
     }
     let path = decode(path, "path")?.into();
@@ -361,7 +361,7 @@ fn parse_tcp_endpoint(address: &str) -> Result<Endpoint, Error> {
     };
     if host.is_empty() {
         return Err(Error::invalid_input(format!(
-            "the URL names no host; {ALLOWED_URLS}"
+            "the URL names no host; {URL_SYNTAX_HINT}"
         )));
     }
     let host = decode(host, "host")?;

@@ -137,7 +137,13 @@ mod tests {
             }
         }
 
-        fn request_fair(&mut self, now: Tick, name: &str, lease: Duration, wait: Wait) -> LeaseId {
+        fn request_fair_lock(
+            &mut self,
+            now: Tick,
+            name: &str,
+            lease: Duration,
+            wait: Wait,
+        ) -> LeaseId {
             let fair = Options {
                 fair_waiter_lease: Some(Duration::from_secs(1)),
                 ..Options::default()
@@ -195,7 +201,7 @@ mod tests {
         let (mut process, mut now) = (Process::new(), Tick::ZERO);
         for index in 0..10 * MIN_RECORDS_FOR_SWEEP {
             let lease = Duration::from_millis(20);
-            let id = process.request_fair(now, &format!("name {index}"), lease, Wait::Now);
+            let id = process.request_fair_lock(now, &format!("name {index}"), lease, Wait::Now);
             assert!(process.leases.is_held_at(id, now));
             process.leases.abandon(now, id);
             now = now + Duration::from_millis(1);
@@ -209,23 +215,23 @@ mod tests {
     fn s19_try_acquire_does_not_overtake_waiters() {
         let (mut process, mut now) = (Process::new(), Tick::ZERO);
         let lease = Duration::from_millis(100);
-        let holder = process.request_fair(now, "a", lease, Wait::Now);
+        let holder = process.request_fair_lock(now, "a", lease, Wait::Now);
         process.leases.abandon(now, holder);
-        let waiter = process.request_fair(now, "a", lease, Wait::Forever);
+        let waiter = process.request_fair_lock(now, "a", lease, Wait::Forever);
         now = now + lease;
-        let single_attempt = process.request_fair(now, "a", lease, Wait::Now);
+        let single_attempt = process.request_fair_lock(now, "a", lease, Wait::Now);
         assert!(!process.leases.is_held_at(single_attempt, now));
         assert!(process.leases.is_held_at(waiter, now));
-        let single_attempt = process.request_fair(now, "a", lease, Wait::Now);
+        let single_attempt = process.request_fair_lock(now, "a", lease, Wait::Now);
         assert!(!process.leases.is_held_at(single_attempt, now));
     }
 
     #[test]
-    fn s6_lock_granted_to_a_cancelled_request_is_released() {
+    fn s6_cancelling_a_waiter_releases_the_lock_that_was_reserved_for_it() {
         let (mut process, now) = (Process::new(), Tick::ZERO);
         let lease = Duration::from_secs(10);
-        let holder = process.request_fair(now, "a", lease, Wait::Now);
-        let waiter = process.request_fair(now, "a", lease, Wait::Forever);
+        let holder = process.request_fair_lock(now, "a", lease, Wait::Now);
+        let waiter = process.request_fair_lock(now, "a", lease, Wait::Forever);
         process.leases.release(now, holder);
         let (op, reply) = process.execute_next(now);
         process.leases.handle_reply(now, &op, now, reply);

@@ -45,7 +45,7 @@ const MAX_TEXT_LEN: usize = 200;
 pub struct Names {
     prefix: Box<str>,
     label: Box<str>,
-    keeps_special_characters: bool,
+    uses_plain_keys: bool,
 }
 
 impl Names {
@@ -68,14 +68,14 @@ impl Names {
         Ok(Names {
             prefix: prefix.into(),
             label: label.into_boxed_str(),
-            keeps_special_characters: false,
+            uses_plain_keys: false,
         })
     }
 
     /// Appends names to the prefix without escaping them, as other lock libraries do.
     #[must_use]
     pub fn plain_keys(mut self) -> Names {
-        self.keeps_special_characters = true;
+        self.uses_plain_keys = true;
         self
     }
 
@@ -100,7 +100,7 @@ impl Names {
         let has_special = name
             .iter()
             .fold(false, |found, byte| found | is_special(byte));
-        if self.keeps_special_characters || !has_special {
+        if self.uses_plain_keys || !has_special {
             key.extend_from_slice(name);
             return Ok(());
         }
@@ -128,7 +128,7 @@ impl Names {
     /// ```
     pub fn name_of(&self, key: &[u8]) -> Option<Vec<u8>> {
         let escaped = key.strip_prefix(self.prefix.as_bytes())?;
-        let name = match self.keeps_special_characters {
+        let name = match self.uses_plain_keys {
             true if self.is_helper_key(escaped) => return None,
             true => escaped.to_vec(),
             false => unescape(escaped)?,

@@ -154,7 +154,7 @@ struct ActiveQuery {
     /// Whether the current step is in flight: [`Queries::poll_step`] has returned it, but its reply has not arrived.
     is_sent: bool,
     /// Whether the caller has cancelled the query. If so, the result is discarded.
-    is_dropped: bool,
+    is_cancelled: bool,
 }
 
 /// The table of queries. See the [module documentation](self).
@@ -236,7 +236,7 @@ impl Queries {
             shared_holders: Vec::new(),
             deadline,
             is_sent: false,
-            is_dropped: false,
+            is_cancelled: false,
         };
         self.pending.insert(id, pending);
         self.deadlines.insert((deadline, id));
@@ -251,7 +251,7 @@ impl Queries {
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
         let is_unanswered_force_release = self.is_unanswered_force_release(id, unsent);
         match self.pending.get_mut(&id) {
-            Some(pending) if is_unanswered_force_release => pending.is_dropped = true,
+            Some(pending) if is_unanswered_force_release => pending.is_cancelled = true,
             _ => drop(self.remove_pending(id)),
         }
         self.results.retain(|result| result.id != id);
@@ -288,7 +288,7 @@ impl Queries {
     /// Handles the tokens, the last fence and the TTL of the next key of a [`QueryStep::Read`] in one call. `default_ttl` is used if the
     /// lock is held, but `info.remaining` is `None`.
     pub fn handle_key_info(&mut self, now: Tick, id: QueryId, info: &KeyInfo, default_ttl: Ttl) {
-        self.handle_tokens(id, info.tokens.iter().map(|token| &**token));
+        self.record_holders(id, info.tokens.iter().map(|token| &**token));
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.last_fence = info.fence;
         }
@@ -300,7 +300,7 @@ impl Queries {
     }
 
     /// Records the holders of the current key, in the order in which they requested the lock.
-    fn handle_tokens<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
+    fn record_holders<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
         let mut tokens: Vec<&[u8]> = tokens.collect();
         tokens.sort_by_key(|token| Token::parse(token).and_then(|token| token.requested_at_ms));
         let mut tokens = tokens.into_iter();
@@ -337,7 +337,7 @@ impl Queries {
             _ => 0,
         };
         let live = holders.iter().filter(|(_, expiry)| *expiry >= server_ms);
-        self.handle_tokens(id, live.map(|(token, _)| &token[..]));
+        self.record_holders(id, live.map(|(token, _)| &token[..]));
     }
 
     /// Handles the last fence of the current key. `counter` is the fence as decimal digits, or `None` if there is no fence. Call this after
@@ -520,7 +520,7 @@ impl Queries {
     fn finish(&mut self, id: QueryId, result: Result<Answer, ErrorReport>) {
         if self
             .remove_pending(id)
-            .is_some_and(|pending| !pending.is_dropped)
+            .is_some_and(|pending| !pending.is_cancelled)
         {
             self.results.push_back(QueryResult { id, result });
         }

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn histogram_bucket_ends_where_the_next_bucket_begins() {
+    fn histogram_buckets_have_no_gaps_or_overlaps() {
         for index in 0..BUCKET_COUNT {
             assert_eq!(bucket_index(lower_bound(index)), index);
             assert_eq!(bucket_index(lower_bound(index + 1) - 1), index);

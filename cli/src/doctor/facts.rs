@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn replication_check_reports_the_slowest_replica() {
+    fn doctor_reports_the_slowest_replica() {
         let info = info(&[
             ("role", "master"),
             ("connected_slaves", "2"),

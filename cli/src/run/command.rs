@@ -55,7 +55,10 @@ pub(super) fn spawn(
     };
     command.env(
         inherited_locks::LOCK_LIST_VARIABLE,
-        inherited_locks::list_for_command(extra_locks.iter().chain([lock]), args.holder_limit()),
+        inherited_locks::lock_list_for_command(
+            extra_locks.iter().chain([lock]),
+            args.holder_limit(),
+        ),
     );
     match args.pass_store {
         true => command.env("TENURE_STORE", store.url()),

@@ -59,7 +59,7 @@ impl Refusal {
         };
         let reply = find_holder(name, locks);
         if let Some(Some(inspection)) = &reply
-            && inherited_locks::would_wait_for_itself(
+            && inherited_locks::would_deadlock_with_outer_run(
                 name.as_bytes(),
                 inspection,
                 args.holder_limit(),

@@ -233,12 +233,12 @@ impl Supervisor<'_> {
             }
             locks.close();
         });
-        let mut has_late_loss = false;
+        let mut found_loss_at_release = false;
         for (name, result) in &cleanup.released {
             if let Err(Error::Lost(lost)) = result
                 && !lost_names.contains(name)
             {
-                has_late_loss = true;
+                found_loss_at_release = true;
                 let (readable_name, cause) =
                     (escape_unprintable(name.as_bytes()), describe_loss(lost));
                 messages.print(&format!(
@@ -251,13 +251,13 @@ impl Supervisor<'_> {
                 });
             }
         }
-        if !lock_was_lost && !has_late_loss && !skips_min_hold {
+        if !lock_was_lost && !found_loss_at_release && !skips_min_hold {
             report_releases(args, &cleanup, messages, event_log);
         }
         if let Some(signal) = cleanup.interrupted_by() {
             return RunResult::from_signal(signal);
         }
-        if lock_was_lost || has_late_loss {
+        if lock_was_lost || found_loss_at_release {
             return RunResult {
                 ending: ProcessEnd::Status(args.lost_exit_code),
                 reason: "lost",

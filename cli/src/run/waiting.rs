@@ -110,23 +110,23 @@ fn acquire_one(
     // `tenure` looks up the holder only to show it in messages, or to detect a deadlock. Waiting would deadlock if this process was started
     // by the `tenure run` that holds the lock.
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
-    let could_wait_for_itself =
+    let may_deadlock =
         inherited_locks::has_inherited_locks() && args.wait_limit() != WaitLimit::NoWait;
-    let mut first_query_at =
-        (shows_messages || could_wait_for_itself).then(|| Instant::now() + MESSAGE_DELAY);
+    let mut first_holder_query_at =
+        (shows_messages || may_deadlock).then(|| Instant::now() + MESSAGE_DELAY);
     let mut last_holder = None;
     let (mut store_problem, mut reason_not_granted) = (None, None);
     // Store problems are normally reported when the wait times out. With `--wait forever` there is no timeout, so report them at once.
     let reports_store_problem = shows_messages || args.wait_limit() == WaitLimit::Forever;
     let readable_name = escape_unprintable(name.as_bytes());
     loop {
-        let event = match first_query_at {
+        let event = match first_holder_query_at {
             Some(at) => inbox.recv_timeout(at.saturating_duration_since(Instant::now())),
             None => inbox.recv().map_err(RecvTimeoutError::from),
         };
         match event {
             Err(RecvTimeoutError::Timeout) => {
-                first_query_at = None;
+                first_holder_query_at = None;
                 if store_problem.is_none() {
                     messages.print_verbose(&format!("waiting for `{readable_name}`"));
                 }
@@ -136,7 +136,7 @@ fn acquire_one(
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
             }
             Ok(RunEvent::HolderFound(inspection))
-                if inherited_locks::would_wait_for_itself(
+                if inherited_locks::would_deadlock_with_outer_run(
                     name.as_bytes(),
                     &inspection,
                     args.holder_limit(),

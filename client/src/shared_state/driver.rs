@@ -48,9 +48,9 @@ pub struct Driver {
     main_driver: Pin<Box<dyn Future<Output = ()> + Send>>,
     has_main_driver_ended: bool,
     /// The driver of the separate connection for locks with replicas.
-    replica_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    /// The waker with which `replica_driver` was last polled.
-    replica_driver_waker: Option<Waker>,
+    second_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// The waker with which `second_driver` was last polled.
+    second_driver_waker: Option<Waker>,
     blocking_reader: BlockingReader,
 }
 
@@ -63,8 +63,8 @@ impl Driver {
         Driver {
             main_driver: create_driver_future(shared),
             has_main_driver_ended: false,
-            replica_driver: shared_for_replicated_locks.map(create_driver_future),
-            replica_driver_waker: None,
+            second_driver: shared_for_replicated_locks.map(create_driver_future),
+            second_driver_waker: None,
             blocking_reader,
         }
     }
@@ -84,14 +84,14 @@ impl Future for Driver {
         }
         // Most clients never use the second connection. While it is unused, poll its driver only when the waker changes, and at shutdown.
         let is_used = &self.blocking_reader.uses_second_connection;
-        let last_waker = self.replica_driver_waker.as_ref();
+        let last_waker = self.second_driver_waker.as_ref();
         let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));
         if is_used.load(Ordering::Acquire) || self.has_main_driver_ended || !has_current_waker {
-            self.replica_driver_waker = Some(cx.waker().clone());
-            self.replica_driver
+            self.second_driver_waker = Some(cx.waker().clone());
+            self.second_driver
                 .take_if(|driver| driver.as_mut().poll(cx).is_ready());
         }
-        match self.has_main_driver_ended && self.replica_driver.is_none() {
+        match self.has_main_driver_ended && self.second_driver.is_none() {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }

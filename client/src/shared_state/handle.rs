@@ -21,7 +21,7 @@ use crate::token::OwnerToken;
 use crate::watchers::WaitReason;
 
 /// The maximum number of random secrets that one system call generates.
-const SECRETS_PER_READ: usize = 16;
+const MAX_SECRETS_PER_SYSCALL: usize = 16;
 
 /// The [`Store`] implementation that [`Locks`](crate::Locks) and its guards use. Dropping the handle closes the client and ends the driver.
 pub(crate) struct Handle<M: Machine, R: Runtime> {
@@ -67,8 +67,10 @@ impl<M: Machine, R: Runtime> Handle<M, R> {
         if let Some(secret) = state.spare_secrets.pop() {
             return Ok(secret);
         }
-        let mut secrets = [[0; 16]; SECRETS_PER_READ];
-        let count = state.batched_request_count.clamp(1, SECRETS_PER_READ);
+        let mut secrets = [[0; 16]; MAX_SECRETS_PER_SYSCALL];
+        let count = state
+            .batched_request_count
+            .clamp(1, MAX_SECRETS_PER_SYSCALL);
         fill_random(&*self.shared.runtime, secrets[..count].as_flattened_mut())?;
         state.spare_secrets.extend(&secrets[1..count]);
         Ok(secrets[0])
@@ -125,14 +127,14 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
         }
     }
 
-    fn reads_own_reply(
+    fn try_read_own_reply(
         &self,
         is_awaited: &dyn Fn() -> bool,
         cx: &mut Context<'_>,
     ) -> Result<bool, Error> {
         match self.forked_error() {
             Some(error) => Err(error),
-            None => Ok(is_awaited() && self.shared.reads_own_reply(cx)),
+            None => Ok(is_awaited() && self.shared.try_read_own_reply(cx)),
         }
     }
 

@@ -86,7 +86,7 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
             let names: Vec<&str> = presented
                 .iter()
                 .take(3)
-                .map(|shown| name_in_quotes(shown))
+                .map(|shown| extract_quoted_name(shown))
                 .collect();
             let names = names.join(", ");
             return format!(
@@ -104,7 +104,7 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
 }
 
 /// Extracts the name from text such as `DnsName("a.example")`.
-fn name_in_quotes(shown: &str) -> &str {
+fn extract_quoted_name(shown: &str) -> &str {
     shown.split('"').nth(1).unwrap_or(shown)
 }
 

@@ -42,7 +42,7 @@ pub(super) fn parse_confirmation(replicas: Replicas, reply: &Value<'_>) -> Optio
 mod tests {
     use super::*;
 
-    fn failure_of(on_disk: bool, reply: Value<'_>) -> Option<Failure> {
+    fn confirmation_failure(on_disk: bool, reply: Value<'_>) -> Option<Failure> {
         let replicas = Replicas {
             count: 2,
             within_ms: 50,
@@ -56,10 +56,10 @@ mod tests {
         let unconfirmed =
             |confirmed_count| Some(Failure::Unconfirmed(Confirmed::new(confirmed_count, 2)));
         for n in [2, 3, i64::MAX] {
-            assert_eq!(failure_of(false, Value::Int(n)), None);
+            assert_eq!(confirmation_failure(false, Value::Int(n)), None);
         }
-        assert_eq!(failure_of(false, Value::Int(1)), unconfirmed(1));
-        assert_eq!(failure_of(false, Value::Int(-1)), unconfirmed(0));
+        assert_eq!(confirmation_failure(false, Value::Int(1)), unconfirmed(1));
+        assert_eq!(confirmation_failure(false, Value::Int(-1)), unconfirmed(0));
         // A reply of an unexpected type confirms nothing.
         for invalid in [
             Value::Null,
@@ -67,18 +67,29 @@ mod tests {
             Value::Bulk(b"2"),
             Value::Error(b"UNBLOCKED force unblock"),
         ] {
-            assert_eq!(failure_of(false, invalid), unconfirmed(0), "{invalid:?}");
-            assert_eq!(failure_of(true, invalid), unconfirmed(0), "{invalid:?}");
+            assert_eq!(
+                confirmation_failure(false, invalid),
+                unconfirmed(0),
+                "{invalid:?}"
+            );
+            assert_eq!(
+                confirmation_failure(true, invalid),
+                unconfirmed(0),
+                "{invalid:?}"
+            );
         }
-        assert_eq!(failure_of(true, Value::Int(2)), unconfirmed(0));
+        assert_eq!(confirmation_failure(true, Value::Int(2)), unconfirmed(0));
         let denied = Value::Error(b"NOPERM no");
         let fault = ReplicasFault::NotPermitted;
-        assert_eq!(failure_of(false, denied), Some(Failure::Replicas(fault)));
+        assert_eq!(
+            confirmation_failure(false, denied),
+            Some(Failure::Replicas(fault))
+        );
     }
 
     #[test]
     fn s16_disk_confirmation_needs_both_the_primary_and_the_replicas() {
-        let failure_of_bytes = |bytes: &[u8]| failure_of(true, crate::resp::read(bytes));
+        let failure_of_bytes = |bytes: &[u8]| confirmation_failure(true, crate::resp::read(bytes));
         assert_eq!(failure_of_bytes(b"*2\r\n:1\r\n:2\r\n"), None);
         let unconfirmed =
             |confirmed_count| Some(Failure::Unconfirmed(Confirmed::new(confirmed_count, 2)));

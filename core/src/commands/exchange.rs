@@ -92,7 +92,7 @@ struct ReplyDetails {
     /// Whether the `GET` after a write has subscribed to changes of the key.
     is_subscribed: bool,
     /// Whether the key changed between the write and the `GET` that follows it.
-    has_changed: bool,
+    key_has_changed: bool,
 }
 
 impl Exchange {
@@ -435,7 +435,7 @@ impl Exchange {
                 let (Some(Value::Bulk(token)), Some(ttl)) = (items.get(0), items.get(1)) else {
                     return Some(failed_reply(Failure::Server(ServerError::Other), true));
                 };
-                let mut key_state = KeyState::new(self.report_holder(token, leases));
+                let mut key_state = KeyState::new(self.identify_holder(token, leases));
                 key_state.remaining = parse_ttl(&ttl);
                 ParsedReply::Reply(match items.len() {
                     2 => store::Reply::Refused(key_state),
@@ -448,7 +448,7 @@ impl Exchange {
                 | CommandForm::ReadToken
                 | CommandForm::ReadNoteAndToken,
                 Value::Bulk(token),
-            ) => refused_reply(self.report_holder(token, leases)),
+            ) => refused_reply(self.identify_holder(token, leases)),
             // If a script returns `false`, the reply is null in RESP2, and null or `false` in RESP3.
             (_, Value::Null | Value::Bool(false))
                 if !is_acquire || form == CommandForm::ReadToken =>
@@ -472,7 +472,7 @@ impl Exchange {
         let Exchange { op, form, .. } = *self;
         match (reply.value.error(), reply.value.as_int()) {
             (None, Some(count)) => {
-                let may_have_held = || {
+                let is_holder_token = || {
                     let lease = leases.lease(op.id)?;
                     Some(
                         usize::from(details.release_reply_count)
@@ -480,8 +480,8 @@ impl Exchange {
                     )
                 };
                 // If a single script removes all tokens, the script itself reports whether the request held the lock.
-                let is_held =
-                    count > 0 && (self.releases_with_one_script() || may_have_held() == Some(true));
+                let is_held = count > 0
+                    && (self.releases_with_one_script() || is_holder_token() == Some(true));
                 details.was_held |= is_held;
             }
             (text, _) => details.error = Some(text.map_or(ServerError::Other, ServerError::of)),
@@ -555,7 +555,7 @@ impl Exchange {
                 capabilities.tracking == Tracking::On && !details.subscription_failed;
             // A shared lock is stored as a sorted set, so `GET` fails with `WRONGTYPE` and returns no token to compare.
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
-            details.has_changed = has_other_token && error.is_none();
+            details.key_has_changed = has_other_token && error.is_none();
         }
         let mut outcome = None;
         if let ParsedReply::Reply(store::Reply::Refused(key_state)) = parsed_reply {
@@ -564,7 +564,7 @@ impl Exchange {
             let is_own_token = token.is_some_and(|token| {
                 tokens.waiter_token().as_bytes() == token || tokens.attempt_of(token).is_some()
             });
-            details.has_changed &= is_own_token || value.is_null();
+            details.key_has_changed &= is_own_token || value.is_null();
             outcome = Some(Outcome::Refused {
                 own_attempt: match key_state.holder {
                     KeyHolder::KnownToken(own_attempt) => own_attempt,
@@ -610,7 +610,7 @@ impl Exchange {
 
     /// Identifies the holder from the token in the key. If the token belongs to another request, saves a copy in the lease table, because
     /// the receive buffer will be overwritten.
-    fn report_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
+    fn identify_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
         let tokens = leases.tokens(self.op.id);
         let own_attempt = tokens.and_then(|tokens| tokens.attempt_of(token));
         if own_attempt.is_none() {
@@ -699,7 +699,7 @@ impl Exchange {
                 // The key may have changed during `WAIT`, after the client read the key.
                 let was_notified =
                     self.subscribes && self.replicas.is_some() && leases.is_notified(op.id);
-                was_notified || details.has_changed
+                was_notified || details.key_has_changed
             }
             _ => false,
         };

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn info_field_is_a_line_with_a_colon() {
+    fn info_lines_without_a_colon_are_skipped() {
         let section_text = b"# Server\r\nredis_version:8.6.3\r\nslave0:ip=::1,lag=0\r\n\r\nodd\r\n";
         let parsed: Vec<_> = fields(section_text).collect();
         let expected: [(&[u8], &[u8]); 2] =

@@ -211,7 +211,7 @@ fn too_many_clients_is_always_a_temporary_error() {
 }
 
 #[test]
-fn error_says_which_other_protocol_the_peer_speaks() {
+fn error_identifies_a_tls_or_http_server() {
     for (bytes, expected) in [
         (&b"\x15\x03\x01\x00\x02\x02\x46"[..], ProtocolError::TlsPeer),
         (b"HTTP/1.1 400 Bad Request\r\n", ProtocolError::HttpPeer),
@@ -509,7 +509,7 @@ proptest! {
 const PING_LEN: usize = 4 + 10 + 9;
 
 #[test]
-fn password_is_cut_from_the_text_of_server_errors() {
+fn password_is_removed_from_server_errors() {
     let mut connection: Connection<u32> =
         Connection::new(config(Some("app"), Some("hunter2"), 0, None));
     connection.open();

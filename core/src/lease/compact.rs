@@ -47,11 +47,11 @@ impl Lease {
             return None;
         }
         let earliest_read_at = self.watch.earliest_read_at.unwrap_or(hold.validity_start);
-        let read_pause = earliest_read_at.saturating_since(hold.validity_start);
+        let earliest_read_offset = earliest_read_at.saturating_since(hold.validity_start);
         Some(CompactHold {
             validity_start: hold.validity_start,
             next_action_at: self.next_action_at,
-            earliest_read_offset_us: u32::try_from(micros(read_pause)).ok()?,
+            earliest_read_offset_us: u32::try_from(micros(earliest_read_offset)).ok()?,
             seq: self.seq,
             attempt: self.attempt,
             confirmed_attempt: self.confirmed_attempt,
@@ -64,7 +64,7 @@ impl Lease {
         // the same random delays and keep renewing at the same moment. The time of the next renewal provides such a seed.
         let next_action_at = compact.next_action_at.unwrap_or(Tick::MAX);
         let seed = next_action_at.as_micros() ^ u64::from(compact.seq) << 48;
-        let (start, read_pause) = (
+        let (start, earliest_read_offset) = (
             Tick::ZERO,
             Duration::from_micros(u64::from(compact.earliest_read_offset_us)),
         );
@@ -80,7 +80,7 @@ impl Lease {
             attempt: compact.attempt,
             confirmed_attempt: compact.confirmed_attempt,
             watch: Watch {
-                earliest_read_at: Some(compact.validity_start + read_pause),
+                earliest_read_at: Some(compact.validity_start + earliest_read_offset),
                 ..Watch::default()
             },
             state: State::Held,

@@ -350,7 +350,7 @@ impl LeaseTable {
             };
             slot.in_op_queue = false;
             if let Some(op) = slot.lease.poll_op() {
-                slot.record_rotation(op.kind);
+                slot.store_rotation_secret(op.kind);
                 return Some(slot.op(id, op, now));
             }
         }
@@ -389,7 +389,7 @@ impl LeaseTable {
     /// waiter, because the store does not notify a process of its own writes.
     fn waiter_to_wake(&self, id: LeaseId, outcome: Outcome) -> Option<u32> {
         let slot = self.slot(id)?;
-        let may_be_free = match outcome {
+        let should_wake = match outcome {
             Outcome::Released { .. } => true,
             Outcome::Refused { .. } => slot.lease.is_fair(),
             // By writing the key, this process has lost its subscription to notifications. The waiter's next attempt subscribes again.
@@ -397,7 +397,7 @@ impl LeaseTable {
             Outcome::Failed { maybe_executed, .. } => maybe_executed && slot.sharing().is_shared(),
             _ => false,
         };
-        match may_be_free {
+        match should_wake {
             true => self.other_waiter(id),
             false => None,
         }

@@ -60,7 +60,7 @@ impl LeaseTable {
         .with_max_poll_interval(self.max_poll_interval)
         .with_fair(waiter_lease)
         .with_rotation(request.options.rotate);
-        let index = self.take_slot(lease, request)?;
+        let index = self.allocate_slot(lease, request)?;
         let id = self.id(index);
         if self.closed {
             self.slots[index as usize].lease.close(now);
@@ -157,7 +157,11 @@ impl LeaseTable {
             .is_some()
     }
 
-    fn take_slot(&mut self, lease: Lease, request: &LeaseRequest<'_>) -> Result<u32, ConfigError> {
+    fn allocate_slot(
+        &mut self,
+        lease: Lease,
+        request: &LeaseRequest<'_>,
+    ) -> Result<u32, ConfigError> {
         let index = match self.free_slots.last() {
             Some(index) => *index,
             None => {

@@ -89,7 +89,7 @@ impl LeaseTable {
 
 impl Slot {
     /// If the operation is a rotation, stores the secret of its new token. Call this when the driver takes an operation.
-    pub(super) fn record_rotation(&mut self, kind: OpKind) {
+    pub(super) fn store_rotation_secret(&mut self, kind: OpKind) {
         if let (OpKind::Rotate { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);
             rotation.secrets.retain(|(attempt, _)| {

@@ -130,7 +130,7 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
 
 /// The store does not notify the process that has changed the key, so the table itself must wake the waiter.
 #[test]
-fn s9_cleanup_lets_a_waiter_in_the_same_process_try_again() {
+fn s9_cleanup_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();
     let cancelled_request = acquire(&mut leases, START, b"a", Wait::Now);
     leases.poll_op(START).unwrap();
@@ -151,7 +151,7 @@ fn s9_cleanup_lets_a_waiter_in_the_same_process_try_again() {
 /// The caller abandons a shared lock while a renewal is under way. The renewal writes the key, which unsubscribes the process from
 /// notifications. The table must wake the waiter, so that the waiter subscribes again.
 #[test]
-fn s9_abandoned_shared_lock_lets_a_waiter_in_the_same_process_try_again() {
+fn s9_abandoning_a_shared_lock_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();
     let shared = Options {
         sharing: Sharing::Unlimited,
@@ -197,7 +197,7 @@ fn lock_is_no_longer_held_right_after_a_release_or_loss() {
 }
 
 #[test]
-fn shortest_reply_timeout_comes_from_held_locks() {
+fn shortest_reply_timeout_considers_only_held_locks() {
     let mut leases = leases();
     assert_eq!(leases.shortest_reply_timeout(), Duration::MAX);
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
@@ -291,7 +291,7 @@ fn pending_operations_and_events_are_due_immediately() {
 }
 
 #[test]
-fn s12_clock_going_back_does_not_end_a_cleanup_early() {
+fn s12_cleanup_does_not_end_early_if_the_clock_jumps_back() {
     let mut leases = leases();
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
     grant_all(&mut leases, START);

@@ -101,7 +101,7 @@ fn holder_is_read_by_a_separate_command_on_older_servers() {
 }
 
 #[test]
-fn cancelled_attempt_is_not_resent_in_another_form() {
+fn cancelled_attempt_is_not_retried_with_a_fallback_command() {
     let (mut driver, id) = TestDriver::with_request(Wait::Forever);
     driver.leases.drop_guard(NOW, id);
     driver.reply_with(&[Value::Error(b"ERR syntax error")]);

@@ -105,7 +105,7 @@ fn s4_lost_lock_is_cleaned_up_on_release_and_drop_but_not_on_abandon() {
 }
 
 #[test]
-fn s5_attempts_have_unique_numbers_and_only_sent_ones_need_cleanup() {
+fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
     let mut lease = ready_lease(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(false));
@@ -228,10 +228,10 @@ fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled(), Some(first_op));
     // The drop has started a clean-up. When the driver reports that the attempt was never sent, the lease cancels this clean-up.
-    let clear_op = next_op(&mut lease);
+    let release_op = next_op(&mut lease);
     lease.handle_unsent(START, first_op.kind);
     assert_eq!(lease.state(), State::Done);
-    assert_eq!(lease.poll_cancelled(), Some(clear_op));
+    assert_eq!(lease.poll_cancelled(), Some(release_op));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
 }
 
 #[test]
-fn s6_request_dropped_between_two_attempts_is_cleaned_up_at_once() {
+fn s6_dropping_a_request_between_attempts_starts_the_cleanup_at_once() {
     let mut lease = ready_lease(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(true));
@@ -272,13 +272,13 @@ fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
     lease.handle_outcome(START, first_op.seq, granted(START));
-    let clear_op = next_op(&mut lease);
+    let release_op = next_op(&mut lease);
     lease.close(START);
     // The connection is still open, so the lease continues to wait for the reply to its clean-up.
     let now = START + MS * 4_000;
     lease.handle_timeout(now);
-    assert!(lease.awaits_reply(clear_op.seq));
-    lease.handle_outcome(now, clear_op.seq, no_reply(false));
+    assert!(lease.awaits_reply(release_op.seq));
+    lease.handle_outcome(now, release_op.seq, no_reply(false));
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
 }
 
@@ -325,17 +325,17 @@ fn s7_failed_renewal_is_retried_after_a_short_delay() {
 fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
     let mut lease = held_lease();
     lease.release(START + MS);
-    let clear_op = next_op(&mut lease);
+    let release_op = next_op(&mut lease);
     lease.handle_timeout(START + MS * 1_001);
     assert_eq!(
         lease.poll_event(),
         Some(LeaseEvent::Released { confirmed: false })
     );
     assert_eq!(lease.state(), State::Ending);
-    assert!(lease.awaits_reply(clear_op.seq));
+    assert!(lease.awaits_reply(release_op.seq));
     lease.handle_outcome(
         START + MS * 1_002,
-        clear_op.seq,
+        release_op.seq,
         Outcome::Released { was_held: true },
     );
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
@@ -344,7 +344,7 @@ fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
 /// After a loss, the client sends a command to find the cause. This command can get stuck in the transmit buffer, where it never times out.
 /// The lease therefore needs its own deadline for reporting the loss.
 #[test]
-fn s8_known_loss_is_reported_even_if_its_details_do_not_arrive() {
+fn s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
     let mut lease = held_lease();
     lease.renew_now(START);
     next_op(&mut lease);
@@ -361,7 +361,7 @@ fn s8_known_loss_is_reported_even_if_its_details_do_not_arrive() {
 }
 
 #[test]
-fn s8_repeated_release_that_finds_no_key_is_not_a_loss() {
+fn s8_retried_release_reports_no_loss_if_the_first_try_may_have_deleted_the_key() {
     let failure = Failure::Server(ServerError::NoPerm);
     for outcome in [
         no_reply(true),
@@ -388,8 +388,8 @@ fn s8_repeated_release_that_finds_no_key_is_not_a_loss() {
     }
     let mut lease = held_lease();
     lease.release(START);
-    let clear_op = next_op(&mut lease);
-    lease.handle_outcome(START, clear_op.seq, Outcome::Released { was_held: false });
+    let release_op = next_op(&mut lease);
+    lease.handle_outcome(START, release_op.seq, Outcome::Released { was_held: false });
     assert_eq!(
         lease.poll_event(),
         Some(LeaseEvent::Lost(Loss {
@@ -400,7 +400,7 @@ fn s8_repeated_release_that_finds_no_key_is_not_a_loss() {
 }
 
 #[test]
-fn s8_retry_of_an_unexecuted_release_still_detects_a_loss() {
+fn s8_retried_release_reports_a_loss_if_the_first_try_was_not_executed() {
     let failure = Failure::Server(ServerError::Loading);
     for outcome in [
         no_reply(false),
@@ -439,15 +439,15 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
         lease.poll_event(),
         Some(LeaseEvent::Failed(Failure::NoReply))
     );
-    let clear_op = next_op(&mut lease);
+    let release_op = next_op(&mut lease);
     lease.handle_outcome(START + MS * 11, first_op.seq, granted(START));
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Ending));
     // The lease also ignores an outcome that does not match the operation.
-    lease.handle_outcome(START + MS * 11, clear_op.seq, granted(START));
-    assert!(lease.awaits_reply(clear_op.seq));
+    lease.handle_outcome(START + MS * 11, release_op.seq, granted(START));
+    assert!(lease.awaits_reply(release_op.seq));
     lease.handle_outcome(
         START + MS * 12,
-        clear_op.seq,
+        release_op.seq,
         Outcome::Released { was_held: true },
     );
     assert_eq!(lease.state(), State::Done);

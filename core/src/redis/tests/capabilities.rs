@@ -426,7 +426,7 @@ fn op(kind: OpKind) -> Op {
 }
 
 #[test]
-fn permission_error_for_one_key_does_not_stop_reads_of_other_keys() {
+fn client_still_reads_other_keys_after_a_permission_error() {
     let mut capabilities = Capabilities::of(&ServerInfo {
         server_kind: ServerKind::Valkey,
         ..ServerInfo::default()

@@ -156,7 +156,7 @@ fn s14_fence_continues_from_the_server_clock_after_data_loss() {
 }
 
 #[test]
-fn s14_invalid_fence_counter_or_lower_bound_is_refused_without_a_write() {
+fn s14_nothing_is_written_if_the_counter_or_fence_above_is_invalid() {
     for (fence_above, counter, expected) in [
         (DAY * 2, None, FenceFault::FenceAboveTooHigh),
         (
@@ -255,7 +255,7 @@ fn s14_late_grant_keeps_its_fence_after_confirmation() {
 }
 
 #[test]
-fn s14_failed_script_is_cleaned_up_and_its_fence_is_never_used() {
+fn s14_token_and_fence_are_discarded_after_a_script_error() {
     let mut world = World::new(Server::redis());
     world.server.next_script_error = Some("ERR a fault after the write");
     let id = acquire(&mut world, 0);
@@ -274,7 +274,7 @@ fn s14_failed_script_is_cleaned_up_and_its_fence_is_never_used() {
 }
 
 #[test]
-fn s14_script_missing_from_the_server_cache_is_sent_in_full() {
+fn s14_script_is_sent_in_full_if_it_is_not_cached() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let first_fence = acquire_and_release(&mut world, 0);
     world.server.cached_scripts.clear();

@@ -222,7 +222,7 @@ fn s5_release_after_an_unanswered_token_rotation_leaves_a_placeholder() {
 }
 
 #[test]
-fn s6_placeholder_script_missing_from_the_server_cache_is_sent_in_full() {
+fn s6_placeholder_script_is_sent_in_full_if_it_is_not_cached() {
     on_each_server(|mut world| {
         for _ in 0..2 {
             let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));

@@ -78,7 +78,7 @@ fn s9_notified_waiter_gets_a_freed_lock_within_one_and_a_half_round_trips() {
 }
 
 #[test]
-fn s9_lock_freed_between_attempt_and_subscription_is_noticed_at_once() {
+fn s9_waiter_notices_a_release_just_before_it_subscribes() {
     for command in ["SET", "CLIENT", "PTTL"] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         config.max_poll_interval = Duration::MAX;
@@ -94,7 +94,7 @@ fn s9_lock_freed_between_attempt_and_subscription_is_noticed_at_once() {
 }
 
 #[test]
-fn s9_lock_freed_before_the_subscription_is_noticed_on_old_servers_too() {
+fn s9_waiter_notices_a_release_just_before_it_subscribes_on_old_servers() {
     for command in ["SET", "GET", "PTTL"] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         config.max_poll_interval = Duration::MAX;
@@ -137,7 +137,7 @@ fn s9_waiter_overtaken_by_another_client_is_notified_again() {
 }
 
 #[test]
-fn s9_each_renewal_by_the_holder_costs_a_waiter_three_commands() {
+fn s9_waiter_sends_three_commands_each_time_the_holder_renews() {
     let (mut world, id) = world_with_waiter();
     for _ in 0..10 {
         let log_len = world.server.log.len();
@@ -154,7 +154,7 @@ fn s9_each_renewal_by_the_holder_costs_a_waiter_three_commands() {
 }
 
 #[test]
-fn s9_lock_freed_while_disconnected_is_acquired_right_after_the_reconnect() {
+fn s9_waiter_gets_a_free_lock_right_after_reconnecting() {
     let (mut world, id) = world_with_waiter();
     world.disconnect();
     world.server.remove(KEY);
@@ -874,7 +874,7 @@ fn lock_is_lost_if_its_key_becomes_a_list_right_after_the_grant() {
 }
 
 #[test]
-fn lock_stops_being_held_as_soon_as_the_client_finds_its_key_missing() {
+fn is_held_is_false_as_soon_as_the_client_sees_that_the_key_is_gone() {
     let mut world = World::with_notifications(Server::redis(), 1);
     world.sends_replies_separately = true;
     let id = world.acquire_and_assert_held("a", timing(LEASE));

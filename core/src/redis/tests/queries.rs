@@ -83,7 +83,7 @@ fn force_release_reports_no_fence() {
 }
 
 #[test]
-fn s3_release_by_token_keeps_a_key_with_another_token() {
+fn s3_release_by_token_does_nothing_if_the_token_does_not_match() {
     for server in [Server::redis(), Server::valkey()] {
         let mut world = connected_world(server);
         let (theirs, ours) = (token_of("them"), token_of("me"));
@@ -195,7 +195,7 @@ fn truncated_list_says_that_there_are_more_locks() {
 }
 
 #[test]
-fn listing_few_locks_among_many_other_keys_needs_few_scans() {
+fn list_needs_few_scans_even_with_many_unrelated_keys() {
     let mut world = connected_world(Server::redis());
     for at in 0..20_000 {
         put(&mut world, &format!("other:{at}"), b"x", None);

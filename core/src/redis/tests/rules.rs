@@ -123,7 +123,7 @@ fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
 }
 
 #[test]
-fn s2_buffered_replies_are_read_before_a_valid_lock_is_given_up() {
+fn s2_client_reads_buffered_replies_before_giving_up_a_lock() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.run(ms(520));
@@ -294,7 +294,7 @@ fn s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
 }
 
 #[test]
-fn s5_validity_of_an_adopted_attempt_starts_at_its_adoption() {
+fn s5_validity_restarts_when_an_unanswered_attempt_is_adopted() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     world.loses_replies = true;
@@ -577,7 +577,7 @@ fn s7_every_lock_is_renewed_immediately_after_a_reconnect() {
 }
 
 #[test]
-fn s7_client_leaves_a_replica_and_reconnects_at_a_limited_rate() {
+fn s7_client_reconnects_with_backoff_if_the_server_is_a_replica() {
     let mut world = World::new(Server::redis());
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.server.command_error = Some("READONLY You can't write against a read only replica.");

@@ -57,7 +57,7 @@ fn s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
 }
 
 #[test]
-fn s10_unresponsive_server_is_reported_as_no_reply_and_not_as_a_holder() {
+fn s10_wait_fails_with_no_reply_if_the_server_is_unresponsive() {
     let mut world = World::new(Server::redis());
     let held_lock = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let queued_request = acquire(&mut world, None, ms(1_000));

@@ -226,7 +226,7 @@ fn s9_late_grant_is_renewed_before_the_caller_gets_it() {
 }
 
 #[test]
-fn s9_confirming_a_late_grant_may_take_longer_than_a_renewal() {
+fn s9_late_grant_is_confirmed_with_a_longer_reply_timeout() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let timing = timing(ms(3_000));
@@ -493,7 +493,7 @@ fn s10_permanent_server_error_ends_the_wait_at_once() {
 }
 
 #[test]
-fn s10_temporary_error_does_not_end_the_wait_but_is_reported_at_its_timeout() {
+fn s10_temporary_error_is_reported_only_when_the_wait_times_out() {
     let mut world = World::new(Server::redis());
     world.server.command_error = Some("LOADING the dataset");
     let waiter = world.acquire("a", timing(ms(3_000)), Wait::Forever);
@@ -590,7 +590,7 @@ fn lock_without_renewals_ends_after_one_lease_unless_renewed_explicitly() {
 }
 
 #[test]
-fn max_hold_ends_the_lock_in_time() {
+fn lock_ends_before_max_hold_is_exceeded() {
     let timing = LeaseConfig::new(ms(3_000))
         .max_hold(ms(10_000))
         .build()
