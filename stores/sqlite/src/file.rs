@@ -45,9 +45,30 @@ impl Identity {
 /// An open file with the tables in it.
 pub(crate) struct OpenFile {
     pub(crate) conn: Connection,
-    pub(crate) identity: Identity,
+    /// The database file, its write-ahead log and its shared memory, as they were when the connection opened them.
+    parts: Vec<(PathBuf, Identity)>,
     /// Declared after the connection, and therefore dropped after it.
     _opened: Opened,
+}
+
+impl OpenFile {
+    /// Returns the path of a file that was deleted or replaced while it was open. Other clients do not see what is written to that file.
+    pub(crate) fn replaced_path(&self) -> Option<&Path> {
+        let mut parts = self.parts.iter();
+        let (path, _) = parts.find(|(path, identity)| Identity::at(path) != Some(*identity))?;
+        Some(path)
+    }
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        if self.replaced_path().is_some() {
+            // Do not copy an outdated log into the database.
+            let _ = self
+                .conn
+                .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+        }
+    }
 }
 
 /// Opens the file. Creates the file and its tables if they are missing.
@@ -82,9 +103,16 @@ fn try_open(path: &Path, table: &Table, timeout: Duration) -> Result<OpenFile, S
         SetupError::Sqlite(error) => error::of_opening(&error, path),
         SetupError::Other(error) => error,
     })?;
+    let mut parts = vec![(path.to_owned(), identity)];
+    for suffix in ["-wal", "-shm"] {
+        // SQLite puts these files next to the target of a symbolic link.
+        let mut name = fs::canonicalize(path).unwrap_or_default().into_os_string();
+        name.push(suffix);
+        parts.extend(Identity::at(name.as_ref()).map(|identity| (name.into(), identity)));
+    }
     Ok(OpenFile {
         conn,
-        identity,
+        parts,
         _opened: opened,
     })
 }
@@ -111,10 +139,17 @@ fn set_up(conn: &Connection, table: &Table, timeout: Duration) -> Result<(), Set
         return Err(SetupError::Other(StoreError::new(StoreFault::Denied, text)));
     }
     if table.is_dotnet() {
-        // The file belongs to another program, so do not change its settings.
-        conn.execute_batch("begin immediate")?;
-        table.create(conn)?;
-        conn.execute_batch("commit")?;
+        // The file belongs to another program, so do not change its settings. Write only if necessary, because that can block its readers.
+        if !table.is_registered(conn) {
+            conn.execute_batch("begin immediate")?;
+            table.create(conn)?;
+            if !table.is_registered(conn) {
+                return Err(unusable(
+                    "use the same `table` as the other clients of this file, or drop tenure_shared_table to choose another",
+                ));
+            }
+            conn.execute_batch("commit")?;
+        }
         return Ok(());
     }
     // Read all three values in one statement, because another client could create the tables between two statements.

@@ -13,7 +13,7 @@ use crate::clock::{self, Uptime};
 use crate::disk;
 use crate::error;
 use crate::facts::facts;
-use crate::file::{self, Identity, OpenFile};
+use crate::file::{self, OpenFile};
 use crate::table::{self, Now, Table, one, run};
 
 /// How many commands are executed between two deletions of old rows.
@@ -178,12 +178,15 @@ impl Sqlite {
         if let (None, Some(error)) = (&self.open, &self.open_error) {
             return Err(error.clone());
         }
-        let identity = self.open.as_ref().map(|open| open.file.identity);
-        match identity == Identity::at(&self.path) {
-            true => Ok(()),
-            false => Err(StoreError::new(
+        match self
+            .open
+            .as_ref()
+            .and_then(|open| open.file.replaced_path())
+        {
+            None => Ok(()),
+            Some(path) => Err(StoreError::new(
                 StoreFault::Io,
-                format!("the file was deleted or replaced: {}", self.path.display()),
+                format!("the file was deleted or replaced: {}", path.display()),
             )),
         }
     }
@@ -286,14 +289,18 @@ impl Engine for Sqlite {
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         self.prepare(timeout)?;
         let version = self.read(|conn, _| version(conn))?;
-        let was = match &mut self.open {
-            Some(open) => std::mem::replace(&mut open.version, version),
-            None => return Ok(None),
-        };
-        match was == version {
-            true => Ok(None),
-            false => self.read(table::all_forced).map(Some),
+        if self
+            .open
+            .as_ref()
+            .is_none_or(|open| open.version == version)
+        {
+            return Ok(None);
         }
+        let force_released = self.read(table::all_forced)?;
+        if let Some(open) = &mut self.open {
+            open.version = version;
+        }
+        Ok(Some(force_released))
     }
 
     fn unix_time_us(&self) -> u64 {

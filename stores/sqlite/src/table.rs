@@ -122,6 +122,17 @@ impl Table {
         self.dotnet.is_some()
     }
 
+    /// Returns whether the file is set up for this table of the .NET library. Tenure can use only one such table in a file, because the
+    /// holders and waiters of all locks are stored by name alone.
+    pub(crate) fn is_registered(&self, conn: &Connection) -> bool {
+        let select = "select 1 from tenure_shared_table where name = ?1";
+        let has_name = conn.query_row(select, [&self.dotnet], |_| Ok(())).is_ok();
+        has_name
+            && [&self.load, HOLDERS, QUEUE]
+                .iter()
+                .all(|sql| conn.prepare_cached(sql).is_ok())
+    }
+
     /// Creates missing tables and columns.
     pub(crate) fn create(&self, conn: &Connection) -> Result<()> {
         conn.execute_batch(&self.create)?;
@@ -130,6 +141,9 @@ impl Table {
         add_column(conn, "tenure_queue", "most", "integer not null default 1")?;
         match &self.dotnet {
             Some(name) => {
+                conn.execute_batch("create table if not exists tenure_shared_table (name text not null collate nocase)")?;
+                let register = "insert into tenure_shared_table select ?1 where not exists (select 1 from tenure_shared_table)";
+                run(conn, register, params![name])?;
                 let never = "text not null default '9999-12-31 23:59:59'";
                 add_column(conn, name, "expires_at", never)
             }

@@ -266,3 +266,22 @@ fn fair_locks_and_operator_commands_work_with_a_dotnet_table() {
     assert!(b.force_release("o").unwrap().is_some());
     assert!(lock.lost_timeout(LEASE).is_some());
 }
+
+#[test]
+fn file_has_only_one_shared_table_and_opening_it_again_only_reads() {
+    let folder = TempDir::new().unwrap();
+    let path = folder.path().join("app.db");
+    let connect = |table| {
+        open_with(
+            &Config::in_file(&path).share_table(table),
+            tenure_sqlite::open,
+        )?
+        .ready()
+    };
+    connect(TABLE).unwrap();
+    let error = connect("other").unwrap_err().to_string();
+    assert!(error.contains("use the same `table`"), "{error}");
+    let application = Connection::open(&path).unwrap();
+    application.execute_batch("begin immediate").unwrap();
+    connect(TABLE).unwrap();
+}

@@ -305,3 +305,16 @@ fn s9_wait_times_out_while_the_file_is_locked() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     unlock(&other);
 }
+
+#[cfg(unix)]
+#[test]
+fn s8_holder_notices_that_the_write_ahead_log_was_deleted() {
+    let (_folder, path) = folder();
+    let locks = connect(&path).unwrap();
+    let lock = locks.acquire("a").unwrap();
+    for extension in ["db-wal", "db-shm"] {
+        fs::remove_file(path.with_extension(extension)).unwrap();
+    }
+    assert_eq!(lock.lost_timeout(LONG).unwrap().cause, Cause::Gone);
+    assert!(locks.acquire("b").unwrap().release().unwrap().confirmed);
+}
