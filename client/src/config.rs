@@ -222,9 +222,9 @@ impl Config {
         self
     }
 
-    /// Sets the reply timeout for every operation except renewals. Default: 5 s.
+    /// Sets the timeout for each reply. Default: 5 s.
     ///
-    /// [`LockOptions::reply_timeout`] sets the timeout for renewals.
+    /// [`LockOptions::reply_timeout`] can set a shorter timeout for renewals.
     pub fn reply_timeout(mut self, timeout: Duration) -> Config {
         self.redis.reply_timeout = timeout;
         self

@@ -25,7 +25,8 @@ use crate::token::OwnerToken;
 /// Dropping the guard releases the lock, even during a panic or outside a runtime. The drop sends the release to the server but does not
 /// wait for the reply. If the socket does not accept the data at once, the driver sends it later.
 ///
-/// Dropping the guard does not block while another `Lock` or `Locks` of the same client exists. See [`Locks`](crate::Locks).
+/// Dropping the guard can block in two cases: if it is the [last handle](crate::Locks#dropping-the-last-handle) of its client, or if a
+/// blocking client uses a file or a database.
 ///
 /// Rust does not drop static variables when the process ends. If a static variable contains your [`Locks`](crate::Locks), call
 /// [`close`](crate::Locks::close) before the process ends. Otherwise, the last releases may never reach the server.
@@ -236,7 +237,8 @@ impl Held {
     ///
     /// If the key is deleted or replaced on the server, the work has no time to stop, because another client could already hold the lock.
     /// If the server sends notifications, the client detects the change within two round trips. Right after a grant or renewal, this can
-    /// take up to 100 ms longer. Without notifications, the client detects the change at its next renewal.
+    /// take up to 100 ms longer. Without notifications, the client detects the change at its next renewal. The same is true
+    /// if the server evicts the key to make room for a command of this client.
     pub fn lost(&self) -> WaitLost {
         WaitLost {
             lock_state: Arc::clone(&self.lock_state),

@@ -33,9 +33,9 @@ use crate::token::OwnerToken;
 /// handle blocks until the pending releases are certain to reach the server. Otherwise, the process could exit before the background thread
 /// has sent them.
 ///
-/// The drop blocks for at most 5 s, and gives up earlier if the server is silent for 1 s. With a file or a database, it can take longer,
-/// because it also waits for a running command to finish or time out. To avoid blocking a thread of your executor, [`close`](Locks::close)
-/// the client first.
+/// The drop blocks for at most 5 s per connection, and gives up earlier if the server is silent for 1 s. With a file or a database, it can
+/// take longer, because it also waits for a running command to finish or time out. To avoid blocking a thread of your executor,
+/// [`close`](Locks::close) the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;

@@ -301,7 +301,9 @@ impl<E: Engine> EngineClient<E> {
         }
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
             key_state.will_notify = self.settings.notifications;
-            if !self.polling_settings.reports_all_keys && matches!(op.kind, OpKind::Acquire { .. })
+            if op.waits
+                && !self.polling_settings.reports_all_keys
+                && matches!(op.kind, OpKind::Acquire { .. })
             {
                 self.refused_waiters.insert(op.id);
             }

@@ -37,7 +37,7 @@ const LAST_COUNTER_DIGIT_INDEX: u64 = 19;
 /// let now = Tick::from_micros(0);
 /// let mut queries = Queries::new(Names::new("lock:", "doc")?, Duration::from_secs(10));
 /// let mut capabilities = Capabilities::of(&ServerInfo::default());
-/// queries.start_query(now, &Query::Remove { name: b"a" })?;
+/// queries.start_query(now, &Query::ForceRelease { name: b"a" })?;
 ///
 /// while let Some(id) = queries.poll_step() {
 ///     let query_exchange = QueryExchange::new(&capabilities, id);

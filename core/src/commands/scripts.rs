@@ -1,6 +1,6 @@
 //! Lua scripts for the operations that Redis and Valkey cannot do with a built-in command.
 //!
-//! If a script fails, the server does not undo its writes. Therefore each script makes all checks before its first write.
+//! If a script fails, the server does not undo its writes. Therefore each script makes all checks before it writes a token or a fence.
 
 use crate::error::ServerError;
 use crate::lease::OpKind;

@@ -185,28 +185,62 @@ impl MySql {
             _ => self.renew(group, timeout),
         };
         match renewed {
-            Ok(renewed) => replies.extend(group.iter().map(|command| {
-                if !renewed.contains(&new_token(command)) {
-                    // Execute this renewal alone. Its reply says why the lock is no longer held.
-                    return self.execute_one(command, timeout);
-                }
-                let reply = Reply::Granted { fence: None };
-                self.watch.handle_reply(command, &reply);
-                Ok(reply)
-            })),
-            // One locked row makes the whole statement fail. Renew the other locks one by one, without waiting for the locked rows again.
+            Ok(renewed) => replies.extend(
+                group
+                    .iter()
+                    .map(|command| self.reply_after_batch(command, &renewed, timeout)),
+            ),
             Err(error) if error.fault == StoreFault::Busy => {
-                let keys: Vec<&[u8]> = group.iter().map(|command| command.key).collect();
-                let unlocked = self.query(timeout, true, |table| table.unlocked_rows(&keys));
-                // After a deadlock, rows are locked only for a moment.
-                let unlocked = unlocked.ok().filter(|_| !error::is_undone(&error));
-                replies.extend(group.iter().map(|command| match &unlocked {
-                    Some(unlocked) if !unlocked.contains(command.key) => Err(error.clone()),
-                    _ => self.execute_one(command, timeout),
-                }));
+                replies.extend(self.renew_unlocked_rows(group, timeout, &error))
             }
             Err(error) => replies.extend(group.iter().map(|_| Err(error.clone()))),
         }
+    }
+
+    /// One locked row makes all renewals of a group fail with `error`. Renews the other locks, without waiting for the locked rows again.
+    fn renew_unlocked_rows(
+        &mut self,
+        group: &[Command<'_>],
+        timeout: Duration,
+        error: &StoreError,
+    ) -> Vec<Result<Reply<'static>, StoreError>> {
+        let keys: Vec<&[u8]> = group.iter().map(|command| command.key).collect();
+        let unlocked = match self.query(timeout, true, |table| table.unlocked_rows(&keys)) {
+            // The whole table is locked, for example by a backup.
+            Err(error) if error.fault == StoreFault::Busy => Some(HashSet::new()),
+            // After a deadlock, rows are locked only for a moment.
+            unlocked => unlocked.ok().filter(|_| !error::is_undone(error)),
+        };
+        let is_unlocked = |command: &Command<'_>| {
+            unlocked
+                .as_ref()
+                .is_none_or(|keys| keys.contains(command.key))
+        };
+        let retried: Vec<Command<'_>> = group.iter().copied().filter(is_unlocked).collect();
+        let renewed = match retried.len() {
+            0 | 1 => HashSet::new(),
+            _ => self.renew(&retried, timeout).unwrap_or_default(),
+        };
+        let reply = |command| match is_unlocked(command) {
+            true => self.reply_after_batch(command, &renewed, timeout),
+            false => Err(error.clone()),
+        };
+        group.iter().map(reply).collect()
+    }
+
+    /// Returns the reply to a command. If its token is not in `renewed`, executes the command alone.
+    fn reply_after_batch(
+        &mut self,
+        command: &Command<'_>,
+        renewed: &HashSet<Bytes>,
+        timeout: Duration,
+    ) -> Result<Reply<'static>, StoreError> {
+        if !renewed.contains(&new_token(command)) {
+            return self.execute_one(command, timeout);
+        }
+        let reply = Reply::Granted { fence: None };
+        self.watch.handle_reply(command, &reply);
+        Ok(reply)
     }
 }
 

@@ -58,9 +58,10 @@ pub(crate) const DAY: u64 = 86_400_000_000;
 /// Session settings that the statements rely on. A statement waits up to 1 s for a locked row, a locked table or a backup.
 ///
 /// With another `completion_type`, `commit` could start a new transaction. Later renewals would then succeed without being committed.
+/// `net_write_timeout` ends a transaction whose client has stopped reading, so that its rows do not stay locked.
 const SETTINGS: &str = "set session transaction isolation level read committed;
 set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483,
-  lock_wait_timeout = 1, sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
+  lock_wait_timeout = 1, net_write_timeout = 2, sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
 
 /// Selects the tables of Tenure that this user can see.
 const FROM_TABLES: &str = "from information_schema.tables
