@@ -38,7 +38,7 @@ pub(crate) enum ProcessEnd {
     Status(u8),
     /// `tenure` terminates itself with this signal. The signal either killed the command or was sent to `tenure`.
     Signal(i32),
-    /// The command was killed by this signal from the keyboard, for example by Ctrl-C. `tenure` terminates itself with the same signal.
+    /// A key press such as Ctrl-C sent this signal, which killed the command. `tenure` terminates itself with the same signal.
     ///
     /// The terminal sends the signal only to the command's process group. `tenure` forwards it to its own group, so that a calling script
     /// stops too.

@@ -83,7 +83,7 @@ fn fill_random<R: Runtime>(runtime: &R, bytes: &mut [u8]) -> Result<(), Error> {
 /// The maximum number of jobs that a caller's thread executes in a row. Without a limit, a caller that already has its result could stay
 /// busy with the jobs of other callers.
 const CALLER_MAX_JOBS: u32 = 8;
-/// The time limit for executing jobs on a caller's thread. It is checked before each job.
+/// The time limit for executing jobs on a caller's thread. The thread starts no further job after this time.
 const CALLER_MAX_JOB_TIME: Duration = Duration::from_millis(100);
 
 /// How long a task can wait on the socket for its own reply before the driver resumes reading.

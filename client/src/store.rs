@@ -41,7 +41,7 @@ pub trait Store: Send + Sync + 'static {
     /// still waiting for the reply.
     ///
     /// Returns `true` if the future is now waiting on the socket. The future is then woken when data arrives, and must call this method
-    /// again. Returns `false` if the future must poll its [`LockState`] for the result instead.
+    /// again. Otherwise returns `false`, and the future gets its result from the [`LockState`].
     ///
     /// # Errors
     /// Returns [`Error::Forked`] in a forked process. The caller must then not use the [`LockState`], because locking its mutex could block

@@ -219,7 +219,7 @@ type ClockReadings = [u64; 3];
 fn read_clocks() -> ClockReadings {
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
-    // Read `Monotonic` last. Otherwise, any delay between the readings would make it appear to be behind, which looks like a suspension. If
+    // Read `Monotonic` last. If it were read first, it would seem to lag behind the other clocks, as it does after a suspension. If
     // the machine is really suspended between the readings, the next call detects that.
     [ClockId::Boottime, ClockId::MonotonicRaw, ClockId::Monotonic].map(|clock| {
         let Timespec { tv_sec, tv_nsec } = clock_gettime(clock);

@@ -404,7 +404,7 @@ pub enum ConfigError {
     ReplyTimeout {
         /// The requested reply timeout.
         reply_timeout: Duration,
-        /// The longest reply timeout that works: (`give_up_after` - `renew_every`) / 3.
+        /// The longest allowed reply timeout.
         max_reply_timeout: Duration,
     },
     /// `max_hold` is shorter than one lease.

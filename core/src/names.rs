@@ -84,7 +84,7 @@ impl Names {
         &self.label
     }
 
-    /// Clears `key` and writes the key of `name` to it.
+    /// Converts a lock name to its key, and overwrites the buffer `key` with the result.
     ///
     /// # Errors
     /// [`ConfigError::Name`] if the name is empty or has more than 1,024 bytes.

@@ -451,7 +451,7 @@ impl RunningCommand<'_> {
         self.group.send_signal(command, signal);
     }
 
-    /// Forwards a signal to the command. If `tenure` is already stopping the command, TERM or INT kills it at once.
+    /// Forwards a signal to the command. If `tenure` is already stopping the command, TERM or INT makes `tenure` send KILL at once.
     fn forward_signal(&mut self, signal: i32) {
         let name = signals::short_name(signal);
         let asks_to_end = matches!(signal, SIGTERM | SIGINT);

@@ -452,7 +452,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                     engine.remove(&key, &released_by, expected_token.as_deref(), timeout)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
-                        // This client may itself hold the removed lock or wait for it, so notify its lease table at once.
+                        // This client may have been the holder or a waiter, so tell the lease table that the key has changed.
                         leases.handle_changed(now, &key);
                     }
                     queries

@@ -198,7 +198,7 @@ impl<S: Stream> Stream for TlsStream<S> {
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
         let written = self.tls.writer().write(bytes)?;
-        // Report success even if the flush fails, because part of the data may already have reached the server.
+        // An error would tell the caller that nothing was sent, but some bytes may have been. So report success even if the flush fails.
         self.flush_or_save_error();
         Ok(written)
     }

@@ -31,7 +31,7 @@ pub enum State {
     Releasing,
     /// The lock is lost, and the holder has been notified. Nothing is sent until the guard is dropped.
     Lost,
-    /// The caller no longer waits for the lock or holds it. The tokens of the lease are being removed from the server.
+    /// The caller no longer waits for the lock or holds it. The client is deleting any token that this request may have left on the server.
     Ending,
     /// The lease has ended and can be deleted.
     Done,

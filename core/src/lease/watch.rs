@@ -42,7 +42,8 @@ pub(super) enum KeyRead {
     NotDue,
     /// A read is scheduled for `earliest_read_at`. This happens after a grant, after a failed read, and when notifications arrive too fast.
     Due,
-    /// A grant or renewal is under way. Afterwards, the client has to read the key to subscribe to notifications.
+    /// A grant or renewal is under way. Afterwards, the client must read the key, because the server reports changes only for keys that
+    /// were read.
     DueAfterGrant,
 }
 
@@ -128,8 +129,8 @@ impl Lease {
         }
     }
 
-    /// Makes a waiter try again. Call this when this process may have freed the lock itself. The store does not notify a process of its own
-    /// writes.
+    /// If this request is waiting, makes it try again. Call this when this process may have freed the lock itself. The store does not
+    /// notify a process of its own writes.
     pub fn handle_maybe_free(&mut self, now: Tick) {
         self.forget_holder();
         self.apply(Input::KeyChanged, now);

@@ -25,8 +25,8 @@ impl LeaseCell {
         }
     }
 
-    /// Converts the lease to its compact form if no operation is under way. `cached` lets leases with equal settings share one allocation.
-    /// If this lease has different settings, they replace the cached ones.
+    /// Converts the lease to its compact form if no operation is under way. If its settings equal those in `cached`, the lease reuses that
+    /// allocation. If this lease has different settings, they replace the cached ones.
     pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;

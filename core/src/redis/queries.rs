@@ -17,7 +17,7 @@ pub(super) enum RequestTag {
 }
 
 impl RedisClient {
-    /// Starts a query. The result is always reported as an [`Output::Query`](super::Output::Query), even if the client is closed.
+    /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
     /// For a list query, the timeout restarts with each page of results, unless the connection was lost earlier in the query.

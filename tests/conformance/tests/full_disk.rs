@@ -21,7 +21,9 @@ const DISK: &str = "TENURE_TEST_DISK";
 #[test]
 fn locks_are_renewed_while_the_disk_is_full() {
     let this = "locks_are_renewed_while_the_disk_is_full";
-    on_small_disk(this, "1m", |disk| {
+    on_small_disk(this, "8m", |disk| {
+        // Reserve most of the disk now. Otherwise the log could take all of it, and deleting this file later would free nothing.
+        fs::write(disk.join("fill"), vec![1; 7 << 20]).unwrap();
         let locks = connect(disk);
         let held: Vec<Lock> = (0..20).map(|n| acquire(&locks, n).unwrap()).collect();
         // On a slow machine, the log of the renewals fills the disk before all readers have the lock.

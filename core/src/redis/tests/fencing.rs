@@ -242,7 +242,7 @@ fn s14_late_grant_keeps_its_fence_after_confirmation() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(1_000)), Wait::Forever);
-    // The lock is valid for 900 ms, so only 300 ms remain when the client reads the reply after this pause.
+    // The lock is valid for 900 ms (the lease minus the margin). After this pause, only 300 ms remain.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty());
