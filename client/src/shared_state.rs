@@ -203,7 +203,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         // request could reuse the slot of the failed one.
         let should_batch = driver_may_send
             && state.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
-            && state.has_commands_in_flight()
+            && state.can_batch_requests()
             && !state.machine.leases().has_events();
         if should_batch {
             state.batched_request_count += 1;
@@ -439,7 +439,7 @@ impl<M: Machine> ClientState<M> {
     }
 
     /// Returns whether commands are in flight and the driver is running. New requests are batched only if both are true.
-    fn has_commands_in_flight(&self) -> bool {
+    fn can_batch_requests(&self) -> bool {
         !self.driver_ended
             && self.driver_waker.is_some()
             && self.machine.in_flight().is_some_and(|count| count > 0)

@@ -100,7 +100,7 @@ impl<'a> Url<'a> {
                 (StoreLocation::Memory, UrlQuery::default())
             }
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case(SQLITE_SCHEME) => {
-                let (path, query) = parse_file(rest)?;
+                let (path, query) = parse_sqlite_url(rest)?;
                 (StoreLocation::File { path, table: None }, query)
             }
             _ if is_database_url(url) => {
@@ -189,7 +189,7 @@ impl<'a> Url<'a> {
 }
 
 /// Parses the part of a `sqlite:` URL after the scheme: the path of the file, and the parameters.
-fn parse_file(rest: &str) -> Result<(PathBuf, UrlQuery<'_>), Error> {
+fn parse_sqlite_url(rest: &str) -> Result<(PathBuf, UrlQuery<'_>), Error> {
     let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
     if rest.contains('#') {
         return Err(Error::invalid_input(
@@ -588,10 +588,10 @@ mod tests {
             ("///var/lib/locks.db?table=t", "/var/lib/locks.db"),
             ("50%25%3F.db", "50%?.db"),
         ] {
-            let (file, _) = parse_file(rest).unwrap();
+            let (file, _) = parse_sqlite_url(rest).unwrap();
             assert_eq!(file, PathBuf::from(path), "{rest}");
         }
-        let (file, query) = parse_file("a?table=t&label=me").unwrap();
+        let (file, query) = parse_sqlite_url("a?table=t&label=me").unwrap();
         assert_eq!(file, PathBuf::from("a"));
         assert_eq!(
             (query.get("table"), query.get("label")),
@@ -612,7 +612,7 @@ mod tests {
             ("%zz", "%25"),
             ("a?db=1", "allowed are prefix, label, reply_timeout, table"),
         ] {
-            let error = parse_file(rest).unwrap_err();
+            let error = parse_sqlite_url(rest).unwrap_err();
             assert!(error.to_string().contains(expected_text), "{rest}: {error}");
         }
     }

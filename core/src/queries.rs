@@ -357,7 +357,7 @@ impl Queries {
         let lock_info = pending.lock_info.take().and_then(|lock_info| {
             lock_info
                 .with_fence(pending.last_fence.take())
-                .with_ttl(ttl)
+                .with_ttl_unless_gone(ttl)
         });
         match &mut pending.progress {
             Progress::Inspect { .. } => self.finish(id, Ok(Answer::Inspected(lock_info))),
@@ -422,7 +422,9 @@ impl Queries {
         };
         let failure = match &mut pending.progress {
             Progress::ForceRelease { .. } if maybe_executed => Failure::OutcomeUnknown,
-            Progress::List(list) if list.restarts == MAX_RESTARTS => Failure::Connection(fault),
+            Progress::List(list) if list.restart_count == MAX_RESTARTS => {
+                Failure::Connection(fault)
+            }
             progress => {
                 progress.restart();
                 return self.schedule(id);
@@ -501,7 +503,7 @@ impl Queries {
             return self.finish(id, Ok(Answer::Listed(list_result)));
         }
         // Extend the deadline after each step, unless the query has restarted. Otherwise, restarts could keep the query running forever.
-        if list.restarts == 0 {
+        if list.restart_count == 0 {
             self.deadlines.remove(&(pending.deadline, id));
             pending.deadline = pending.deadline.max(now + self.timeout);
             self.deadlines.insert((pending.deadline, id));

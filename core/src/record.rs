@@ -195,7 +195,7 @@ impl Record {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
             && self.fence.is_none_or(|fence| fence < now)
-            && self.note(now).is_none()
+            && self.unexpired_note(now).is_none()
     }
 
     fn grant(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply<'static> {
@@ -370,7 +370,7 @@ impl Record {
         }
         Reply::Released {
             was_held,
-            force_release_note: self.note(now),
+            force_release_note: self.unexpired_note(now),
         }
     }
 
@@ -439,7 +439,7 @@ impl Record {
         match self.is_shared() && command.sharing.is_shared() {
             // Do not report the other holders of a shared lock. The client would wrongly conclude that one of them has replaced its token.
             true => KeyState {
-                force_release_note: self.note(now),
+                force_release_note: self.unexpired_note(now),
                 ..KeyState::new(KeyHolder::Nobody)
             },
             false => self.state(now, None),
@@ -466,12 +466,12 @@ impl Record {
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));
         KeyState {
             remaining: remaining.map(Duration::from_micros),
-            force_release_note: self.note(now),
+            force_release_note: self.unexpired_note(now),
             ..KeyState::new(holder)
         }
     }
 
-    fn note(&self, now: u64) -> Option<Cow<'static, [u8]>> {
+    fn unexpired_note(&self, now: u64) -> Option<Cow<'static, [u8]>> {
         let note = self
             .force_release_note
             .as_ref()

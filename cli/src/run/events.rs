@@ -57,7 +57,7 @@ impl EventLog {
     }
 
     /// Fails if an earlier event could not be written. Ignores a timeout, which only means that the reader of the events is slow.
-    pub(super) fn check_writable(&self) -> Result<(), ExitError> {
+    pub(super) fn check_for_write_errors(&self) -> Result<(), ExitError> {
         match self.flush() {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {
                 Err(event_write_error(&self.destination, &error))

@@ -114,7 +114,7 @@ impl Supervisor<'_> {
                 None => object,
             }
         });
-        self.event_log.check_writable()?;
+        self.event_log.check_for_write_errors()?;
         if self.args.verbose {
             let name = escape_unprintable(self.args.name.as_bytes());
             self.messages.print_verbose(&format!("acquired `{name}`"));

@@ -72,7 +72,7 @@ pub(super) struct EngineClient<E: Engine> {
     /// How many times in a row the store could not be opened or used.
     failures: u32,
     /// Results and events that have not been reported yet.
-    machine_events: VecDeque<MachineEvent>,
+    unreported_events: VecDeque<MachineEvent>,
     /// The latest result of [`Engine::polling_settings`].
     polling_settings: PollingSettings,
     /// The requests that found their lock taken and are now waiting. Used only if the store cannot report which keys have changed. In that
@@ -112,7 +112,7 @@ impl<E: Engine> EngineClient<E> {
             settings,
             connection: EngineState::Closed(Tick::ZERO),
             failures: 0,
-            machine_events: VecDeque::new(),
+            unreported_events: VecDeque::new(),
             polling_settings: PollingSettings::default(),
             refused_waiters: HashSet::new(),
             last_checked_at: Some(Tick::ZERO),
@@ -231,7 +231,7 @@ impl<E: Engine> EngineClient<E> {
         let sent_at = clock_readings.0;
         let margin = || self.leases.shortest_margin();
         if let Some(step) = self.clock_comparison.compare(clock_readings, margin) {
-            self.machine_events
+            self.unreported_events
                 .push_back(MachineEvent::ClockStepped(step));
             // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
             self.leases.handle_connection_up(now);
@@ -240,7 +240,8 @@ impl<E: Engine> EngineClient<E> {
             JobResult::Opened(Ok(())) => {
                 self.connection = EngineState::Open;
                 let up = ConnectionEvent::Up(ServerInfo::default());
-                self.machine_events.push_back(MachineEvent::Connection(up));
+                self.unreported_events
+                    .push_back(MachineEvent::Connection(up));
                 self.leases.handle_connection_up(now);
                 self.queries.handle_connection_up();
             }
@@ -378,7 +379,7 @@ impl<E: Engine> EngineClient<E> {
         if !was_open || !fault.is_temporary() {
             self.leases.handle_connection_failed(now, failure, text);
         }
-        self.machine_events
+        self.unreported_events
             .push_back(MachineEvent::Connection(match was_open {
                 true => ConnectionEvent::Down(fault),
                 false => ConnectionEvent::ConnectFailed {
@@ -547,7 +548,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         let query_result = || self.queries.poll_result().map(MachineEvent::Query);
         event
             .or_else(query_result)
-            .or_else(|| self.machine_events.pop_front())
+            .or_else(|| self.unreported_events.pop_front())
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {

@@ -136,7 +136,7 @@ impl<S: Session> SessionLocks<S> {
 
     /// Returns whether this attempt has locked the name, or may have locked it. Checks only the token in `locked`, and does not ask the
     /// server.
-    fn is_locked_by_attempt(
+    fn may_be_locked_by_attempt(
         &self,
         (name, command): &CommandWithLockName<'_, S::Name>,
         attempt: u32,
@@ -157,11 +157,11 @@ impl<S: Session> SessionLocks<S> {
             Action::Acquire { .. } if locked.is_none() => None,
             Action::Swap {
                 old_attempt: old, ..
-            } if self.is_locked_by_attempt(named_command, old) => None,
+            } if self.may_be_locked_by_attempt(named_command, old) => None,
             Action::Release { attempts, .. } => {
                 match attempts
                     .iter()
-                    .any(|attempt| self.is_locked_by_attempt(named_command, *attempt))
+                    .any(|attempt| self.may_be_locked_by_attempt(named_command, *attempt))
                 {
                     true => None,
                     false => Some(released_reply(false)),
@@ -290,7 +290,7 @@ impl<S: Session> SessionLocks<S> {
                     ..
                 } => attempts[..held_lock_attempt_count]
                     .iter()
-                    .any(|attempt| self.is_locked_by_attempt(named_command, *attempt)),
+                    .any(|attempt| self.may_be_locked_by_attempt(named_command, *attempt)),
                 _ => false,
             });
         let was_held: Vec<bool> = was_held.collect();

@@ -374,12 +374,12 @@ impl Exchange {
                 refused_reply(KeyHolder::Unknown)
             }
             (CommandForm::Set, Value::Null) if renews(op.kind) => {
-                self.handle_token_mismatch(leases)
+                self.guess_holder_after_mismatch(leases)
             }
             (CommandForm::Script(_) | CommandForm::ReadRank, Value::Null | Value::Bool(false))
                 if op.shared =>
             {
-                self.handle_token_mismatch(leases)
+                self.guess_holder_after_mismatch(leases)
             }
             (CommandForm::ReadType, Value::Simple(b"none")) => refused_reply(KeyHolder::Nobody),
             // A sorted set means that the lock is shared. Join the queue, because otherwise a steady stream of new shared holders could
@@ -623,7 +623,7 @@ impl Exchange {
     ///
     /// If this request has tried to rotate its token and got no reply, the guess is that the key contains the new token. Otherwise the
     /// guess is that nobody holds the lock.
-    fn handle_token_mismatch(&self, leases: &LeaseTable) -> ParsedReply {
+    fn guess_holder_after_mismatch(&self, leases: &LeaseTable) -> ParsedReply {
         let rotated_attempt = leases
             .lease(self.op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -648,7 +648,9 @@ impl Exchange {
             } => KeyLoss::Gone,
             _ => return None,
         };
-        leases.needs_force_release_note(&self.op).then_some(loss)
+        leases
+            .should_check_for_force_release(&self.op)
+            .then_some(loss)
     }
 
     /// Passes the result of the operation to the lease table. If the operation is not complete yet, returns which commands to send next.

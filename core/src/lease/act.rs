@@ -22,7 +22,7 @@ impl Lease {
             Outcome::Refused {
                 own_attempt: Some(seen_attempt),
                 ..
-            } if self.is_held_lock_attempt(kind, seen_attempt) => {
+            } if self.was_written_by_this_holder(kind, seen_attempt) => {
                 // The reply to an earlier operation was lost, but the key contains that operation's token. So the server did execute the
                 // operation.
                 self.confirmed_attempt = seen_attempt;

@@ -61,7 +61,7 @@ impl Lease {
     ///
     /// - An earlier rotation wrote the token, but the reply was lost.
     /// - A proxy sent the current rotation twice. The first copy wrote the token, so the server refused the second copy.
-    pub(crate) fn is_held_lock_attempt(&self, kind: OpKind, seen_attempt: u32) -> bool {
+    pub(crate) fn was_written_by_this_holder(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_token_of_op =
             matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
         self.state.is_held()

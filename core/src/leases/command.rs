@@ -22,7 +22,7 @@ impl LeaseTable {
         let mut fence = None;
         let action = match op.kind {
             OpKind::Adopt { attempt, old } if !op.shared => {
-                fence = slot.fence_floor();
+                fence = slot.fence_above();
                 Action::Swap {
                     old_attempt: old,
                     new_attempt: attempt,
@@ -30,7 +30,7 @@ impl LeaseTable {
             }
             // A shared lock needs no special command for `Adopt`, because `Acquire` already removes the request's earlier tokens.
             OpKind::Acquire { attempt } | OpKind::Adopt { attempt, .. } => {
-                fence = slot.fence_floor();
+                fence = slot.fence_above();
                 let queue = op.fair.then(|| QueueOptions {
                     waiter: slot.waiter(self.now).filter(|_| op.waits),
                     max_waiters: slot.max_waiters().filter(|_| op.waits),
@@ -101,7 +101,7 @@ impl LeaseTable {
 
     /// Returns whether the store should check for a forced release if `op` finds that the holder's token is gone. A forced release leaves a
     /// note in the store with the label of the client that released the lock.
-    pub fn needs_force_release_note(&self, op: &Op) -> bool {
+    pub fn should_check_for_force_release(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
             OpKind::Release => lease.state() == State::Releasing,
@@ -239,7 +239,7 @@ impl LeaseTable {
             secret: &slot.secret,
             rotated_secrets: extras.map_or(&[], |extras| extras.rotation.secrets()),
             newest_attempt: slot.lease.attempt(),
-            is_fenced: slot.fence_floor().is_some(),
+            is_fenced: slot.fence_above().is_some(),
         }
     }
 

@@ -92,7 +92,7 @@ struct LeaseExtras {
     ///
     /// Do not raise this number after a grant. If the grant arrives too late, the request may have to acquire the lock again. A shared lock
     /// can then return the same fencing token, because all its holders share one.
-    fence_floor: Option<u64>,
+    fence_above: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
     /// The time of the request, which determines its place in the queue of a fair lock.
@@ -107,7 +107,7 @@ impl LeaseExtras {
     /// Creates the data of a request without options.
     fn new(requested_at: Tick) -> Box<LeaseExtras> {
         Box::new(LeaseExtras {
-            fence_floor: None,
+            fence_above: None,
             fence: None,
             requested_at,
             max_waiters: None,
@@ -426,7 +426,7 @@ impl LeaseTable {
             .slot_mut(id)
             .filter(|slot| slot.lease.awaits_reply(seq));
         if let Some(extras) = slot.and_then(|slot| slot.extras.as_mut()) {
-            extras.fence = extras.fence_floor.map(|_| fence);
+            extras.fence = extras.fence_above.map(|_| fence);
         }
     }
 
@@ -557,8 +557,8 @@ fn make_room<T>(list: &mut Vec<T>) {
 
 impl Slot {
     /// Returns the number that the fencing token must exceed, if a fencing token was requested.
-    fn fence_floor(&self) -> Option<u64> {
-        self.extras.as_ref().and_then(|extras| extras.fence_floor)
+    fn fence_above(&self) -> Option<u64> {
+        self.extras.as_ref().and_then(|extras| extras.fence_above)
     }
 
     fn sharing(&self) -> Sharing {
@@ -572,7 +572,7 @@ impl Slot {
             id,
             seq: op.seq,
             kind: op.kind,
-            fenced: self.fence_floor().is_some(),
+            fenced: self.fence_above().is_some(),
             fair: self.lease.is_fair(),
             shared: self.sharing().is_shared(),
             replicas: self.extras.as_ref().and_then(|extras| extras.replicas),

@@ -25,8 +25,8 @@ impl LeaseTable {
         request: &LeaseRequest<'_>,
     ) -> Result<LeaseId, ConfigError> {
         let now = self.advance_clock(now);
-        if let Some(fence_floor @ MAX_FENCE..) = request.options.fence_above {
-            return Err(ConfigError::FenceAbove(fence_floor));
+        if let Some(fence_above @ MAX_FENCE..) = request.options.fence_above {
+            return Err(ConfigError::FenceAbove(fence_above));
         }
         if let Some(waiter_lease) = request.options.fair_waiter_lease {
             if !(MIN_WAITER_LEASE..=MAX_LEASE).contains(&waiter_lease) {
@@ -194,7 +194,7 @@ impl LeaseTable {
         let options = request.options;
         slot.extras = (options != Options::default()).then(|| {
             let mut extras = LeaseExtras::new(self.now);
-            extras.fence_floor = options.fence_above;
+            extras.fence_above = options.fence_above;
             extras.max_waiters = options.max_waiters;
             extras.sharing = options.sharing;
             extras.replicas = options.replicas;

@@ -126,7 +126,7 @@ impl LockInfo {
         self
     }
 
-    pub(super) fn with_ttl(mut self, ttl: Ttl) -> Option<LockInfo> {
+    pub(super) fn with_ttl_unless_gone(mut self, ttl: Ttl) -> Option<LockInfo> {
         match ttl {
             Ttl::Gone => return None,
             Ttl::NeverExpires => self.warnings.push(Warning::NeverExpires),

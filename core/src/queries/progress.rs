@@ -52,7 +52,7 @@ pub(super) struct ListProgress {
     next_key_index: usize,
     /// Whether there are more locks than `limit`.
     has_more: bool,
-    pub(super) restarts: u8,
+    pub(super) restart_count: u8,
 }
 
 impl Progress {
@@ -86,9 +86,9 @@ impl Progress {
             Progress::Inspect { .. } | Progress::ForceRelease { .. } => {}
             Progress::StoreInfo(store_facts) => *store_facts = StoreFacts::default(),
             Progress::List(list) => {
-                let restarts = list.restarts + 1;
+                let restart_count = list.restart_count + 1;
                 *list = ListProgress::new(core::mem::take(&mut list.key_start), list.limit);
-                list.restarts = restarts;
+                list.restart_count = restart_count;
             }
         }
     }
@@ -129,7 +129,7 @@ impl ListProgress {
             found_locks: BTreeMap::new(),
             next_key_index: 0,
             has_more: false,
-            restarts: 0,
+            restart_count: 0,
         }
     }
 

@@ -450,7 +450,7 @@ fn client_still_reads_other_keys_after_a_permission_error() {
 }
 
 #[test]
-fn renewal_still_works_when_the_server_is_out_of_memory_but_adoption_fails() {
+fn out_of_memory_server_allows_renewal_but_refuses_adoption() {
     let mut capabilities = Capabilities::of(&ServerInfo::default());
     let mut meaning_of_error = |kind| {
         capabilities.handle_error(
