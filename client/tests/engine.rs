@@ -194,7 +194,7 @@ impl Engine for TestStore {
         panic!("unexpected query")
     }
 
-    fn remove(
+    fn force_release(
         &mut self,
         _: &[u8],
         _: &str,

@@ -81,8 +81,8 @@ impl MemoryStore {
             } => {
                 let key = Bytes::from(key);
                 let record = self.records.get_mut(&key);
-                let removed =
-                    record.and_then(|record| record.remove(unix_us, released_by, expected_token));
+                let removed = record
+                    .and_then(|record| record.force_release(unix_us, released_by, expected_token));
                 queries.handle_force_released(
                     id,
                     removed.as_deref().map(|token| LockInfo::of(Some(token))),

@@ -131,7 +131,7 @@ impl Record {
     /// Releases the lock by force: removes all holders, or only the holder of `expected_token` if it is set. Records `released_by`, the
     /// label of the calling client, in the force-release note. Returns the token of the first removed holder, or `None` if nothing was
     /// removed.
-    pub fn remove(
+    pub fn force_release(
         &mut self,
         now: u64,
         released_by: &str,

@@ -65,7 +65,7 @@ impl Engine for SlowStore {
         Ok(Vec::new())
     }
 
-    fn remove(
+    fn force_release(
         &mut self,
         _: &[u8],
         _: &str,

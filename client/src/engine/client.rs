@@ -450,7 +450,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
             );
             Box::new(move |engine, timeout| {
                 let token =
-                    engine.remove(&key, &released_by, expected_token.as_deref(), timeout)?;
+                    engine.force_release(&key, &released_by, expected_token.as_deref(), timeout)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
                         // This client may have been the holder or a waiter, so tell the lease table that the key has changed.

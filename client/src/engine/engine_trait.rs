@@ -62,7 +62,7 @@ pub trait Engine: Send + 'static {
     /// # Errors
     /// Returns an error if the removal failed. After an error, the token still exists, unless
     /// [`maybe_executed`](StoreError::maybe_executed) is set.
-    fn remove(
+    fn force_release(
         &mut self,
         key: &[u8],
         released_by: &str,

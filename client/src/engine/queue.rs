@@ -371,7 +371,7 @@ mod tests {
             Ok(Vec::new())
         }
 
-        fn remove(
+        fn force_release(
             &mut self,
             _: &[u8],
             _: &str,

@@ -440,8 +440,13 @@ impl<S: Session> SessionLocks<S> {
 impl<S: Session> Engine for SessionLocks<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         if self.session_error.is_some() {
-            self.session.open(timeout)?;
-            self.session_error = None;
+            let opened = self.session.open(timeout);
+            // Commands that are already queued fail with the same error.
+            self.session_error = opened.clone().err().map(|error| StoreError {
+                maybe_executed: false,
+                ..error
+            });
+            opened?;
             self.lost_keys.clear();
         }
         Ok(())
@@ -510,7 +515,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         Err(StoreError::new(StoreFault::Unsupported, text))
     }
 
-    fn remove(
+    fn force_release(
         &mut self,
         key: &[u8],
         _: &str,

@@ -293,7 +293,7 @@ pub(crate) fn finds_room(waiting: &str) -> String {
 }
 
 /// Releases a shared lock by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
-pub(crate) fn remove(
+pub(crate) fn force_release(
     table: &mut Table<'_>,
     key: &[u8],
     by: &[u8],

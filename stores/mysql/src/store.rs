@@ -219,7 +219,13 @@ impl MySql {
         let retried: Vec<Command<'_>> = group.iter().copied().filter(is_unlocked).collect();
         let renewed = match retried.len() {
             0 | 1 => HashSet::new(),
-            _ => self.renew(&retried, timeout).unwrap_or_default(),
+            _ => match self.renew(&retried, timeout) {
+                // The rows are free, so another table is locked. Renewing the locks one by one would not help.
+                Err(error) if unlocked.is_some() && !error::is_undone(&error) => {
+                    return vec![Err(error); group.len()];
+                }
+                renewed => renewed.unwrap_or_default(),
+            },
         };
         let reply = |command| match is_unlocked(command) {
             true => self.reply_after_batch(command, &renewed, timeout),
@@ -330,7 +336,7 @@ impl Engine for MySql {
         self.query(timeout, true, |table| table.list(start))
     }
 
-    fn remove(
+    fn force_release(
         &mut self,
         key: &[u8],
         by: &str,
@@ -340,8 +346,8 @@ impl Engine for MySql {
         let by = format!("{by}.");
         self.query(timeout, false, |table| {
             let by = by.as_bytes();
-            match table.remove(key, by, expected_token)? {
-                None => shared::remove(table, key, by, expected_token),
+            match table.force_release(key, by, expected_token)? {
+                None => shared::force_release(table, key, by, expected_token),
                 removed => Ok(removed),
             }
         })

@@ -282,7 +282,7 @@ impl Table<'_> {
     }
 
     /// Releases an exclusive lock by force. If `expected_token` is set, releases it only if it has this token. Returns the token.
-    pub(crate) fn remove(
+    pub(crate) fn force_release(
         &mut self,
         key: &[u8],
         by: &[u8],

@@ -200,7 +200,7 @@ pub(crate) fn renew(
 }
 
 /// Releases a key by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
-pub(crate) fn remove(
+pub(crate) fn force_release(
     connection: &DatabaseConnection,
     timeout: Duration,
     key: &[u8],

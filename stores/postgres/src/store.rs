@@ -368,7 +368,7 @@ impl Engine for Postgres {
         self.query(timeout, |table| table.list(start))
     }
 
-    fn remove(
+    fn force_release(
         &mut self,
         key: &[u8],
         by: &str,
@@ -376,7 +376,7 @@ impl Engine for Postgres {
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         self.query(timeout, |table| {
-            shared::remove(table.connection, timeout, key, by, expected_token)
+            shared::force_release(table.connection, timeout, key, by, expected_token)
         })
     }
 

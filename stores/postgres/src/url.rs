@@ -48,11 +48,15 @@ impl Address {
             }
         }
         let url = format!("{start}?{}", known.join("&"));
-        let mut server: Config = url.trim_end_matches('?').parse().map_err(|error| {
-            input(format!(
-                "this is not the URL of a PostgreSQL database: {error}"
-            ))
-        })?;
+        let mut server: Config =
+            url.trim_end_matches('?')
+                .parse()
+                .map_err(|error: tokio_postgres::Error| {
+                    let cause = std::error::Error::source(&error).unwrap_or(&error);
+                    input(format!(
+                        "this is not the URL of a PostgreSQL database: {cause}"
+                    ))
+                })?;
         if has_certificates && server.get_ssl_mode() == SslMode::Prefer {
             server.ssl_mode(SslMode::Require);
         }
@@ -105,7 +109,10 @@ mod tests {
         let system = Address::parse("postgres://host?sslrootcert=system").unwrap();
         assert_eq!(system.tls.authorities, None);
         assert_eq!(system.server.get_ssl_mode(), SslMode::Require);
-        assert!(Address::parse("postgres://host?sslmode=perhaps").is_err());
+        let error = Address::parse("postgres://host?sslmode=perhaps")
+            .err()
+            .unwrap();
+        assert!(error.to_string().contains("sslmode"), "{error}");
         let strict = Address::parse("postgres://host?sslmode=verify-full");
         assert!(strict.is_ok());
     }

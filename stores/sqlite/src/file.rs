@@ -1,5 +1,6 @@
 //! Opens the file, checks where it is and what it contains, and identifies it.
 
+use std::cell::Cell;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,8 +46,8 @@ impl Identity {
 /// An open file with the tables in it.
 pub(crate) struct OpenFile {
     pub(crate) conn: Connection,
-    /// The database file, its write-ahead log and its shared memory, as they were when the connection opened them.
-    parts: Vec<(PathBuf, Identity)>,
+    /// The database file, its write-ahead log and its shared memory, as they were when this client first saw them.
+    parts: Vec<(PathBuf, Cell<Option<Identity>>)>,
     /// Declared after the connection, and therefore dropped after it.
     _opened: Opened,
 }
@@ -55,7 +56,11 @@ impl OpenFile {
     /// Returns the path of a file that was deleted or replaced while it was open. Other clients do not see what is written to that file.
     pub(crate) fn replaced_path(&self) -> Option<&Path> {
         let mut parts = self.parts.iter();
-        let (path, _) = parts.find(|(path, identity)| Identity::at(path) != Some(*identity))?;
+        let (path, _) = parts.find(|(path, first_seen)| {
+            let current = Identity::at(path);
+            first_seen.set(first_seen.get().or(current));
+            first_seen.get() != current
+        })?;
         Some(path)
     }
 }
@@ -103,12 +108,13 @@ fn try_open(path: &Path, table: &Table, timeout: Duration) -> Result<OpenFile, S
         SetupError::Sqlite(error) => error::of_opening(&error, path),
         SetupError::Other(error) => error,
     })?;
-    let mut parts = vec![(path.to_owned(), identity)];
+    let mut parts = vec![(path.to_owned(), Cell::new(Some(identity)))];
     for suffix in ["-wal", "-shm"] {
         // SQLite puts these files next to the target of a symbolic link.
         let mut name = fs::canonicalize(path).unwrap_or_default().into_os_string();
         name.push(suffix);
-        parts.extend(Identity::at(name.as_ref()).map(|identity| (name.into(), identity)));
+        let identity = Cell::new(Identity::at(name.as_ref()));
+        parts.push((name.into(), identity));
     }
     Ok(OpenFile {
         conn,
@@ -140,10 +146,17 @@ fn set_up(conn: &Connection, table: &Table, timeout: Duration) -> Result<(), Set
     }
     if table.is_dotnet() {
         // The file belongs to another program, so do not change its settings. Write only if necessary, because that can block its readers.
-        if !table.is_registered(conn) {
+        if !table.is_registered(conn).unwrap_or(false) {
             conn.execute_batch("begin immediate")?;
+            if conn.pragma_query_value(None, "application_id", |row| row.get::<_, i64>(0))?
+                == APPLICATION
+            {
+                return Err(unusable(
+                    "remove `table` from the URL: other clients use this file without it",
+                ));
+            }
             table.create(conn)?;
-            if !table.is_registered(conn) {
+            if !table.is_registered(conn)? {
                 return Err(unusable(
                     "use the same `table` as the other clients of this file, or drop tenure_shared_table to choose another",
                 ));

@@ -267,7 +267,7 @@ impl Engine for Sqlite {
         self.read(|conn, now| self.table.list(conn, start, now))
     }
 
-    fn remove(
+    fn force_release(
         &mut self,
         key: &[u8],
         by: &str,
@@ -276,7 +276,7 @@ impl Engine for Sqlite {
     ) -> Result<Option<Bytes>, StoreError> {
         self.prepare(timeout)?;
         self.write(|conn, now| {
-            let remove = |record: &mut Record| record.remove(now.us, by, expected_token);
+            let remove = |record: &mut Record| record.force_release(now.us, by, expected_token);
             self.table.update(conn, key, None, remove)
         })
     }

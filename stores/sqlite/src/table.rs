@@ -124,13 +124,13 @@ impl Table {
 
     /// Returns whether the file is set up for this table of the .NET library. Tenure can use only one such table in a file, because the
     /// holders and waiters of all locks are stored by name alone.
-    pub(crate) fn is_registered(&self, conn: &Connection) -> bool {
-        let select = "select 1 from tenure_shared_table where name = ?1";
-        let has_name = conn.query_row(select, [&self.dotnet], |_| Ok(())).is_ok();
-        has_name
-            && [&self.load, HOLDERS, QUEUE]
-                .iter()
-                .all(|sql| conn.prepare_cached(sql).is_ok())
+    pub(crate) fn is_registered(&self, conn: &Connection) -> Result<bool> {
+        // These statements fail if a table or a column is missing.
+        for sql in [&self.load, HOLDERS, QUEUE] {
+            conn.prepare_cached(sql)?;
+        }
+        let select = "select exists (select 1 from tenure_shared_table where name = ?1)";
+        conn.query_row(select, [&self.dotnet], |row| row.get(0))
     }
 
     /// Creates missing tables and columns.

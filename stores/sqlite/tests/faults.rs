@@ -318,3 +318,16 @@ fn s8_holder_notices_that_the_write_ahead_log_was_deleted() {
     assert_eq!(lock.lost_timeout(LONG).unwrap().cause, Cause::Gone);
     assert!(locks.acquire("b").unwrap().release().unwrap().confirmed);
 }
+
+#[test]
+fn shared_table_is_refused_in_a_file_that_has_the_default_tables() {
+    let (_folder, path) = folder();
+    let _default_client = connect(&path).unwrap();
+    let locks = open_with(
+        &Config::in_file(&path).share_table("t"),
+        tenure_sqlite::open,
+    )
+    .unwrap();
+    let error = locks.ready().unwrap_err().to_string();
+    assert!(error.contains("remove `table`"), "{error}");
+}

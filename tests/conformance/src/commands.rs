@@ -133,8 +133,12 @@ fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String
                 expected_token,
             } => {
                 let removed = reference.remove(key, expected_token.as_deref());
-                let actual =
-                    engine.remove(key, generator::OPERATOR, expected_token.as_deref(), TIMEOUT);
+                let actual = engine.force_release(
+                    key,
+                    generator::OPERATOR,
+                    expected_token.as_deref(),
+                    TIMEOUT,
+                );
                 (Response::Removed(actual), Response::Removed(Ok(removed)))
             }
             Step::Inspect => {
@@ -223,7 +227,7 @@ impl Reference {
 
     fn remove(&mut self, key: &[u8], expected_token: Option<&[u8]>) -> Option<Bytes> {
         let (record, now) = self.record(key);
-        record.remove(now, generator::OPERATOR, expected_token)
+        record.force_release(now, generator::OPERATOR, expected_token)
     }
 
     /// Returns the state of each key, and the keys that are taken.

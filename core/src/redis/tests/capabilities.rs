@@ -23,7 +23,7 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
         let script_name = |text: &str| match text {
             _ if text == crate::commands::RENEW.sha => "renew",
             _ if text == crate::commands::ADOPT.sha => "adopt",
-            _ if text == crate::commands::RELEASE.sha => "clear",
+            _ if text == crate::commands::RELEASE.sha => "release",
             _ if text == crate::commands::ACQUIRE_FENCED.sha => "acquire_fenced",
             _ => "text",
         };

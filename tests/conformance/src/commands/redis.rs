@@ -312,7 +312,7 @@ impl Engine for Redis {
         Ok(found)
     }
 
-    fn remove(
+    fn force_release(
         &mut self,
         key: &[u8],
         by: &str,
