@@ -37,5 +37,6 @@ async fn s2_reply_in_the_socket_is_read_even_if_tokio_has_not_noticed_it() -> Re
     }
     // Without the renewal, the client would give up after 200 s.
     poll_driver_after(210);
-    Ok(lock.check()?)
+    assert_eq!(lock.check(), Ok(()));
+    Ok(())
 }
