@@ -36,7 +36,7 @@
 //!         Ok(Vec::new())
 //!     }
 //!
-//!     fn remove(&mut self, _: &[u8], _: &str, _: Option<&[u8]>, _: Duration) -> Result<Option<Bytes>, StoreError> {
+//!     fn force_release(&mut self, _: &[u8], _: &str, _: Option<&[u8]>, _: Duration) -> Result<Option<Bytes>, StoreError> {
 //!         Ok(None)
 //!     }
 //! }

@@ -371,9 +371,9 @@ impl<E: Engine> EngineClient<E> {
                 Job::Open | Job::CheckChanges => {}
             }
         }
-        if was_open {
-            self.leases.handle_connection_down(now);
-        }
+        // Do this after a failed attempt to open too. A renewal that was queued behind the attempt has removed the deadline of the
+        // clean-up.
+        self.leases.handle_connection_down(now);
         let failure = Failure::Connection(fault);
         self.queries.handle_connection_failed(failure, text);
         if !was_open || !fault.is_temporary() {

@@ -107,7 +107,7 @@ fn missing_commands_are_detected_by_trying_them_once_per_connection() {
     world.run(ms(5));
     assert_eq!(
         command_names(&world, log_len),
-        ["SET NX", "EVALSHA renew", "EVALSHA clear"]
+        ["SET NX", "EVALSHA renew", "EVALSHA release"]
     );
     // On the next connection, the client tries the newer commands again.
     world.server = Server {
@@ -406,7 +406,7 @@ fn first_release_sends_the_full_script_text() {
     let log_len = world.server.log.len();
     world.release(id);
     world.run(ms(5));
-    assert_eq!(command_names(&world, log_len), ["EVALSHA clear"]);
+    assert_eq!(command_names(&world, log_len), ["EVALSHA release"]);
 }
 
 /// Takes an operation from a real lease table, and changes its kind to `kind`.
