@@ -151,8 +151,8 @@ impl Lease {
         }
     }
 
-    /// Makes a waiter try again, unless the waiter knows when the holder's lease ends. Call this after a command such as `SCAN`, which can
-    /// delete expired keys without sending notifications.
+    /// Makes a waiter try again, unless the waiter knows when the holder's lease ends. Call this after another command of this process may
+    /// have read the key. If the key has expired, the server deletes it during that read, and does not notify this process.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self
             .waiting()

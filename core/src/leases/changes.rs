@@ -13,6 +13,9 @@ const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
 /// Two estimates of a key's expiry time count as equal if they differ by less than this.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
+/// A waiter, and the method of `Lease` that tells it what may have happened to its key.
+type WakeUp = (LeaseId, fn(&mut Lease, Tick));
+
 impl LeaseTable {
     /// Schedules a read of the key, which subscribes the holder to notifications. See [`Lease::request_first_read`].
     pub(crate) fn request_first_read(&mut self, id: LeaseId) {
@@ -75,6 +78,30 @@ impl LeaseTable {
             false => 0,
         };
         self.last_notification_at = now;
+    }
+
+    /// Returns the waiter in this process that has to react to the `outcome` of another lease, and the method to call on it. The store does
+    /// not notify a process of the changes that its own commands cause.
+    pub(super) fn wake_up_after(&self, id: LeaseId, outcome: Outcome) -> Option<WakeUp> {
+        let slot = self.slot(id)?;
+        let is_shared = slot.sharing().is_shared();
+        let wake = match outcome {
+            Outcome::Released { .. } => Lease::handle_maybe_free,
+            Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_maybe_free,
+            // By writing the key, this process has lost its subscription to notifications. The waiter's next attempt subscribes again.
+            Outcome::Granted { .. } if is_shared => Lease::handle_maybe_free,
+            Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
+                Lease::handle_maybe_free
+            }
+            // The server deletes an expired key when any command reads it.
+            Outcome::Refused { .. } | Outcome::Gone | Outcome::Failed { .. } => {
+                Lease::handle_maybe_expired
+            }
+            Outcome::Granted { .. } | Outcome::StillHeld | Outcome::Unanswered { .. } => {
+                return None;
+            }
+        };
+        Some((self.id(self.next_waiter(slot)?), wake))
     }
 
     /// Handles a notification about this key: a waiter tries to acquire the lock, and a holder reads the key.

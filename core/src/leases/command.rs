@@ -255,6 +255,7 @@ impl LeaseTable {
             Some(waiter_lease) => AfterRelease::HandOver {
                 waiter_lease,
                 next_request: self.next_waiter(slot).and_then(|next| {
+                    let next = &self.slots[next as usize];
                     // The release normally adds this process's next waiter to the store's queue. Skip this if the waiter has an attempt in
                     // flight and either request is for a shared lock. That attempt may already have acquired the lock.
                     let is_under_way = matches!(
@@ -273,11 +274,11 @@ impl LeaseTable {
     }
 
     /// Returns the request at the front of the local queue. Returns `None` if that request is `slot` itself or is not waiting.
-    fn next_waiter(&self, slot: &Slot) -> Option<&Slot> {
+    pub(super) fn next_waiter(&self, slot: &Slot) -> Option<u32> {
         let first_in_queue = self.queues.first_in_queue(&self.slots, &slot.key)?;
         let first_request = &self.slots[first_in_queue as usize];
         (first_request.lease.is_waiting() && !core::ptr::eq(first_request, slot))
-            .then_some(first_request)
+            .then_some(first_in_queue)
     }
 
     fn record_holder(&mut self, id: LeaseId, token: &[u8]) {

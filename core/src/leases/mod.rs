@@ -378,45 +378,12 @@ impl LeaseTable {
     /// Handles the outcome of an operation.
     pub fn handle_outcome(&mut self, now: Tick, id: LeaseId, seq: Seq, outcome: Outcome) {
         self.clear_notification(now, id, Some(outcome));
-        let waiter = self.waiter_to_wake(id, outcome);
+        let wake_up = self.wake_up_after(id, outcome);
         self.update_lease(now, id, |lease, now| {
             lease.handle_outcome(now, seq, outcome)
         });
-        self.wake(now, waiter);
-    }
-
-    /// Returns the waiter in this process that should try again after `outcome`, for example after a release. The table has to wake this
-    /// waiter, because the store does not notify a process of its own writes.
-    fn waiter_to_wake(&self, id: LeaseId, outcome: Outcome) -> Option<u32> {
-        let slot = self.slot(id)?;
-        let should_wake = match outcome {
-            Outcome::Released { .. } => true,
-            Outcome::Refused { .. } => slot.lease.is_fair(),
-            // By writing the key, this process has lost its subscription to notifications. The waiter's next attempt subscribes again.
-            Outcome::Granted { .. } => slot.sharing().is_shared(),
-            Outcome::Failed { maybe_executed, .. } => maybe_executed && slot.sharing().is_shared(),
-            _ => false,
-        };
-        match should_wake {
-            true => self.other_waiter(id),
-            false => None,
-        }
-    }
-
-    /// Returns the request at the front of the local queue. Returns `None` if that request is `id` itself or is not waiting.
-    fn other_waiter(&self, id: LeaseId) -> Option<u32> {
-        let first_in_queue = self
-            .queues
-            .first_in_queue(&self.slots, &self.slot(id)?.key)?;
-        let waits = self.slots[first_in_queue as usize].lease.is_waiting();
-        (waits && first_in_queue != id.index).then_some(first_in_queue)
-    }
-
-    /// Lets a waiter make its next attempt now.
-    fn wake(&mut self, now: Tick, waiter: Option<u32>) {
-        if let Some(index) = waiter {
-            self.slots[index as usize].lease.handle_maybe_free(now);
-            self.update_table(now, index);
+        if let Some((waiter, wake)) = wake_up {
+            self.update_lease(now, waiter, wake);
         }
     }
 

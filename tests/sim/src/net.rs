@@ -1,11 +1,12 @@
 //! The links and connections between clients and servers.
 
-use crate::replicas::ReplicaWait;
 use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
 
+use crate::replicas::ReplicaWait;
 use crate::tap::CommandStream;
+use crate::world::EventId;
 
 /// The behaviour of the network between one client and one server.
 #[derive(Clone, Debug)]
@@ -97,4 +98,6 @@ pub(crate) struct NetworkConnection {
     pub(crate) last_change: u64,
     /// The `WAIT` or `WAITAOF` that blocks this connection.
     pub(crate) pending_wait: Option<ReplicaWait>,
+    /// The event that repeats the attempt to connect over a silent link.
+    pub(crate) dial_retry: Option<EventId>,
 }

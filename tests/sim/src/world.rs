@@ -424,11 +424,13 @@ impl World {
             return if link.refuses || server.down || inner.connections[id].dropped {
                 Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into()))
             } else if link.silent {
-                // Try again later, like a retransmitted SYN.
-                inner.schedule(
-                    now + Duration::from_millis(100),
-                    ScheduledEvent::Wake(cx.waker().clone()),
-                );
+                // Try again later, like a retransmitted SYN. Keep only one such event: if a task dials two connections and every poll
+                // added an event, their number would double with each retry.
+                let mut retry = inner.connections[id].dial_retry.take();
+                inner.cancel(&mut retry);
+                let wake = ScheduledEvent::Wake(cx.waker().clone());
+                let retry = inner.schedule(now + Duration::from_millis(100), wake);
+                inner.connections[id].dial_retry = Some(retry);
                 Poll::Pending
             } else {
                 Poll::Ready(Ok(id))
@@ -448,6 +450,7 @@ impl World {
             written: CommandStream::default(),
             last_change: 0,
             pending_wait: None,
+            dial_retry: None,
         });
         *connection = Some(inner.connections.len() - 1);
         let latency = inner.latency(client, server) + inner.latency(client, server);

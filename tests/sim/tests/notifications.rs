@@ -282,6 +282,27 @@ fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
     }
 }
 
+/// A refused attempt reads the type of the key next. If the key expires between the two commands, this read deletes it.
+#[test]
+fn s9_waiter_gets_a_shared_lock_that_expires_during_an_attempt_of_its_own_process() {
+    for step in 0..20 {
+        simulate(2, move |test| async move {
+            let (holder, client) = (test.client().await, test.client().await);
+            let lease = 400 * MS;
+            let options = LockOptions::new().lease(lease).no_renew().shared();
+            let request = holder.locks.lock("a").options(options);
+            holder.call(request.acquire()).await.unwrap().abandon();
+            let expired = test.world.now() + lease;
+            let waiter = test.wait(&client, "a");
+            test.world.sleep(lease - step * MS / 5).await;
+            drop(client.call(client.locks.try_acquire("a")).await.unwrap());
+            test.world.sleep(200 * MS).await;
+            // If no command reads the expired key, the server finds it within 135 ms.
+            waiter.assert_woken(expired - TRIP, 135 * MS + SOON);
+        });
+    }
+}
+
 #[test]
 fn s9_waiter_is_woken_although_its_connection_was_cut() {
     simulate(6, |test| async move {
