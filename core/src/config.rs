@@ -42,7 +42,7 @@ pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 /// | `give_up_after` | two thirds of the lease; without renewal, the lease minus two margins |
 /// | `reply_timeout` | a fifth of the time between `renew_every` and `give_up_after`, at most 5 s |
 ///
-/// With these defaults, a client keeps its locks during an outage of up to a third of the lease.
+/// With the default timing settings, a client keeps its locks during an outage of up to a third of the lease.
 ///
 /// For a lease of 30 s, the worst case looks like this:
 ///
@@ -110,8 +110,8 @@ impl LeaseConfig {
         self
     }
 
-    /// Sets how long the client tries to renew the lease before it reports the lock as lost. The client measures this time from the moment
-    /// it sent the last successful renewal.
+    /// Sets how long the client can go without a successful renewal before it reports the lock as lost. The time is counted from the moment
+    /// the client sent the last successful renewal.
     ///
     /// When the client gives up, the lease is still valid for a while, so no other client can acquire the lock yet. This remaining time is
     /// called the stop window. The work must stop within this window.
@@ -201,8 +201,8 @@ impl LeaseConfig {
             validity: micros(validity),
             renew_every: self.renew.then_some(renew_every).map_or(u64::MAX, micros),
             give_up_after: micros(give_up_after),
-            // The field holds at most 71 minutes. A longer timeout would rarely matter, because the client also has a timeout for all
-            // replies (5 s by default).
+            // A `u32` of microseconds limits this timeout to 71 minutes. That rarely matters, because renewals are also subject to the
+            // client's general reply timeout, which is 5 s by default.
             reply_timeout: u32::try_from(micros(reply_timeout).max(1)).unwrap_or(u32::MAX),
             min_hold_ms: micros(self.min_hold).div_ceil(1000) as u32,
             max_hold: self.max_hold.map_or(u64::MAX, micros),
@@ -211,7 +211,7 @@ impl LeaseConfig {
 }
 
 impl Replicas {
-    /// Checks that these settings work with a lease of this length.
+    /// Checks that the number of replicas is in range, and that the confirmation timeout suits a lease of this length.
     ///
     /// # Errors
     /// Returns [`ConfigError::Replicas`] if the settings do not work with this lease.
@@ -399,8 +399,8 @@ pub enum ConfigError {
         /// The lease minus the margin.
         validity: Duration,
     },
-    /// The reply timeout is zero or too long. Three timeouts must fit between `renew_every` and `give_up_after`: one for the renewal, and
-    /// two for attempts to reconnect.
+    /// The reply timeout is zero, or longer than a third of `give_up_after - renew_every`. This limit leaves time for one renewal and two
+    /// attempts to reconnect before the client gives up the lock.
     ReplyTimeout {
         /// The requested reply timeout.
         reply_timeout: Duration,
@@ -446,7 +446,7 @@ pub enum ConfigError {
     ZeroLimit,
     /// A shared lock cannot have a minimum hold time.
     SharedMinHold,
-    /// The store uses session locks, which belong to a database session. Session locks do not support this option.
+    /// The request has an option that session locks do not support. A session lock is a lock that belongs to a database session.
     SessionLock {
         /// The name of the option.
         option: &'static str,

@@ -11,12 +11,12 @@
 //! Most programs do not need it. The crate `tenure` has locks with futures and guards, and includes a driver. Use `tenure-core` directly
 //! only in these cases:
 //!
-//! | you have | start with |
+//! | if you have | start with |
 //! |---|---|
 //! | an event loop of your own, or no operating system, and a Redis or Valkey server | [`redis::RedisClient`] |
 //! | a connection to Redis or Valkey that belongs to another client library | [`commands`] |
 //! | another database or service that should store locks | [`store`], and [`leases::LeaseTable`] |
-//! | no memory allocator | [`lease::Lease`] |
+//! | a platform without a memory allocator | [`lease::Lease`] |
 //!
 //! # How to drive it
 //!

@@ -9,7 +9,8 @@ use crate::record::{Bytes, KeyInfo, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
-/// The store deletes unneeded records only if it has at least this many records, and if their number has doubled since the last sweep.
+/// The minimum number of records for a sweep, which deletes all unneeded records. Above this minimum, a sweep runs whenever the number of
+/// records has doubled.
 const MIN_RECORDS_FOR_SWEEP: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.

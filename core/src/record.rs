@@ -18,11 +18,11 @@ use crate::store::{
 };
 use crate::time::micros;
 
-/// The minimum and maximum TTL of a force-release note, in microseconds: one minute and 30 days. Within this range, the note expires when
-/// the removed lease would have ended.
+/// A forced release leaves a note, whose TTL is the time that the lock had left. That TTL is clamped to this range, in microseconds: one
+/// minute to 30 days.
 const NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
-/// The maximum number of waiters that one command admits to a shared lock.
+/// The maximum number of waiters that one command moves from the queue to the holders of a shared lock.
 const MAX_ADMITTED_WAITERS: usize = 100;
 
 /// The bytes of a key or a token.
@@ -31,8 +31,8 @@ pub type Bytes = Box<[u8]>;
 /// The data that a store keeps for one lock. All times are Unix time in microseconds, on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// The holder, or all holders of a shared lock. A holder whose lease has expired stays in this list until a command removes it. Until
-    /// then, it can still renew its lease.
+    /// The holder, or all holders of a shared lock. A holder whose lease has expired stays in this list, and can still renew its lease,
+    /// until a command removes it.
     pub holders: Vec<HolderEntry>,
     /// The fence that the holders of a shared lock have in common.
     pub shared_fence: Option<u64>,
@@ -189,8 +189,8 @@ impl Record {
 
     /// Whether the record can be deleted.
     ///
-    /// Fences must keep increasing, so the record is kept until `now` is greater than its last fence. After that, deleting it is safe,
-    /// because a new fence is never less than the current time in microseconds.
+    /// A record with a fence is kept until the current time in microseconds is greater than that fence. A new fence is never less than the
+    /// current time, so fences keep increasing even after the record is deleted.
     pub fn can_be_deleted(&self, now: u64) -> bool {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
@@ -446,8 +446,8 @@ impl Record {
         }
     }
 
-    /// Returns the state of the lock. `own_index` is the position of the request's own entry in `holders`, if known. That entry is reported
-    /// as the holder even if its lease has expired.
+    /// Returns the state of the lock. If `own_index` is set, it is the position of the request's own entry in `holders`. That entry is then
+    /// reported as the holder, even if its lease has expired.
     fn state(&self, now: u64, own_index: Option<usize>) -> KeyState<'static> {
         let entry = match own_index {
             Some(own_index) => self.holders.get(own_index),

@@ -1,15 +1,15 @@
 //! The interface between the lease table and the stores. A store executes a [`Command`] and returns a [`Reply`].
 //!
-//! The lease table ([`LeaseTable`](crate::leases::LeaseTable)) decides what to do next and what a reply means. A store knows nothing about
-//! leases. It executes each command atomically, and uses its own clock to expire keys. [`Record`](crate::record::Record) is the reference
-//! implementation.
+//! The lease table ([`LeaseTable`](crate::leases::LeaseTable)) decides what to do next and what a reply means. A store has a simpler job:
+//! it executes each command atomically, and uses its own clock to expire keys. [`Record`](crate::record::Record) is the reference
+//! implementation of a store.
 //!
 //! | action | the store writes | condition | reply |
 //! |---|---|---|---|
 //! | [`Acquire`](Action::Acquire) | the token of the attempt | the key is free | [`Granted`](Reply::Granted), else [`Refused`](Reply::Refused) |
 //! | [`Swap`](Action::Swap) | the new token, with a fresh TTL | the key has the old token | [`Granted`](Reply::Granted), else [`Refused`](Reply::Refused) |
 //! | [`Read`](Action::Read) | nothing | | always [`Refused`](Reply::Refused), with the state of the key |
-//! | [`Release`](Action::Release) | nothing (it deletes the key), a placeholder, or the token of the next waiter | the key has one of the tokens | [`Released`](Reply::Released) |
+//! | [`Release`](Action::Release) | nothing (the key is deleted), a placeholder, or the token of the next waiter | the key has one of the tokens | [`Released`](Reply::Released) |
 //!
 //! ```
 //! use core::time::Duration;
@@ -58,7 +58,8 @@ pub struct Command<'a> {
     pub fence: Option<u64>,
     /// How many clients can hold the lock at the same time.
     pub sharing: Sharing,
-    /// The earlier attempts of this request that got no reply. The store removes their tokens. Empty for an exclusive lock.
+    /// The earlier attempts of this request that got no reply. Before it grants a shared lock, the store removes their tokens, so that the
+    /// request is not counted as several holders. Empty for an exclusive lock.
     pub unanswered_attempts: &'a [u32],
     /// What to do with the key.
     pub action: Action<'a>,
@@ -89,11 +90,11 @@ pub enum Action<'a> {
     },
     /// Releases the lock if the key has the token of one of these attempts.
     Release {
-        /// The attempt numbers of the tokens to remove. The list starts with the tokens under which the request holds the lock. The rest
-        /// are leftover tokens, which unanswered attempts may have written.
+        /// The attempts whose tokens the store has to remove. The list starts with the attempts that may have written the holder's current
+        /// token. It ends with unanswered attempts that may have left another token behind.
         attempts: &'a [u32],
-        /// Splits `attempts` in two: entries before this index are tokens of the held lock, and the rest are leftover tokens. The store
-        /// sets `was_held` in [`Reply::Released`] only for a token in the first part.
+        /// The number of entries at the start of `attempts` whose tokens prove that the request holds the lock. The store sets `was_held`
+        /// in [`Reply::Released`] only if it finds one of these tokens.
         held_lock_attempt_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -111,7 +112,7 @@ pub enum AfterRelease<'a> {
     /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. If this request is still in the queue, the store
     /// removes it first.
     HandOver {
-        /// The [`Waiter::lease`] of the request that releases the lock.
+        /// How long the releasing request keeps its place in the queue after an attempt: its [`Waiter::lease`].
         waiter_lease: Duration,
         /// The next waiter for this lock in the same process. It joins the store's queue, or keeps its place if it is already queued.
         next_request: Option<(TokenFactory<'a>, Waiter)>,
@@ -130,8 +131,8 @@ pub struct QueueOptions {
 /// A waiter in the queue of a fair lock. [`TokenFactory::waiter_token`] identifies it.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
-    /// How long the waiter keeps its place in the queue after its last attempt. This is also how long the key stays reserved for the waiter
-    /// after a hand-over.
+    /// How long the waiter keeps its place in the queue after its last attempt. When the waiter's turn comes, the store reserves the lock
+    /// for it for the same length of time.
     pub lease: Duration,
     /// How long the request has waited so far.
     pub waited: Duration,
@@ -145,7 +146,7 @@ pub struct TokenFactory<'a> {
     pub(crate) names: &'a Names,
     pub(crate) requested_at_ms: u64,
     pub(crate) secret: &'a [u8; 16],
-    /// The attempt number and the new secret of each token rotation.
+    /// The secrets of the tokens that were written by token rotations, each with its attempt number.
     pub(crate) rotated_secrets: &'a [(u32, [u8; 16])],
     /// The number of the newest attempt.
     pub(crate) newest_attempt: u32,
@@ -166,9 +167,10 @@ pub enum Reply<'a> {
     QueueFull(KeyState<'a>),
     /// The release is complete: the key now contains none of the tokens listed in the command.
     Released {
-        /// Whether the lock was still held when the store executed the release. See `held_lock_attempt_count` in [`Action::Release`].
+        /// Whether the request still held the lock when the store executed the release. A token that an unanswered attempt has left behind
+        /// does not count as holding the lock.
         was_held: bool,
-        /// Identifies the client that released the lock by force: see [`KeyState::force_release_note`].
+        /// A note that says which client released the lock by force. [`KeyState::force_release_note`] describes the format.
         force_release_note: Option<Cow<'a, [u8]>>,
     },
     /// The store returned an error.
@@ -210,8 +212,8 @@ pub enum KeyHolder<'a> {
     Nobody,
     /// The key has this token.
     Token(Cow<'a, [u8]>),
-    /// The key has a token that the lease table already knows. `Some(attempt)` means that this request wrote the token in the given
-    /// attempt. `None` means that the token belongs to another holder, and was already reported as [`ReplyPart::KeyHolder`].
+    /// The key has a token whose bytes the store does not need to report. With `Some(attempt)`, this request wrote the token in that
+    /// attempt. With `None`, another holder wrote it, and the store has already reported it as [`ReplyPart::KeyHolder`].
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SeveralRequests,
@@ -224,7 +226,7 @@ pub enum KeyHolder<'a> {
 pub enum ReplyPart<'a> {
     /// The key has this token.
     KeyHolder(&'a [u8]),
-    /// Identifies the client that released the lock by force: see [`KeyState::force_release_note`].
+    /// A note that says which client released the lock by force. [`KeyState::force_release_note`] describes the format.
     ForceReleaseNote(&'a [u8]),
     /// The text of an error reply. Empty if there was no error.
     ErrorText(&'a [u8]),
@@ -331,7 +333,7 @@ pub struct OwnedCommand {
     fence: Option<u64>,
     sharing: Sharing,
     unanswered_attempts: Box<[u32]>,
-    /// The action without its borrowed data. The fields `attempts` and `next_request` below own that data.
+    /// The action, with its references left empty. The data that they pointed to is in the fields `attempts` and `next_request`.
     action: Action<'static>,
     attempts: Box<[u32]>,
     next_request: Option<(OwnedTokenFactory, Waiter)>,

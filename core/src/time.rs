@@ -83,7 +83,7 @@ impl fmt::Debug for Tick {
 
 /// Converts a duration to whole microseconds, saturating at `u64::MAX`.
 pub(crate) const fn micros(span: Duration) -> u64 {
-    // This `match` is easy to optimize: the compiler can reduce `micros(Duration::from_micros(n))` to `n`.
+    // With this `match`, the compiler can reduce `micros(Duration::from_micros(n))` to `n`.
     match span.as_micros() {
         micros if micros > u64::MAX as u128 => u64::MAX,
         micros => micros as u64,
@@ -92,11 +92,12 @@ pub(crate) const fn micros(span: Duration) -> u64 {
 
 /// The time at which the driver has to call `handle_timeout`, and the reason.
 ///
-/// The lease table returns `Now` while output is pending. Once the driver has polled all output, the deadline is either `Never` or in the
-/// future. If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never reported as held.
+/// The lease table returns `Now` while it has operations or events for the driver. Once the driver has taken them all, the deadline is
+/// either `Never` or in the future. If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never reported as
+/// held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deadline {
-    /// Output is pending. The driver must poll it before going to sleep.
+    /// Operations or events are waiting. The driver must take them before it goes to sleep.
     Now,
     /// Call `handle_timeout` at this tick.
     At(Tick, DeadlineReason),

@@ -23,8 +23,7 @@ impl Lease {
                 own_attempt: Some(seen_attempt),
                 ..
             } if self.was_written_by_this_holder(kind, seen_attempt) => {
-                // The reply to an earlier operation was lost, but the key contains that operation's token. So the server did execute the
-                // operation.
+                // The key contains a token that this holder wrote. The write has succeeded, although the client never saw a confirmation.
                 self.confirmed_attempt = seen_attempt;
                 self.attempts_on_server.remove(seen_attempt);
                 Input::FoundOwnToken
@@ -34,7 +33,8 @@ impl Lease {
                 ..
             } if matches!(self.state, State::Acquiring | State::Adopting) => {
                 self.confirmed_attempt = seen_attempt;
-                // The next operation will try to replace the token of `seen_attempt`. If it fails, the clean-up must delete that token.
+                // The key contains the token of `seen_attempt`, and the next operation will try to replace it. Remember the attempt, so
+                // that the clean-up deletes its token if the replacement fails.
                 //
                 // `remember_attempt` also limits the number of attempts. Without the limit, a proxy that sends every command twice would
                 // cause an endless loop: each duplicate finds the token that the original has just written.
@@ -48,8 +48,8 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
-                // If the key contains a token of this request, remember to delete it during the clean-up. The exception is a held lock with
-                // token rotation. There, the token may belong to a clone of this process, and deleting it would release the clone's lock.
+                // If the key contains a token of this request, remember to delete it during the clean-up. Do not do this for a held lock
+                // with token rotation: a clone of this process may have written the token, and would lose its lock.
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
                 {
@@ -77,8 +77,8 @@ impl Lease {
                 self.attempts_on_server.remove(self.confirmed_attempt);
                 Input::FoundOwnToken
             }
-            // Normally, a release that finds no token means that the lock was lost. But if this release is a retry, the first try may have
-            // removed the token.
+            // If a release does not find the holder's token, the lock normally counts as lost. A repeated release is an exception, because
+            // the first try may have removed the token.
             Outcome::Released { was_held }
                 if was_held || self.attempts_on_server.may_have_been_removed =>
             {
@@ -100,8 +100,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                // The server had no memory to add this request to the queue, but the request may already be there. When a process releases
-                // a fair lock, the script adds that process's next waiter to the queue, even if memory is full.
+                // The attempt failed for lack of memory, but this request may still be in the store's queue. An earlier release by this
+                // process may have added it, because a release works even if the server's memory is full.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
                     self.remember_queue_place();
                 }
@@ -130,8 +130,10 @@ impl Lease {
         if holder.change_detection == ChangeDetection::EarlyPoll
             && holder.valid_until.is_some_and(|end| now < end)
         {
-            // The previous holder released the lock early, but the client noticed this only by polling. A notification was therefore
-            // missed. Expired leases do not count, because a holder of a shared lock can expire without causing a notification.
+            // The previous holder released the lock before its lease ended, and the client noticed this only by polling. So a notification
+            // was missed.
+            //
+            // The check of `valid_until` excludes leases that have simply expired. For a shared lock, an expiry causes no notification.
             self.watch.notification = Some(Notification::Missed);
         }
         self.attempts_on_server.may_be_in_queue = false;
@@ -186,7 +188,7 @@ impl Lease {
             OpKind::Rotate { attempt, .. } if maybe_executed => {
                 self.attempts_on_server.push_unanswered_rotation(attempt);
             }
-            // The server has replaced the old token with the new one. Only the confirmation by replicas is missing.
+            // The replicas have not confirmed the write, but the primary has executed it. So the old token is gone.
             OpKind::Adopt { old, .. } if failure.is_unconfirmed_write() => {
                 self.attempts_on_server.remove(old)
             }
@@ -229,7 +231,8 @@ impl Lease {
         }
     }
 
-    /// Cancels the current operation if the state `next` no longer needs it. A clean-up is not cancelled if `next` is `State::Ending`.
+    /// Cancels the current operation before a change to the state `next`. Does nothing if `input` is `OperationTaken`. A clean-up also
+    /// continues if `next` is `State::Ending`.
     fn cancel_current_op(&mut self, input: Input, next: State) {
         let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Taken(kind) if kind == OpKind::Release);
         if input == Input::OperationTaken || (is_clean_up && next == State::Ending) {
@@ -319,8 +322,7 @@ impl Lease {
             }
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
-                // Do not retry forever. `handle_connection_down` computes when all tokens will have expired, and the retries stop at that
-                // time.
+                // Stop retrying once all tokens have expired. The connection may still be open: this call only sets `all_tokens_expire_at`.
                 self.handle_connection_down(now);
             }
             Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),

@@ -3,7 +3,7 @@
 /// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
 const MAX_UNANSWERED_ATTEMPTS: usize = 6;
 
-/// The capacity of `AttemptsOnServer`. It has room for two extra attempts:
+/// The capacity of `AttemptsOnServer`. It has room for two attempts beyond `MAX_UNANSWERED_ATTEMPTS`:
 ///
 /// - the attempt that exceeds the limit and makes the request fail
 /// - an attempt whose token the client finds in the key later

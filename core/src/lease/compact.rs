@@ -60,8 +60,8 @@ impl Lease {
 
     /// Restores a lease from its compact form.
     pub(crate) fn from_compact(compact: &CompactHold, settings: &LeaseSettings) -> Lease {
-        // The compact form does not store the random generator, so create a new one. Each lock needs a different seed, or locks would get
-        // the same random delays and keep renewing at the same moment. The time of the next renewal provides such a seed.
+        // The compact form does not store the random generator, so create a new one. Seed it with the time of the next renewal, which
+        // differs between locks. With equal seeds, all locks would get the same delays and renew at the same moment.
         let next_action_at = compact.next_action_at.unwrap_or(Tick::MAX);
         let seed = next_action_at.as_micros() ^ u64::from(compact.seq) << 48;
         let (start, earliest_read_offset) = (

@@ -16,7 +16,8 @@ pub(super) struct Hold {
     pub(super) granted_at: Option<Tick>,
     /// How the key was lost: deleted or overwritten. `None` until a reply shows a loss.
     pub(super) key_loss: Option<KeyLoss>,
-    /// The latest time to report that the lock was released or lost. Until then, the lease waits for the server's reply.
+    /// The deadline for reporting a release or a loss. If the server has not replied by this time, the lease reports the event without the
+    /// reply.
     pub(super) report_deadline: Option<Tick>,
 }
 
@@ -39,7 +40,8 @@ impl Lease {
         }
     }
 
-    /// Returns the time at which the lock expires for the client, even if the lock has already been lost.
+    /// Returns the time until which the client may rely on the last grant or renewal. Unlike `valid_until`, this also returns a time for a
+    /// lock that was lost or released.
     pub(super) fn validity_end(&self) -> Option<Tick> {
         let hold = self.hold()?;
         Some(hold.validity_start + self.timing().validity())
@@ -83,9 +85,9 @@ impl Lease {
     /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
     /// left, or if the lock was never granted.
     ///
-    /// A release at `now` must keep the lock taken for this long if the key contains the holder's token (see
-    /// [`held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts)). A token that a failed attempt has left behind is deleted at
-    /// once.
+    /// When the holder releases the lock, the store must keep the key taken for the returned time. This applies only if the key contains
+    /// [the holder's token](super::AttemptsOnServer::held_lock_attempts). If the key contains a token from a failed attempt, the store
+    /// deletes it at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_on_server.held_lock_attempts().is_empty())
@@ -102,10 +104,11 @@ impl Lease {
     }
 
     /// Records that the key was deleted or overwritten, so the lock no longer counts as held. Call this as soon as you know of the loss,
-    /// even if the operation is still waiting for more replies.
+    /// even if more replies to the current operation are still to come.
     ///
-    /// The lease reports the loss when the operation completes, or when the reply timeout for renewals has passed. If the lease has already
-    /// run out, this call does nothing, because the key may simply have expired.
+    /// The event `Lost` follows when the current operation completes, but no later than
+    /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout) after this call. If the lease has already run out, this call does
+    /// nothing, because the key may simply have expired.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
@@ -167,7 +170,8 @@ impl Lease {
             // us who holds the lock".
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.needs_check_after_reconnect() {
-            // The holder's token is gone, so a renewal that reaches the server late will fail. It leaves nothing to clean up.
+            // The holder's token is gone, so it needs no clean-up. A delayed renewal cannot bring it back, because the server will refuse
+            // that renewal.
             self.attempts_on_server.remove_held_lock_attempts();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));

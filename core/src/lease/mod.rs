@@ -1,7 +1,7 @@
 //! A single lock: when to acquire, renew, retry and release it. This module does no I/O and allocates no memory.
 //!
-//! A [`Lease`] returns the [operation](LeaseOp) that it needs next, receives its [`Outcome`], and reports [events](LeaseEvent). Anything
-//! can execute the operations: a connection to Redis, a database or a test.
+//! A [`Lease`] returns the [operation](LeaseOp) that it needs next, receives its [`Outcome`], and reports [events](LeaseEvent). The driver
+//! decides where the operations run: on Redis, in a database or in a test.
 //!
 //! `Lease` has four kinds of methods. None of them reads a clock:
 //!
@@ -85,7 +85,7 @@ pub(crate) struct LeaseSettings {
     waiter_lease_ms: Option<NonZeroU32>,
 }
 
-/// The details of a waiting request or of a granted lock.
+/// The data of the current phase: the lease is either waiting for the lock, or has been granted the lock.
 #[derive(Clone, Copy, Debug)]
 enum LeasePhase {
     Waiting(Waiting),
@@ -125,7 +125,7 @@ pub struct Lease {
     attempts_on_server: AttemptsOnServer,
     rotation: Rotation,
     watch: Watch,
-    /// The next event for the driver. Further events are discarded until the driver has taken this one. `end_event` is not affected.
+    /// The next event for the driver. While this field is set, new events are discarded, except the final one, which goes to `end_event`.
     next_event: Option<LeaseEvent>,
     /// The final event, which reports how the request or the held lock has ended. `None` after the driver has taken the event.
     end_event: Option<LeaseEvent>,
@@ -202,10 +202,10 @@ impl Lease {
         self.remember_queue_place();
     }
 
-    /// Remembers that this request may be in the store's queue for a fair lock, so that the clean-up removes it from there.
+    /// Remembers that this request may be in the store's queue for a fair lock. The clean-up will then remove the request from that queue.
     ///
-    /// A request can be in that queue even before its first attempt: when a process releases a fair lock, the same command adds the
-    /// process's next waiter to the queue.
+    /// A request can be in the store's queue even before its first attempt. The command that releases a fair lock also adds the next waiter
+    /// of the same process to the queue.
     fn remember_queue_place(&mut self) {
         self.attempts_on_server.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
@@ -270,7 +270,7 @@ impl Lease {
         self.attempt
     }
 
-    /// Returns the last failure, or `None` if a later reply has shown who holds the lock.
+    /// Returns the last failure. Returns `None` once a reply has shown who holds the lock.
     pub fn last_failure(&self) -> Option<Failure> {
         self.last_failure
     }
@@ -288,7 +288,7 @@ impl Lease {
     /// Returns how long the driver waits for the reply to the current operation. If no reply arrives in this time, the driver closes the
     /// connection.
     ///
-    /// A held lock uses [`Timing::reply_timeout`]. In all other states, the lease uses the value from
+    /// While the lock is held, the timeout is [`Timing::reply_timeout`]. Otherwise, it is the value from
     /// [`with_reply_timeout`](Lease::with_reply_timeout).
     pub fn reply_timeout(&self) -> Duration {
         match self.state.is_held() {
@@ -336,7 +336,7 @@ impl Lease {
                 at(report_deadline, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
-            // A lost lock waits for its guard to be dropped. This wait has a deadline only after `close` was called.
+            // After a loss, the lease waits until the guard is dropped. There is no deadline for this, unless the client is closing.
             State::Lost => at(self.next_action_at, DeadlineReason::CleanUpUnneeded),
             State::Ending => clean_up_deadline(),
             State::Done => Deadline::Never,
@@ -439,8 +439,8 @@ impl Lease {
 
     /// Ends the lease because the caller has dropped the future or the guard.
     ///
-    /// If the lock was granted, or may have been granted, it is released. If the lock was lost, its token is deleted only now. Until the
-    /// guard is dropped, the holder may still be working, so an earlier deletion would be unsafe.
+    /// This call releases the lock if it was granted, or may have been granted. It also deletes the token of a lost lock. Deleting that
+    /// token earlier would be unsafe, because the holder may keep working until it drops the guard.
     pub fn drop_guard(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
@@ -453,8 +453,8 @@ impl Lease {
         self.check_expiry(now);
         self.apply(Input::Close, now);
         if self.state == State::Lost && self.next_action_at.is_none() {
-            // A lost lock waits for its guard to be dropped before it deletes its key. Limit this wait to the duration of the lease, so
-            // that a leaked guard cannot keep the client from closing. By then, the key has expired.
+            // The key of a lost lock is deleted only when the guard is dropped. A leaked guard must not keep the client from closing, so
+            // wait for the guard only until the key has expired.
             self.all_tokens_expire_at = Some(now + self.timing().lease());
             self.next_action_at = self.all_tokens_expire_at;
         }
@@ -491,8 +491,8 @@ impl Lease {
     /// Handles the loss of the connection. For operations that were sent, also call [`handle_outcome`](Lease::handle_outcome).
     pub fn handle_connection_down(&mut self, now: Tick) {
         let (lease, validity) = (self.timing().lease(), self.timing().validity());
-        // A waiter for a fair lock can stay in the store's queue for `waiter_lease`. After that, the lock can stay reserved for another
-        // `waiter_lease`.
+        // The token of a waiter for a fair lock can stay on the server for two periods of `waiter_lease`: one in the queue, and one in the
+        // key if the store reserves the lock for the waiter.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
         // Add the safety margin, because the client's clock may run faster than the server's. Add 1 ms, because the server rounds expiry
@@ -505,8 +505,8 @@ impl Lease {
 
     /// Handles a failed attempt to connect. This ends the request if it makes only one attempt, or if the failure is not temporary.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
-        // Only a request that is waiting for a connection can fail here. Held locks and clean-ups continue. Operations that were already
-        // sent fail through `handle_outcome` instead.
+        // Only a request that is waiting for a connection can fail here. Held locks and clean-ups continue. If an operation was already
+        // sent, the driver reports its failure with `handle_outcome`.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
             State::Adopting | State::Confirming => self.has_op(),

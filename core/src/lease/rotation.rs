@@ -18,7 +18,8 @@ impl Lease {
     /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the holder. With rotation, the first copy to
     /// renew the lease replaces the token, and the other copy loses the lock.
     ///
-    /// This works only if the two copies write different tokens, so every [rotation](OpKind::Rotate) needs fresh random bytes.
+    /// A clone is detected only if it writes different tokens than the original, so every [rotation](OpKind::Rotate) needs fresh random
+    /// bytes.
     pub fn with_rotation(mut self, rotate: bool) -> Lease {
         if rotate {
             self.rotation = Rotation::On;
@@ -78,8 +79,8 @@ impl Lease {
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
-        // If a rotation gets no reply, it must be recorded in `attempts_on_server`, so that the clean-up can delete its token. So keep the
-        // current token while that list is full.
+        // Do not rotate the token while `attempts_on_server` is full. If the reply were lost, there would be no room to record the new
+        // token, and the clean-up could not delete it.
         let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
         match self.rotation == Rotation::On && !self.attempts_on_server.is_full() {
             true => OpKind::Rotate { attempt, old },

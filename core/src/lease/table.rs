@@ -44,7 +44,7 @@ impl State {
     }
 }
 
-/// What can happen to a lease. In each state, an input leads to exactly one next state.
+/// What can happen to a lease. The current state and the input together determine the next state.
 ///
 /// A refusal or failure is *final* if the request is limited to one attempt, or if a retry would not help. `FinalRefusal` and
 /// `FinalFailure` end the request.
@@ -140,7 +140,7 @@ pub enum Act {
     ReportTimedOut,
     /// Reports why the request failed.
     ReportFailed,
-    /// Reports that the server replies too slowly for such a short lease.
+    /// Reports that the server's replies are too slow for the length of the lease.
     ReportSlowReplies,
     /// Reports that the client was closed.
     ReportClosed,
@@ -156,7 +156,7 @@ pub enum Act {
     ReportReleased,
     /// Reports that the server has not confirmed the release.
     ReportUnconfirmed,
-    /// Reports that the lock had been lost before the release.
+    /// Reports that the lock was already lost when the holder released it.
     ReportAlreadyLost,
     /// Reports that the holder has stopped renewing the lease.
     ReportAbandoned,

@@ -51,7 +51,7 @@ pub enum OpKind {
         /// The attempt that wrote the holder's token.
         attempt: u32,
     },
-    /// Deletes the key if it contains one of this lease's tokens. The store tries the tokens in the order given by
+    /// Deletes the key if it contains one of this lease's tokens. The store compares the key with each token, in the order given by
     /// [`attempts_on_server`](super::Lease::attempts_on_server).
     Release,
 }
@@ -64,7 +64,7 @@ pub enum Outcome {
         /// The time at which the first byte of the command was sent. Read the clock before sending.
         sent_at: Tick,
     },
-    /// The key has an unexpected token.
+    /// The operation was refused, because the key is taken or contains a different token than the operation expected.
     Refused {
         /// If the token belongs to this request, the number of the attempt that wrote it. Otherwise, `None`.
         own_attempt: Option<u32>,
@@ -78,9 +78,9 @@ pub enum Outcome {
     StillHeld,
     /// The key does not exist.
     Gone,
-    /// The clean-up was executed.
+    /// The store has executed [`OpKind::Release`].
     Released {
-        /// Whether this lease still held the lock when the clean-up ran. That is the case if the key contained a token from
+        /// Whether the lock was still held at the time of the release. `true` if the key contained the token of one of the
         /// [`AttemptsOnServer::held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts).
         was_held: bool,
     },
@@ -158,7 +158,8 @@ pub enum LeaseEvent {
 pub struct Loss {
     /// Why the lock was lost.
     pub cause: Cause,
-    /// The time by which the work must have stopped. Until then, no other client can acquire the lock, unless somebody deletes its key.
+    /// The time by which the work under the lock must have stopped. Until then, no other client can acquire the lock, unless somebody
+    /// deletes the lock's key.
     pub stop_by: Tick,
 }
 
@@ -180,7 +181,7 @@ pub enum Cause {
         /// How late this process noticed the loss. A long delay usually means that the process was paused.
         late_by: Duration,
     },
-    /// The lock was held for [`max_hold`](crate::config::LeaseConfig::max_hold).
+    /// The lock has reached its maximum hold time, [`max_hold`](crate::config::LeaseConfig::max_hold).
     MaxHold,
     /// Another client has the lock.
     Replaced,

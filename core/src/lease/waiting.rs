@@ -15,8 +15,8 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
 const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// How long the server may take to reply to the next waiter after this process has released the lock. If the wait ends within this time,
-/// the waiter reports a normal timeout. If it ends later and there is still no reply, the waiter reports `Failure::NoReply`.
+/// For this long after this process has released a lock, the next local waiter assumes that the lock is still taken. If its wait ends in
+/// this period without a reply from the server, it reports `TimedOut`. After this period, it reports `Failure::NoReply`.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
@@ -24,7 +24,7 @@ const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 enum TimeLimit {
     /// The request makes only one attempt. The value is the deadline for the reply.
     SingleAttempt(Tick),
-    /// The request waits until `end`. Its last attempt is scheduled no earlier than `halfway`, the middle of the wait.
+    /// The request waits until `end`. It keeps making attempts at least until `halfway`, the middle of the wait.
     Wait { halfway: Tick, end: Tick },
     /// The request has no time limit.
     NoLimit,
@@ -39,8 +39,8 @@ pub(super) struct Waiting {
     pub(super) last_held_at: Option<Tick>,
     /// The round-trip time of the last command, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
-    /// The number of failed attempts. `None` once the request has begun its last scheduled attempt, shortly before the timeout. From then
-    /// on, the request stops polling, but still tries again if the key changes.
+    /// The number of failed attempts, or `None` if the request has stopped polling because its timeout is near. Even with `None`, the
+    /// request tries again if the key changes.
     failed_attempts: Option<u8>,
 }
 
@@ -60,8 +60,8 @@ pub(super) enum ChangeDetection {
     Polling,
     /// The store sends a notification.
     Notification,
-    /// Like `Notification`, but the next attempt is due long before the holder's lease ends. If that attempt finds the lock free, a
-    /// notification was missed.
+    /// The store should send a notification, and the request will also poll long before the holder's lease ends. If that poll finds the
+    /// lock free, the notification was missed.
     EarlyPoll,
 }
 
@@ -118,8 +118,8 @@ impl Lease {
         }
     }
 
-    /// Tells this request what another request in the same process has learned about the lock. This decides what is reported when the wait
-    /// ends: a timeout if the lock is known to be taken, and an error otherwise.
+    /// Tells this request what another request in the same process has learned about the lock. If this request runs out of time, it needs
+    /// this information: it reports a timeout if the lock is known to be taken, and an error otherwise.
     ///
     /// `failure` is the last failure of the other request, or `None` if that request knows who holds the lock. If the other request held
     /// the lock itself, `released_at` is the time of its release.
@@ -188,8 +188,8 @@ impl Lease {
             .min(wait.last_attempt_at())
             .max(now + Duration::from_micros(1));
         self.next_action_at = Some(next_attempt_at);
-        // If an attempt succeeds long before the holder's lease ends, a notification was missed. Near the end of the lease, a success
-        // proves nothing: the key may have expired already, because of clock drift or network delay.
+        // The next attempt can reveal a missed notification, but only if it reaches the server long before the holder's lease ends. A later
+        // attempt may find the lock free simply because the key has expired.
         let time_to_arrival = (next_attempt_at + wait.round_trip()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification

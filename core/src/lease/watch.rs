@@ -20,14 +20,14 @@ pub(super) struct Watch {
     /// The last notification. It is cleared when the next operation completes.
     pub(super) notification: Option<Notification>,
     pub(super) key_read: KeyRead,
-    /// The earliest time for the next read of the key. As an exception, the first notification after a grant causes a read at once.
+    /// The earliest time for the next read of the key. The first notification after a grant ignores this time, and causes a read at once.
     pub(super) earliest_read_at: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification came before the client had subscribed by reading the key. For example, when the client overwrites an expired key,
-    /// the store first deletes the old key and sends a notification about the deletion.
+    /// The notification came before the client had subscribed by reading the key. This can happen when the client overwrites an expired
+    /// key: the store reports that it has deleted the old key.
     Unexpected,
     /// The notification came after the client had subscribed by reading the key.
     Expected,
@@ -70,7 +70,8 @@ impl Watch {
 }
 
 impl Lease {
-    /// Returns whether the lock may have been lost, because a notification has arrived or the client has reconnected.
+    /// Returns whether the lock may have been lost. This is the case after a notification or a reconnect, until the client has checked the
+    /// key.
     pub fn may_be_lost(&self) -> bool {
         self.is_notified() || self.needs_check_after_reconnect()
     }
@@ -86,8 +87,8 @@ impl Lease {
         self.watch.notification.is_some()
     }
 
-    /// Clears the last notification. Returns `true` if it was expected, which means that the client had already subscribed by reading the
-    /// key.
+    /// Clears the last notification. Returns `true` if there was one, and it arrived after the client had subscribed to the key by reading
+    /// it.
     pub fn take_notification(&mut self) -> bool {
         self.watch.notification.take() == Some(Notification::Expected)
     }
@@ -101,16 +102,17 @@ impl Lease {
     /// Schedules a read of the key, which subscribes the client to notifications. The read is due 100 ms after the current grant or
     /// renewal.
     ///
-    /// Call this before [`handle_outcome`](Lease::handle_outcome), unless the grant or renewal has already read the key.
+    /// Call this before you pass the grant or renewal to [`handle_outcome`](Lease::handle_outcome). The call is not needed if the commands
+    /// of that operation have already read the key.
     pub fn request_first_read(&mut self) {
         self.watch.key_read = KeyRead::DueAfterGrant;
     }
 
     /// Handles a notification that the key has probably changed. A waiter tries to acquire the lock, and a holder reads the key.
     ///
-    /// If an operation is already under way, no extra command is needed: its reply arrives after the notification, so it shows the new
-    /// state of the key. However, a write that waits for replicas may have been executed before the change, so the client reads the key
-    /// after such a write.
+    /// If an operation is already under way, the lease sends no extra command. The reply to that operation arrives after the notification,
+    /// so it shows the new state of the key. The exception is a write that waits for replicas: its reply is delayed and may be out of date,
+    /// so the client reads the key afterwards.
     pub fn handle_changed(&mut self, now: Tick) {
         self.check_expiry(now);
         self.forget_holder();
@@ -138,11 +140,11 @@ impl Lease {
 
     /// Schedules a new attempt, which subscribes the waiter to the key again.
     ///
-    /// A process loses its subscription whenever it writes the key. Normally, the lease table wakes the waiter when the reply to the write
-    /// arrives. But the table ignores the reply if a holder abandons a shared lock during a renewal. Call this method in that case.
+    /// Call this when a holder in the same process abandons a shared lock. A renewal of that lock may still be in flight, and every write
+    /// to the key ends the subscription of the process. The reply to that renewal will be ignored, so nothing else would wake the waiter.
     ///
-    /// An attempt that is already under way is not enough: the store may execute it before the write, which then ends the subscription
-    /// again.
+    /// The waiter makes the new attempt even if another one is under way. The store may execute the earlier attempt first and the renewal
+    /// second, which would leave the waiter unsubscribed.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::Adopting => self.watch.schedule_read(now),
@@ -151,8 +153,11 @@ impl Lease {
         }
     }
 
-    /// Makes a waiter try again, unless the waiter knows when the holder's lease ends. Call this after another command of this process may
-    /// have read the key. If the key has expired, the server deletes it during that read, and does not notify this process.
+    /// Tells a waiter that the key may have expired without a notification. The waiter tries again, unless it knows when the holder's lease
+    /// ends.
+    ///
+    /// Call this after another command of this process may have read the key. The server deletes an expired key when a command reads it,
+    /// but does not notify the process that sent the command.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self
             .waiting()

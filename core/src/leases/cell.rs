@@ -25,8 +25,8 @@ impl LeaseCell {
         }
     }
 
-    /// Converts the lease to its compact form if no operation is under way. If its settings equal those in `cached`, the lease reuses that
-    /// allocation. If this lease has different settings, they replace the cached ones.
+    /// Converts the lease to its compact form if no operation is under way. To save memory, the lease shares the settings in `cached` if
+    /// they equal its own. Otherwise, it stores its own settings in `cached`.
     pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;

@@ -6,7 +6,7 @@ use super::{LeaseId, LeaseTable};
 use crate::lease::{Lease, Outcome};
 use crate::time::Tick;
 
-/// After this many consecutive notifications about unchanged keys, the client assumes that the server's table of tracked keys is full.
+/// After this many consecutive notifications about unchanged keys, the client assumes that the server has no room to track more keys.
 const MAX_NEEDLESS_NOTIFICATIONS: u32 = 100;
 /// Two notifications count as consecutive if the time between them is shorter than this.
 const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
@@ -43,8 +43,8 @@ impl LeaseTable {
 
     /// Updates the count of needless notifications. A notification is needless if `outcome` shows that the key has not changed.
     ///
-    /// Many needless notifications suggest that the server's table of tracked keys is full. The server then evicts a key from that table
-    /// and notifies the client. The client reads the key again, which evicts another key, and so on.
+    /// Many needless notifications suggest that the server has no room to track more keys. To make room, it stops tracking one key and
+    /// notifies the client. The client reads that key again, so the server has to stop tracking another key, and so on.
     #[cold]
     fn count_needless_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         if self
@@ -80,8 +80,8 @@ impl LeaseTable {
         self.last_notification_at = now;
     }
 
-    /// Returns the waiter in this process that has to react to the `outcome` of another lease, and the method to call on it. The store does
-    /// not notify a process of the changes that its own commands cause.
+    /// Returns the local waiter to wake after lease `id` gets `outcome`, and the method that wakes it. The table has to do this itself,
+    /// because the store does not notify a process of its own changes to a key.
     pub(super) fn wake_up_after(&self, id: LeaseId, outcome: Outcome) -> Option<WakeUp> {
         let slot = self.slot(id)?;
         let is_shared = slot.sharing().is_shared();
@@ -93,7 +93,7 @@ impl LeaseTable {
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
                 Lease::handle_maybe_free
             }
-            // The server deletes an expired key when any command reads it.
+            // This command has read the key. If the key had expired, the server has now deleted it without notifying this process.
             Outcome::Refused { .. } | Outcome::Gone | Outcome::Failed { .. } => {
                 Lease::handle_maybe_expired
             }
@@ -106,7 +106,8 @@ impl LeaseTable {
 
     /// Handles a notification about this key: a waiter tries to acquire the lock, and a holder reads the key.
     ///
-    /// An unnecessary call only costs one command. If a call is missing, waiters do not notice a free lock until they poll again.
+    /// Calling this for an unchanged key costs only one command. If you do not call it after a change, waiters do not notice a free lock
+    /// until they poll again.
     pub fn handle_changed(&mut self, now: Tick, key: &[u8]) {
         let now = self.advance_clock(now);
         if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
@@ -123,8 +124,8 @@ impl LeaseTable {
         self.update_all(now, Lease::handle_changed);
     }
 
-    /// Calls [`Lease::handle_maybe_expired`] for every refused waiter. Call this after a command such as `SCAN`, which can delete expired
-    /// keys without sending notifications.
+    /// Tells the waiters that their keys may have expired (see [`Lease::handle_maybe_expired`]). Call this after a command such as `SCAN`,
+    /// which can delete expired keys without sending notifications.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         for index in self.refused_waiters.clone() {
             self.update_lease(now, self.id(index), Lease::handle_maybe_expired);
@@ -141,8 +142,8 @@ impl LeaseTable {
         core::mem::take(&mut self.missed_notification)
     }
 
-    /// Returns `true` if the store keeps sending notifications about unchanged keys, which suggests that its table of tracked keys is full.
-    /// Returning `true` resets the count of these notifications.
+    /// Returns `true` if the store has sent many notifications in a row about unchanged keys. This suggests that the store has no room to
+    /// track more keys. After returning `true`, the table starts counting from zero again.
     pub fn take_tracking_overflow(&mut self) -> bool {
         let are_too_many = self.needless_notifications >= MAX_NEEDLESS_NOTIFICATIONS;
         if are_too_many {

@@ -99,8 +99,8 @@ impl LeaseTable {
             .is_some_and(|lease| lease.awaits_reply(op.seq))
     }
 
-    /// Returns whether the store should check for a forced release if `op` finds that the holder's token is gone. A forced release leaves a
-    /// note in the store with the label of the client that released the lock.
+    /// Returns whether the store should look for a force-release note if `op` does not find the holder's token. Such a note says which
+    /// client has released the lock by force.
     pub fn should_check_for_force_release(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
             OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
@@ -187,13 +187,14 @@ impl LeaseTable {
         }
     }
 
-    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. The store also uses this reply for a successful read of the key.
+    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. A store answers every read with `Refused`, so the outcome can also be
+    /// `StillHeld`.
     fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_force_release(op.id, force_release_note);
         }
-        // If the holder's token is missing, an earlier rotation may have replaced it although the reply was lost. For a shared lock, the
-        // store does not report which tokens it has. So assume that the rotation succeeded, and retry with the rotated token.
+        // The holder's token may be missing because an earlier renewal replaced it with a new token, and the reply was lost. For a shared
+        // lock, the store does not report which tokens it has. So assume that the new token is there, and retry with it.
         let unconfirmed_attempt = self
             .lease(op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -256,8 +257,8 @@ impl LeaseTable {
                 waiter_lease,
                 next_request: self.next_waiter(slot).and_then(|next| {
                     let next = &self.slots[next as usize];
-                    // The release normally adds this process's next waiter to the store's queue. Skip this if the waiter has an attempt in
-                    // flight and either request is for a shared lock. That attempt may already have acquired the lock.
+                    // The release normally adds this process's next waiter to the store's queue. But if the holder or the waiter uses a
+                    // shared lock, an attempt in flight may already have given the waiter the lock. Do not queue such a waiter.
                     let is_under_way = matches!(
                         next.lease.state(),
                         State::Acquiring | State::Adopting | State::Confirming

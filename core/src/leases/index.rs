@@ -14,7 +14,7 @@ pub(super) const NO_LEASE: u32 = u32::MAX;
 pub(super) struct KeyIndex {
     /// The first lease of each bucket.
     buckets: Vec<u32>,
-    /// The entry of each lease.
+    /// For each lease, the hash of its key and the link to the next lease in its bucket.
     entries: Vec<IndexEntry>,
     len: usize,
     /// The seed is random, so that nobody can choose many names that all end up in the same bucket.

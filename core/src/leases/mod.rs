@@ -4,8 +4,8 @@
 //! [`LeaseTable::handle_reply`] receives the reply. [`store`](crate::store) describes what a store has to do. Drive the table like a single
 //! [`lease`](crate::lease): pass in the inputs, take all outputs, and then read the deadline.
 //!
-//! If several requests of a process wait for the same lock, only the first request in the queue makes attempts. A single-attempt request
-//! does not join the queue. It fails without contacting the store if this process already holds the lock.
+//! If several requests of a process wait for the same lock, only the first request in the queue makes attempts. A request that makes only
+//! one attempt does not join the queue. If this process already holds the lock, such a request fails without contacting the store.
 //!
 //! ```
 //! use core::time::Duration;
@@ -85,13 +85,13 @@ struct LastSeen {
     lease_end: Option<Tick>,
 }
 
-/// The data that only a few leases need.
+/// The data for options that most requests do not use, such as fencing, sharing and token rotation.
 #[derive(Clone)]
 struct LeaseExtras {
     /// The number that the fencing token must exceed, if a fencing token was requested.
     ///
-    /// Do not raise this number after a grant. If the grant arrives too late, the request may have to acquire the lock again. A shared lock
-    /// can then return the same fencing token, because all its holders share one.
+    /// Do not raise this number to the fencing token of a grant. A request whose grant arrives too late may have to acquire the lock again.
+    /// For a shared lock, it must then be able to get the same fencing token as before, because all holders share one.
     fence_above: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
@@ -240,8 +240,8 @@ impl LeaseTable {
         self.slot(id).map_or(&[], |slot| &slot.key)
     }
 
-    /// Returns the token of a held lock. Anybody who has the token can release the lock. Returns `None` if the token changes with every
-    /// renewal.
+    /// Returns the token of a held lock, or `None` if the lock is not held or uses token rotation. Anybody who has the token can release
+    /// the lock.
     pub fn token(&self, id: LeaseId) -> Option<Token> {
         let lease = self.lease(id)?;
         let has_constant_token = lease.valid_until().is_some() && !lease.rotates();
@@ -275,8 +275,8 @@ impl LeaseTable {
         self.held_count > 0
     }
 
-    /// Returns whether any request was refused and waits for its lock. While this is `true`, the driver has to read notifications without
-    /// delay.
+    /// Returns whether any request has made an unsuccessful attempt and is waiting to try again. While this is `true`, the driver has to
+    /// read the store's notifications without delay.
     pub fn has_refused_waiters(&self) -> bool {
         !self.refused_waiters.is_empty()
     }
@@ -297,8 +297,8 @@ impl LeaseTable {
         self.min_over_held_locks(|lease| lease.timing().lease() - lease.timing().validity())
     }
 
-    /// Returns the earliest deadline of the leases that are being acquired or released. Callers may be waiting for these leases, so the
-    /// driver should not block for long after this deadline.
+    /// Returns the earliest deadline of the locks that are being acquired or released. The driver should not block much beyond this
+    /// deadline, because a caller may be waiting for the result.
     pub fn earliest_caller_deadline(&self) -> Deadline {
         let not_held = self.slots.iter().filter(|slot| !slot.state.is_held());
         let deadlines = not_held.map(|slot| slot.lease.deadline());
@@ -320,8 +320,8 @@ impl LeaseTable {
     /// Returns the time at which to call [`handle_timeout`](LeaseTable::handle_timeout). Returns `Now` while there are operations or events
     /// to take.
     ///
-    /// While the store is unreachable, use [`timer`](LeaseTable::timer) instead. The operations stay pending until there is a connection,
-    /// so `deadline` would keep returning `Now`.
+    /// While the store is unreachable, call [`timer`](LeaseTable::timer) instead of `deadline`. Without a connection, the driver cannot
+    /// take the pending operations, so `deadline` would keep returning `Now`.
     pub fn deadline(&self) -> Deadline {
         if self.events.is_empty() && self.op_queue.is_empty() {
             self.timer()
@@ -448,8 +448,8 @@ impl LeaseTable {
                 continue;
             }
             if self.slots[index as usize].lease.state() == State::Queued {
-                // This request has timed out in the local queue. Its result depends on whether the lock is taken or the server is failing.
-                // Only the first request in the queue talks to the server, so copy what that request has seen.
+                // This request has timed out in the local queue. It reports a timeout if the lock is taken, and an error if the server is
+                // failing. Only the first request in the queue talks to the server, so copy the holder and the error that it saw last.
                 let key = &self.slots[index as usize].key;
                 if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
                     self.copy_last_seen(now, first_in_queue, index);

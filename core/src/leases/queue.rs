@@ -10,7 +10,7 @@ pub(super) struct QueuePlace {
     pub(super) is_queued: bool,
     pub(super) is_first: bool,
     pub(super) next: u32,
-    /// The previous lease in the queue. The first lease has no previous one, so it stores the last lease here.
+    /// The previous lease in the queue. For the first lease, this field points to the last lease in the queue.
     previous: u32,
 }
 

@@ -111,8 +111,9 @@ impl LeaseTable {
 
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        // A renewal of a shared lock may be in flight. It writes the key, which unsubscribes this process from notifications. Its reply
-        // would normally make the local waiter subscribe again, but replies for an abandoned lease are ignored. So wake the waiter here.
+        // Wake the local waiter for a shared lock, so that it subscribes to the key again. A renewal may still be in flight, and its write
+        // will end this process's subscription. The reply to that renewal cannot wake the waiter, because replies for an abandoned lease
+        // are ignored.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
         let waiter =
             shared_slot.and_then(|slot| self.queues.first_in_queue(&self.slots, &slot.key));
@@ -128,7 +129,8 @@ impl LeaseTable {
         self.events.retain(|event| event.id != id);
     }
 
-    /// Ends a request whose caller never got the lock. The minimum hold time does not apply: see [`Lease::cancel`].
+    /// [Cancels](Lease::cancel) a request whose caller never got the lock. If the store has already granted the lock, it is released
+    /// without regard to the minimum hold time.
     pub fn cancel(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::cancel);
         self.events.retain(|event| event.id != id);

@@ -35,9 +35,9 @@ impl LeaseTable {
     /// clone of this process gets different ones. If no random bytes are available, pass `None`. The renewals then keep their current
     /// tokens.
     ///
-    /// If you never call this, the new tokens are derived from the request's secret. Two clones of a process then write the same tokens, so
-    /// each clone can renew or release the other's lock. After a lost reply, a clone can even believe that it wrote the other clone's
-    /// token. Both clones then keep the lock.
+    /// If you never call `provide_random`, the new tokens are derived from the request's secret. Two clones of a process then write the
+    /// same tokens, so each clone can renew or release the other's lock. After a lost reply, one clone can even mistake the other's token
+    /// for its own, so that both keep the lock.
     ///
     /// ```
     /// # use core::time::Duration;

@@ -112,7 +112,7 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     grant_all(&mut leases, START);
     let due_at = |id: &LeaseId| leases.lease(*id).unwrap().deadline().at(START).unwrap();
     let first = ids.iter().map(due_at).min().unwrap();
-    // The batch includes every renewal that is due within 1/64 of the renewal interval (200 ms) after the first one.
+    // The renewal interval is 200 ms. The batch includes every renewal that is due at most 1/64 of that interval after the first renewal.
     let due_soon_until = first + MS * 200 / 64;
     let mut expected: Vec<LeaseId> = ids
         .iter()

@@ -94,11 +94,11 @@ pub struct Op {
     pub shared: bool,
     /// The replicas that have to confirm the operation if it is a write.
     pub replicas: Option<Replicas>,
-    /// Whether to keep the lock taken until its minimum hold time ends: [`AfterRelease::KeepTaken`](crate::store::AfterRelease::KeepTaken).
+    /// Whether this release has to [keep the lock taken](crate::store::AfterRelease::KeepTaken) until its minimum hold time ends.
     pub keep_taken: bool,
     /// Whether the request continues to wait if the lock is taken.
     pub waits: bool,
-    /// Whether the lock may have been lost, because a notification has arrived or the client has reconnected.
+    /// Whether the lock may have been lost. This is the case after a notification or a reconnect, until the client has checked the key.
     pub may_be_lost: bool,
 }
 

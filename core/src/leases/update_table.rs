@@ -15,7 +15,8 @@ impl LeaseTable {
         lease.is_held_at(self.now)
     }
 
-    /// Refuses a single-attempt request without asking the store. The lease at index `holder` already holds the lock.
+    /// Refuses a single-attempt request without asking the store, because this process already holds the lock. `holder` is the index of the
+    /// lease that holds it.
     pub(super) fn refuse_locally(&mut self, now: Tick, id: LeaseId, holder: u32) {
         let kind = EventKind::HeldByOther(self.local_holder(now, holder));
         self.events.push_back(LockEvent { id, kind });
@@ -171,7 +172,8 @@ impl LeaseTable {
         let slot = &mut self.slots[to as usize];
         slot.lease
             .handle_known_holder(failure, is_held_here.then_some(now));
-        // If `from` has no error text, keep the text of `to`. It may belong to an error reply that `to` is still receiving.
+        // If request `from` has no error text, request `to` keeps its own. That text may come from a partly received reply, whose failure
+        // is still to be reported.
         let own_text = slot
             .last_seen
             .take()
@@ -191,8 +193,8 @@ impl LeaseTable {
                 true => self.promote_next(now, index),
                 false => None,
             },
-            // `!was_held` limits this case to a new grant. An earlier holder that has not noticed its loss yet must not return to the
-            // front.
+            // Only a new holder (`!was_held`) moves to the front of the queue. An earlier holder may still be in a held state, because it
+            // has not noticed its loss yet.
             state if state.is_held() && !place.is_first && !was_held => {
                 // This lease got the lock although it was not first in the queue. Move it to the front, where the holder belongs.
                 self.queues.move_to_front(&mut self.slots, index);
@@ -200,7 +202,8 @@ impl LeaseTable {
                 (former_first != NO_LEASE).then(|| {
                     let lease = &mut self.slots[former_first as usize].lease;
                     lease.pause_attempts(now);
-                    // If `former_first` was the holder, its key must have been deleted. Renew its lease now, so that it notices the loss.
+                    // If `former_first` believes that it holds the lock, it is wrong: another lease has just acquired the lock. Make it
+                    // renew now, so that it notices the loss.
                     lease.renew_now(now);
                     former_first
                 })

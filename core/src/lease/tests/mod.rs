@@ -1,4 +1,4 @@
-//! Tests of a single lease: its rules, every transition of its table, and the diagram that is generated from that table.
+//! Tests of a single lease: its safety rules, all its state transitions, and the generated state diagram.
 
 mod diagram;
 mod random;

@@ -341,8 +341,8 @@ fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
 }
 
-/// After a loss, the client sends a command to find the cause. This command can get stuck in the transmit buffer, where it never times out.
-/// The lease therefore needs its own deadline for reporting the loss.
+/// When a lock is lost, the client asks the server for the cause before it reports the loss. That command can get stuck in the transmit
+/// buffer, where it never times out. So the lease needs its own deadline for the report.
 #[test]
 fn s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
     let mut lease = held_lease();
@@ -480,8 +480,8 @@ fn s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
             break;
         }
     }
-    // The last attempt is due four round trips (8 ms) before the timeout. It can be up to 2 ms late, because it has to wait for the reply
-    // to the previous attempt.
+    // The last attempt is due four round trips (8 ms) before the timeout. It can start up to 2 ms late, because the reply to the previous
+    // attempt has to arrive first.
     assert!(
         last_attempt_at >= START + MS * 92 && last_attempt_at <= START + MS * 94,
         "{last_attempt_at:?}"
