@@ -5,26 +5,27 @@
 //! |---|---|---|---|
 //! | acquire | `SET key token NX GET PX ms` | same | `SET .. NX PX`; if the key is taken, also `GET` and `PTTL` |
 //! | renew | script: compare, `PEXPIRE` | `SET key token IFEQ token GET PX ms` (8.1+) | script |
-//! | take over from an earlier attempt, rotate the token | script: compare, `SET PX` | `SET key new IFEQ old GET PX ms` (8.1+) | script |
-//! | acquire or take over with a fence | script: compare, next fence, `SET PX` | same | same |
+//! | replace the token of an earlier attempt, or rotate the token | script: compare, `SET PX` | `SET key new IFEQ old GET PX ms` (8.1+) | script |
+//! | acquire with a fence (can also replace the token of an earlier attempt) | script: compare, next fence, `SET PX` | same | same |
 //! | acquire or release a fair or shared lock | script | same | same |
 //! | release before the minimum hold time ends | script: compare, `SET PX` or `DEL` | same | same |
 //! | release | `DELEX key IFEQ token` | `DELIFEQ key token` | script: compare, `DEL` |
 //!
 //! In the handshake, the server reports its kind and version, and the client chooses its commands to match. The report can be wrong, for
-//! example behind a proxy. If the server refuses a command, the client falls back to an alternative. This costs only one extra round trip,
-//! because [`Capabilities`] remembers the refusal until the connection ends.
+//! example behind a proxy. If the server refuses a command, the client sends an alternative command. The fallback costs only one extra
+//! round trip, because [`Capabilities`] remembers the refusal until the connection ends.
 //!
 //! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. Trying `DELEX` or
 //! `DELIFEQ` first would be risky: the server might refuse the command, and the process might exit before it retries with the script.
 //!
 //! If a lease requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write.
 //!
-//! If the user has no read permission, the client omits `GET` from its commands. Without `GET`, the client cannot report who holds a lock,
-//! or tell whether a key was deleted or overwritten.
+//! If the Redis user has no read permission, the client omits `GET` from its commands. Without `GET`, the client cannot report who holds a
+//! lock, or tell whether a key was deleted or overwritten.
 //!
-//! An [`Exchange`] contains one operation and its [`CommandForm`]. If your program has its own connection, send the commands of each
-//! exchange, and pass the replies to [`Exchange::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages the connection.
+//! An [`Exchange`] contains one operation and the [commands](CommandForm) chosen for it. If your program has its own connection, send the
+//! commands of each exchange, and pass the replies to [`Exchange::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages
+//! the connection.
 
 mod arguments;
 mod confirm;
@@ -62,9 +63,9 @@ pub enum CommandForm {
     Delifeq,
     /// The [script](Script) for the operation.
     Script(ScriptForm),
-    /// `GET key` and `PTTL key`. Sent if the lock is taken, but the server has not returned the holder's token.
+    /// `GET key` and `PTTL key`. Sent after a refused attempt whose reply did not contain the holder's token.
     ReadToken,
-    /// `PTTL key`. Sent if the lock is taken, and the server has returned the holder's token.
+    /// `PTTL key`. Sent after a refused attempt whose reply contained the holder's token.
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
     ReadType,
@@ -193,7 +194,7 @@ impl Capabilities {
 
     /// Handles an error reply and remembers what the server does not support.
     ///
-    /// A release can consist of several commands. Pass `true` for `maybe_executed` if one of them released the lock before the error.
+    /// Pass `true` for `maybe_executed` if the operation is a release with several commands, and one of them has released the lock.
     pub(crate) fn handle_error(
         &mut self,
         form: CommandForm,
@@ -212,8 +213,8 @@ impl Capabilities {
             }
             (CommandForm::SetGet, ServerError::NoPerm) => self.has_read_permission = false,
             (CommandForm::Set, ServerError::NoPerm) => {
-                // When `SET .. GET` is denied, the client guesses that the user cannot read, and retries with a plain `SET`. That was
-                // denied too, so the user lacks write permission instead. Undo the guess.
+                // The client sends a plain `SET` when it assumes that the user has no read permission. The server has denied this `SET`
+                // too, so the missing permission is for writing. Assume again that the user can read.
                 self.has_read_permission = true;
                 return server_failure(false);
             }
@@ -229,8 +230,8 @@ impl Capabilities {
             {
                 return ParsedReply::Resend(self.script(op));
             }
-            // The command is unknown or denied, so release locks with a script from now on. Redis sends the same error code if the key is
-            // not a string. The script handles that case too.
+            // The command is unknown or denied, so release locks with a script from now on. Redis also replies with `ERR` if the key is not
+            // a string, and the script can handle such a key.
             (
                 CommandForm::Delex | CommandForm::Delifeq,
                 ServerError::Other | ServerError::NoPerm,
@@ -243,8 +244,8 @@ impl Capabilities {
             (CommandForm::ReadToken, ServerError::WrongType) => {
                 return ParsedReply::Resend(CommandForm::ReadType);
             }
-            // The key is no longer a string, so the holder's token is gone. Read the key again, and also check whether the lock was
-            // released by force.
+            // The key is no longer a string, so the holder's token is gone. Read the key again, and check whether the lock was released by
+            // force.
             (CommandForm::ReadAndSubscribe, ServerError::WrongType) => {
                 return ParsedReply::Resend(CommandForm::ReadNoteAndToken);
             }
@@ -288,8 +289,8 @@ impl CommandForm {
         )
     }
 
-    /// Some reads only add details, such as the TTL, to a result that is already known. Returns that result, for use if the read gets no
-    /// reply. Returns `None` for all other commands.
+    /// Returns the result to report if these commands get no reply. Only follow-up reads have such a result, because they just add details,
+    /// such as the TTL, to a known outcome. Returns `None` for all other commands.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadForceReleaseNote(KeyLoss::Gone) if kind == OpKind::Release => {

@@ -5,8 +5,8 @@
 //! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::transmitted`].
 //! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
-//! Read the clock before you call `transmit`. When the transport accepts the first byte of a request, the `now` of the latest `transmit`
-//! call becomes the request's send time.
+//! Read the clock before you call `transmit`. A request's send time is the `now` of the `transmit` call in which its first byte was
+//! accepted.
 //!
 //! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If you continued to use the connection,
 //! later replies could be assigned to the wrong requests. [`Connection::end`] reports for each unanswered request whether the server may
@@ -85,7 +85,7 @@ pub struct ConnectionConfig {
     pub database: u32,
     /// The client name that `CLIENT LIST` shows. It must consist of printable characters without spaces.
     pub client_name: Option<Box<str>>,
-    /// The limits for replies.
+    /// The limits on the size of the server's replies.
     pub limits: Limits,
 }
 
@@ -155,7 +155,7 @@ pub struct Connection<T> {
     info: ServerInfo,
     scanner: Scanner,
     received: Buffer,
-    /// The number of bytes left to skip in an oversized string. See `skip_oversized_string`.
+    /// The number of bytes left to skip in a received string that exceeds the maximum length.
     bytes_to_skip: usize,
     /// The requests that still wait for a reply. Internal requests, such as those of the handshake, have no tag.
     requests: Requests<Option<T>>,
@@ -296,7 +296,8 @@ impl<T: Copy> Connection<T> {
     /// Returns the next complete message from the server. Call this until it returns `None`.
     ///
     /// # Errors
-    /// The server violated the protocol or refused the handshake. After this error, call [`end`](Connection::end) and abort the transport.
+    /// Fails if the server violates the protocol or refuses the handshake. After an error, call [`end`](Connection::end) and abort the
+    /// transport.
     pub fn poll(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         match self.received.has_remaining() {
             true => self.poll_frame(),
@@ -541,8 +542,8 @@ fn incoming_reply<T>(
     }))
 }
 
-/// Returns the length of the first frame in `bytes` if it is an oversized string, and 0 otherwise. An oversized string has more than
-/// `limit` bytes, and at most `MAX_STRING_LENGTH`.
+/// If `bytes` begins with a string of more than `limit` bytes, returns the length of that frame. Returns 0 for any other frame, and for a
+/// string that is too long for a server to store.
 fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     let Some(after_type) = bytes.strip_prefix(b"$") else {
         return 0;
@@ -561,8 +562,8 @@ fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     }
 }
 
-/// Returns the text of an error reply. If the text contains the password, returns only the part before it. This is necessary because a
-/// server can quote the arguments of a command in its error.
+/// Returns the text of an error reply. A server can quote the arguments of a command in an error, so the text may contain the password. In
+/// that case, returns only the part before the password.
 fn error_text_without_password(config: &ConnectionConfig, error: Option<&[u8]>) -> Vec<u8> {
     let text = error.unwrap_or_default();
     let password = config.password.as_deref().unwrap_or_default().as_bytes();

@@ -151,7 +151,7 @@ pub enum StoreFault {
     Denied,
     /// The store cannot be used. For example, it is damaged, belongs to another program, or has another version.
     Unusable,
-    /// The store does not support this operation. Its other operations work.
+    /// The store does not support the requested operation, but can still be used for other operations.
     Unsupported,
 }
 

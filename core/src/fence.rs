@@ -4,14 +4,14 @@
 //! highest fence so far and refuses writes with a lower fence. So a former holder can do no harm, even if it has not noticed the loss of
 //! the lock yet.
 //!
-//! A store that grants a lock creates the fence in the same transaction:
+//! A store grants the lock and creates the fence in one transaction:
 //!
 //! 1. Read the lock's counter, which is the last fence.
 //! 2. Call [`new_fence`] with the time of the store's clock.
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! The store can delete the counter at the time that [`counter_expiry_ms`] returns. By then, the current time in microseconds is greater
+//! [`counter_expiry_ms`] returns the time at which the store can delete the counter. By then, the current time in microseconds is greater
 //! than the last fence. A new fence is never less than the current time, so fences keep growing even without the counter.
 //!
 //! ```
@@ -22,7 +22,7 @@
 //! assert_eq!(new_fence(now, None, 0), Ok(now));
 //! // The next fence is higher, even if the clock has stepped back by an hour.
 //! assert_eq!(new_fence(now - 3_600_000_000, Some(now), 0), Ok(now + 1));
-//! // A fence is also higher than the floor. The floor can be the highest fence that the resource has seen.
+//! // A fence is always higher than the last argument, `floor`. For example, pass the highest fence that the resource has seen.
 //! assert_eq!(new_fence(now, Some(now), now + 7), Ok(now + 8));
 //! // A floor or a counter more than a day ahead of the clock is refused: it must be a mistake.
 //! assert_eq!(new_fence(now, None, now + DAY + 1), Err(FenceFault::FenceAboveTooHigh));
@@ -56,7 +56,7 @@ pub enum FenceFault {
 ///
 /// # Errors
 /// Returns [`FenceFault::FenceAboveTooHigh`] if `floor` is more than a day ahead of `now_us`, or is at least [`MAX_FENCE`]. Returns
-/// [`FenceFault::CounterTooHigh`] if `counter` breaks one of these two limits, or if `now_us` exceeds [`MAX_FENCE`].
+/// [`FenceFault::CounterTooHigh`] if the same is true of `counter`, or if `now_us` exceeds [`MAX_FENCE`].
 pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, FenceFault> {
     let counter = counter.unwrap_or(0);
     let max_previous = now_us.saturating_add(DAY).min(MAX_FENCE - 1);

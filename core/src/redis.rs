@@ -147,7 +147,7 @@ pub struct RedisClient {
     pending_fault: Option<(ConnectionFault, Vec<u8>)>,
     resubscribe: Resubscribe,
     partial_reply: PartialReply,
-    /// An upper bound on how long any unanswered command can make the server wait for replicas.
+    /// The longest time that the server may wait for replicas during any one of the unanswered commands.
     longest_replica_wait: Duration,
     /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to `None` when a notification arrives.
     reported_polling_reason: Option<NoNotifications>,
@@ -262,7 +262,7 @@ impl RedisClient {
         self.leases.abandon(now, id);
     }
 
-    /// Ends a request whose future was dropped, or releases a lock whose guard was dropped. The lease produces no more events.
+    /// Ends a request whose future was dropped, or releases a lock whose guard was dropped. The client reports no more events for `id`.
     pub fn drop_guard(&mut self, now: Tick, id: LeaseId) {
         self.leases.drop_guard(now, id);
     }
@@ -297,8 +297,8 @@ impl RedisClient {
         }
     }
 
-    /// Like [`handle_connect_failed`](RedisClient::handle_connect_failed), but for a permanent TLS error. Waiting requests fail at once.
-    /// The client keeps trying to connect, in case somebody replaces the certificate.
+    /// Tells the client that the transport could not connect because of a permanent TLS error. Waiting requests fail at once. The client
+    /// keeps trying to connect, in case somebody replaces the certificate.
     pub fn handle_tls_refused(&mut self, now: Tick, reason_text: &str) {
         if matches!(self.state, ConnectionState::Opening(_)) {
             self.handle_fault(now, ConnectionFault::TlsRefused, reason_text.as_bytes());
@@ -633,8 +633,8 @@ impl RedisClient {
         self.state = ConnectionState::Down(now + self.reconnect_delay());
     }
 
-    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. While locks are held, the
-    /// delay is at most a quarter of their shortest reply timeout.
+    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. If the client holds locks,
+    /// the delay is at most a quarter of the shortest reply timeout among these locks.
     fn reconnect_delay(&mut self) -> Duration {
         let max_delay = MAX_FIRST_RECONNECT_DELAY * (1 << self.failed_connections.min(7));
         let max_delay = max_delay

@@ -47,7 +47,7 @@ pub enum ReplicasFault {
     NotPermitted,
     /// The server does not know the command.
     UnknownCommand,
-    /// The server has no append-only file, so it cannot confirm that its own data is on disk.
+    /// The server has no append-only file, so it cannot confirm that a write is on its disk.
     NoAppendOnlyFile,
 }
 

@@ -284,8 +284,8 @@ fn script_arguments(
     }
 }
 
-/// Returns a request's queue entry: `<waiter_lease_ms> <token>`. A shared lock appends `<max_holders>`. When the server hands the lock over
-/// to this request, it writes `<token>` to the lock's key.
+/// Returns a request's queue entry: `<waiter_lease_ms> <token>`, followed by `<max_holders>` for a shared lock. When the server hands the
+/// lock over to this request, it writes `<token>` to the lock's key.
 fn queue_entry(tokens: TokenFactory<'_>, lease: Duration, sharing: Sharing) -> Vec<u8> {
     let ms = lease.as_millis().to_string();
     let mut entry = [ms.as_bytes(), b" ", tokens.waiter_token().as_bytes()].concat();

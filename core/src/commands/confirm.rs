@@ -18,8 +18,7 @@ pub(super) fn wait_command(replicas: Replicas, mut on_command: impl FnMut(&[Arg<
 
 /// Returns a failure if too few replicas have confirmed the write, and `None` otherwise.
 ///
-/// `WAIT` covers only the writes of its own connection. If it is sent on another connection, it can report success before the replicas have
-/// the write.
+/// Send `WAIT` on the same connection as the write. On another connection, `WAIT` can report success before the replicas have the write.
 pub(super) fn parse_confirmation(replicas: Replicas, reply: &Value<'_>) -> Option<Failure> {
     let number_at = |at: usize| reply.as_items()?.iter().nth(at)?.as_int();
     let (primary_count, replica_count) = match replicas.on_disk {

@@ -63,8 +63,8 @@ pub struct Exchange {
     pub op: Op,
     /// Which commands perform the operation, for example `SET` or a script.
     pub form: CommandForm,
-    /// Whether to subscribe to changes of the key. Redis creates a subscription only when a client reads the key. So if the operation is a
-    /// write, the client sends an extra `GET` after it. Otherwise, the operation's last read creates the subscription.
+    /// Whether to subscribe to changes of the key. In Redis, a client subscribes by reading the key. If the operation is a write, the
+    /// client therefore sends an extra `GET` after it.
     pub subscribes: bool,
     /// How many replicas have to confirm the write. If set, the client sends `WAIT` or `WAITAOF` after the write.
     pub replicas: Option<Replicas>,
@@ -164,7 +164,7 @@ impl Exchange {
     /// Ends an exchange whose connection was lost before all replies arrived. Pass `false` for `maybe_executed` only if no byte of the
     /// exchange was sent.
     ///
-    /// Call this once for each unanswered exchange, starting with the oldest, because the first call consumes the replies in `partial`.
+    /// Call this once for each unanswered exchange. Start with the oldest exchange, because the replies in `partial` belong to it.
     /// Afterwards, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
@@ -302,8 +302,8 @@ impl Exchange {
         None
     }
 
-    /// Returns the grant if the reply says that the lock was acquired or renewed. If the reply comes from a script, also records that the
-    /// server has cached the script.
+    /// Returns `Reply::Granted` if the server's reply says that the lock was acquired or renewed. If the reply comes from a script, also
+    /// records that the server has cached the script.
     #[inline(always)]
     fn parse_grant(
         &self,
@@ -407,8 +407,8 @@ impl Exchange {
             (CommandForm::ReadAndSubscribe, _) => {
                 ParsedReply::Resend(CommandForm::ReadNoteAndToken)
             }
-            // The lock is still held, so subscribe to its key now. The check comes first to avoid subscribing to a deleted key: the server
-            // would keep that subscription until the key is written again.
+            // The key still contains this request's token, so subscribe to the key now. Subscribing before this check would be wasteful: if
+            // the key were gone, the server would keep the subscription until somebody writes the key again.
             (CommandForm::ReadNoteAndToken, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
@@ -461,7 +461,7 @@ impl Exchange {
     }
 
     /// Handles a reply to a release. A request can have several tokens to remove, one for each attempt. The client sends either one script
-    /// for all tokens, or one command per token. Separate commands start with the tokens of `held_lock_attempts`.
+    /// for all tokens, or one command per token. With one command per token, the tokens under which the request holds the lock come first.
     fn parse_release(
         &self,
         reply: &Response<'_, Exchange>,
@@ -490,8 +490,8 @@ impl Exchange {
         match details.error {
             _ if reply.remaining_replies > 0 => None,
             None => Some(released_reply(details.was_held)),
-            // One command failed, but an earlier one may already have released the lock. Report that with `was_held`. Otherwise a retry
-            // would find no key and conclude that the lock was lost.
+            // One command failed, but another one may have released the lock (`was_held`). The lease has to know this, because its retry
+            // will find no key and must not mistake that for a loss of the lock.
             Some(error) => Some(capabilities.handle_error(form, &op, error, details.was_held)),
         }
     }
@@ -575,8 +575,8 @@ impl Exchange {
             });
         }
         if self.replicas.is_some() {
-            // Discard the notifications received so far, because `GET` has just read the current value. Any later notification then means
-            // that the key has changed again while the client was waiting for the replicas.
+            // Discard the notifications received so far, because `GET` has just read the current value. A later notification means that the
+            // key has changed again while the client was waiting for the replicas.
             leases.clear_notification(now, self.op.id, outcome);
         }
     }
@@ -634,8 +634,7 @@ impl Exchange {
         )
     }
 
-    /// Returns how the lock was lost. Returns `None` if the reply shows no loss, or if the operation is not renewing or releasing a held
-    /// lock.
+    /// If the reply to a renewal or a release shows that a held lock is lost, returns how it was lost. Otherwise returns `None`.
     fn key_loss(&self, reply: &store::Reply<'_>, leases: &LeaseTable) -> Option<KeyLoss> {
         let loss = match reply {
             store::Reply::Refused(key_state) => match key_state.holder {

@@ -34,7 +34,7 @@ pub enum InfoSection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Risk {
-    /// When its memory is full, the server deletes keys with a TTL, including the keys of locks. Then a second client can acquire a lock
+    /// When its memory is full, the server deletes keys with a TTL, including the keys of locks. A second client can then acquire a lock
     /// that is still held. The first holder notices the loss at its next renewal.
     #[non_exhaustive]
     Evicts {

@@ -52,7 +52,7 @@ const LAST_COUNTER_DIGIT_INDEX: u64 = 19;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueryExchange {
-    /// The query.
+    /// The query to which this step belongs.
     pub id: QueryId,
     /// How to send the script, if the step needs one.
     script_form: ScriptForm,
@@ -152,8 +152,8 @@ impl QueryExchange {
         command_count
     }
 
-    /// Tells `leases` which keys this query may have deleted. This is necessary because the server does not notify a client of the client's
-    /// own changes. Call this method before [`handle_reply`](QueryExchange::handle_reply).
+    /// Tells `leases` which keys this query may have deleted. The server sends no notification for these keys, because this client made the
+    /// change itself. Call this method before [`handle_reply`](QueryExchange::handle_reply).
     ///
     /// A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a command accesses
     /// it.

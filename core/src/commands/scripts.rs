@@ -81,8 +81,8 @@ impl Script {
 
 /// Returns whether a script may have written something before it failed with this error.
 ///
-/// The server checks its memory, role, replicas and disk only before a script's first write. If one of these checks fails, for example with
-/// `OOM` or `READONLY`, the script has written nothing.
+/// Errors such as `OOM` and `READONLY` mean that the script has written nothing, because the server checks for these conditions only
+/// before a script's first write.
 pub(super) fn may_have_written(error: ServerError) -> bool {
     matches!(
         error,
@@ -142,7 +142,7 @@ v,set=false,true end "
 /// The key of a shared lock is a sorted set with three kinds of members:
 ///
 /// - The token of a holder. The score is the expiry time of the holder's lease.
-/// - A limit on the number of holders. The limit applies until all holders that requested it have expired. The score is that time, negated.
+/// - A limit on the number of holders. The score is the latest expiry time of the holders that requested this limit, with a minus sign.
 /// - The fence, with the prefix `f`. The score is negative.
 macro_rules! count_holders {
     () => {
@@ -158,8 +158,8 @@ if held==0 then redis.call('DEL',KEYS[1]) set,most,common=false,1/0,nil end end 
 /// Defines two Lua functions. `add` adds a holder to a shared lock. `admit` takes waiters from the queue and adds them as holders, at most
 /// 100 at once.
 ///
-/// `admit` uses the token from the waiter's queue entry, and makes it valid for one waiter lease (see [`ACQUIRE_FAIR`]). For a shared lock,
-/// a queue entry ends with the maximum number of holders, or with `*` for no limit.
+/// `admit` adds each waiter under the token from its queue entry. This token expires after the waiter lease, a duration that is also part
+/// of the entry. For a shared lock, a queue entry ends with the maximum number of holders, or with `*` for no limit.
 macro_rules! add_holders {
     () => {
         "local function add(token,last,limit) \
@@ -182,8 +182,8 @@ redis.call('ZREM',q,m) redis.call('ZREM',a,m) end "
     };
 }
 
-/// Hands the lock over to the first waiter, `h[1]`, and removes that waiter from the queue. The key expires after one waiter lease (see
-/// [`ACQUIRE_FAIR`]), so a waiter that has crashed cannot block the lock for long.
+/// Hands the lock over to the first waiter, `h[1]`, and removes that waiter from the queue. The key gets the short TTL from the waiter's
+/// queue entry, so a waiter that has crashed cannot block the lock for long.
 macro_rules! hand_over {
     () => {
         "local p,e=string.match(h[1],'^(%d+) (.+)$') \
@@ -191,8 +191,8 @@ redis.call('ZREM',q,h[1]) redis.call('ZREM',a,h[1]) redis.call('SET',KEYS[1],e,'
     };
 }
 
-/// Adds the waiter `w` to the queue with the score `s`. If `w` is already in the queue, extends its expiry time. The whole queue expires
-/// when all its waiters have expired.
+/// Adds the waiter `w` to the queue with the score `s`. If `w` is already in the queue, extends the expiry time of its entry. The whole
+/// queue expires when all its waiters have expired.
 macro_rules! join_queue {
     () => {
         "local p=string.match(w,'^(%d+) ') \
@@ -261,14 +261,14 @@ pub const RELEASE: Script = Script {
 
 /// Releases a lock by force. The script deletes the key even if another program wrote it.
 ///
-/// If the key belongs to a lock, the script leaves a note in a helper key. The note contains the caller's label and the removed token, or
-/// `*` if all holders of a shared lock were removed. The note is kept for the rest of the lease, but for at least a minute and at most 30
-/// days.
+/// If the key belongs to a lock, the script records the forced release as a note in a helper key. The note contains the caller's label and
+/// the removed token, or `*` if all holders of a shared lock were removed. The note is kept for the rest of the lease, but for at least a
+/// minute and at most 30 days.
 ///
 /// Arguments: the label, and optionally a token. If a token is given, the script removes only the holder with that token.
 ///
-/// Returns the removed token if the key belonged to a lock. Otherwise returns 0 if nothing was deleted, 1 if a string was deleted, and 2 if
-/// a value of another type was deleted.
+/// Returns the removed token, or 0 if nothing was removed. If the deleted key did not belong to a lock, returns 1 for a string and 2 for a
+/// value of another type.
 ///
 /// The script deletes the key before it writes the note. If the server is out of memory, the deletion makes room for the note. If the user
 /// has no permission to write the note, the lock is still released.
@@ -301,7 +301,7 @@ redis.pcall('SET',KEYS[2],ARGV[1]..'.'..(note or v),'PX',string.format('%d',ttl)
 ///
 /// Returns the fence if the lock was acquired. Otherwise the script has written nothing, and returns one of these values:
 ///
-/// - the current token of the key, or false if the token of the earlier attempt is gone
+/// - the current token of the key, or false if there is a token to replace but the key does not exist
 /// - `0` if the key is not a string
 /// - `-1` if the floor is more than a day ahead of the server's clock
 /// - `-2` if the last fence is more than a day ahead of the server's clock
@@ -352,8 +352,8 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// the second set, the score is the time when the entry expires. Each attempt keeps the entry alive for a fixed duration, called the
 /// *waiter lease*.
 ///
-/// An entry has the form `lease token`, where `lease` is the waiter lease in milliseconds. The script writes `token` to the key when it
-/// hands the lock over to the waiter.
+/// A queue entry has the form `lease token`, where `lease` is the waiter lease in milliseconds. The script writes `token` to the key when
+/// it hands the lock over to the waiter.
 ///
 /// Each attempt tells the server how long the request has already waited. This lets the script restore the request's place in the queue
 /// after an outage or a loss of data.
@@ -369,15 +369,15 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// Optional arguments:
 ///
 /// - the length at which the queue is full, or 0 for no limit
-/// - the limit of a shared lock, or `*` for no limit
-/// - the tokens of earlier attempts for a shared lock, which the script removes
+/// - the maximum number of holders of a shared lock, or `*` for no limit
+/// - for a shared lock, the tokens of the request's earlier attempts (the script removes these tokens)
 ///
 /// Returns one of these values:
 ///
 /// - the fence if the lock was acquired, or 1 if it was acquired without a fence
 /// - `{token, ttl, 1}` if the lock is taken and the queue is full
 /// - `{token, ttl}` if the lock has an exclusive holder
-/// - `{token, -1}` if the lock has shared holders (the TTL would not show when there is room for another holder)
+/// - `{token, -1}` if the lock has shared holders (without a TTL, because the key's TTL does not say when the next holder leaves)
 /// - one of the error codes of [`ACQUIRE_FENCED`]
 pub const ACQUIRE_FAIR: Script = Script {
     text: concat!(
@@ -432,8 +432,8 @@ return {v,redis.call('PTTL',KEYS[1])}"
 ///
 /// - the queue entry of the released request
 /// - the queue entry of the next waiter in the same process, which is empty if there is none
-/// - how long this waiter has waited, in microseconds
-/// - a number `n`: if the request holds the lock, the key has one of the first `n` tokens that follow
+/// - how long that next waiter has waited, in microseconds
+/// - a count `n`: the lock counts as held only if the key contains one of the first `n` tokens of the request
 /// - all tokens of the request
 ///
 /// Returns 1 if the lock was held, otherwise 0. Like [`RENEW_SHARED`], this script works even if the server is out of memory, because its
@@ -477,11 +477,11 @@ if found then local h=redis.call('ZRANGE',q,0,0) if h[1] then ",
 ///
 /// - the placeholder
 /// - the remaining minimum hold time in milliseconds
-/// - a number `n`: if the request holds the lock, the key has one of the first `n` tokens that follow
+/// - a count `n`: the lock counts as held only if the key contains one of the first `n` tokens of the request
 /// - all tokens of the request
 ///
 /// Returns 1 if the lock was held, or if the placeholder is already there. If the server has no memory for the placeholder, the old token
-/// stays and keeps the lock taken.
+/// stays in the key until the minimum hold time ends.
 pub const RELEASE_WITH_MIN_HOLD: Script = Script {
     text: concat!(
         read_token!(),

@@ -31,7 +31,7 @@ pub enum ServerKind {
 /// Reads the reply to `HELLO`, which is a map. In RESP2, it is an array in which keys and values alternate.
 ///
 /// # Errors
-/// The server is a node of a cluster, which is not supported.
+/// Fails if the server is a node of a cluster, because clusters are not supported.
 pub(super) fn server_info(reply: &Value<'_>) -> Result<ServerInfo, ConnectionFault> {
     let mut info = ServerInfo {
         protocol: 3,

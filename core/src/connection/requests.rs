@@ -118,8 +118,8 @@ impl<T: Copy> Requests<T> {
 
     /// Returns whether a reply to the first request can arrive now.
     ///
-    /// If a request consists of several commands, the server can reply to the first command before the client has sent the last one. But
-    /// the last reply can arrive only after the last command was sent.
+    /// If a request consists of several commands, the server can reply to the first command while the client is still sending. The last
+    /// reply, however, can arrive only after the whole request was sent.
     pub(super) fn expects_reply(&self) -> bool {
         let can_be_answered = |first: &QueuedRequest<T>| {
             first.end_position <= self.unsent_position || first.remaining_replies > 1

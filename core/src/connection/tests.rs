@@ -1,4 +1,4 @@
-//! Tests of `Connection`. They cover every path through the handshake, and end the connection at every byte of a request.
+//! Tests of `Connection`. They cover every path through the handshake, and a disconnect after each byte of a request.
 
 use core::time::Duration;
 use std::format;
@@ -458,8 +458,8 @@ fn bytes_that_arrive_after_the_connection_ended_are_ignored() {
 }
 
 proptest! {
-    /// Submits, withdraws and answers requests in any order, and sends them in parts. The server must receive only whole commands, in the
-    /// order in which they were submitted. Each reply must be assigned to the right command.
+    /// Submits, withdraws and answers requests in random order, and sends their bytes in pieces. The server must receive only whole
+    /// commands, in the order in which they were submitted. Each reply must be assigned to the right command.
     #[test]
     fn commands_are_sent_whole_and_in_order(steps in prop::collection::vec((0u8..4, 0usize..40), 0..80)) {
         let mut connection = ready_connection();

@@ -20,8 +20,8 @@ pub struct RedisConfig {
     pub names: Names,
     /// The settings of the handshake.
     pub connection: ConnectionConfig,
-    /// The timeout for connecting, including the handshake. Default: 5 s. While it holds a lock, the client may use a shorter timeout, so
-    /// that it can try to connect twice before the lock is lost.
+    /// The timeout for connecting, including the handshake. Default: 5 s. While the client holds a lock, it may use a shorter timeout, to
+    /// leave time for a second attempt before the lock is lost.
     pub connect_timeout: Duration,
     /// The reply timeout for every operation except renewals. Default: 5 s.
     pub reply_timeout: Duration,
@@ -30,7 +30,7 @@ pub struct RedisConfig {
     /// Whether to subscribe to notifications of released and lost locks. Default: `true`. Without notifications, waiters poll, and a holder
     /// notices a loss only at its next renewal.
     pub notifications: bool,
-    /// The longest delay between a waiter's attempts when notifications are in use. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
+    /// The longest delay between two attempts of a waiter, if the server sends notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
     pub max_poll_interval: Duration,
     /// Whether to check the server for settings that endanger locks, and to report them as
     /// [`ConnectionEvent::Risk`](super::ConnectionEvent::Risk). Default: `false`.

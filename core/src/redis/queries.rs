@@ -20,7 +20,7 @@ impl RedisClient {
     /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// For a list query, the timeout restarts with each page of results, unless the connection was lost earlier in the query.
+    /// For a list query, each page of results restarts the timeout, but only until the query loses its connection for the first time.
     ///
     /// If the connection is lost, the client retries read-only queries. A query that releases a lock is retried only if it has not been
     /// sent yet. Otherwise it fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
@@ -48,7 +48,8 @@ impl RedisClient {
         Ok(id)
     }
 
-    /// Cancels a query. The client reports no result for it. It is too late to cancel a release once the client has started to send it.
+    /// Cancels a query. The client reports no result for it. If the query releases a lock and the client has started to send it, the server
+    /// may still execute it.
     pub fn cancel_query(&mut self, id: QueryId) {
         let unsent = withdraw(&mut self.connection, id);
         self.queries.cancel_query(id, unsent);

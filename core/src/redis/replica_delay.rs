@@ -6,8 +6,9 @@ use super::RedisClient;
 use crate::replicas::Replicas;
 
 impl RedisClient {
-    /// Returns the time to add to the reply timeout of the next command. The server executes a connection's commands in order, so their
-    /// waits for replicas add up. Assume the worst case: the new command and all unanswered commands before it wait for the maximum time.
+    /// Returns the time to add to the reply timeout of the next command. The server executes commands in order, so a command is delayed
+    /// whenever an earlier command waits for replicas. The result assumes that the new command and every unanswered command wait for the
+    /// maximum time.
     pub(super) fn replica_delay(&mut self, replicas: Option<Replicas>) -> Duration {
         let unanswered_count = self.connection.unanswered_count();
         if unanswered_count == 0 {

@@ -16,7 +16,7 @@ use crate::resp::{Value, encode_to};
 /// The pending checks of the current connection, and the risks that were already reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerChecks {
-    /// The sections of `INFO` that were not requested yet.
+    /// The sections of `INFO` that the client still has to request.
     pub(super) pending_sections: Vec<InfoSection>,
     /// The server whose eviction policy is being checked. The client uses the server only after this check has passed.
     unchecked_server: Option<ServerInfo>,

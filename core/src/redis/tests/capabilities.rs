@@ -315,7 +315,8 @@ fn key_of_another_type_is_never_changed() {
             matches!(world.last_event(id).1, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced)
         );
 
-        // Another client replaces the key again, but this time the lock is released before the next renewal. The release detects the loss.
+        // Another client replaces the key with a list, and the holder releases the lock before its next renewal. The release detects the
+        // loss.
         let mut world = World::new(server);
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world
@@ -464,7 +465,8 @@ fn out_of_memory_server_allows_renewal_but_refuses_adoption() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ParsedReply::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // `Adopt` writes a new token, which an out-of-memory server rejects even in a script. Nothing is written, so no cleanup is needed.
+    // `Adopt` has to write a new token. A server that is out of memory refuses this write even in a script, so the operation fails and
+    // leaves nothing to clean up.
     assert_eq!(
         meaning_of_error(OpKind::Adopt { attempt: 2, old: 1 }),
         ParsedReply::Reply(Reply::Failed {

@@ -1,4 +1,4 @@
-//! Tests for the rules S8, S9, S13 and S15: the end of a lock, and the encoding of lock names.
+//! Tests of how a lock ends, and of how lock names are encoded (rules S8, S9, S13 and S15).
 
 use std::vec;
 

@@ -557,7 +557,7 @@ fn loss_is_reported_even_if_its_cause_cannot_be_read() {
     let id = world.acquire_and_assert_held("a", timing(LEASE));
     world.server.remove(KEY);
     world.client.renew_now(world.now, id);
-    // Close the connection when the client knows that the key is gone, but has not yet found out why.
+    // Close the connection after the client has seen that the key is gone, but before it has found out why.
     world.run(world.latency * 5 / 2);
     assert!(!world.is_held(id) && world.events_of(id).len() == 1);
     world.disconnect();
@@ -826,8 +826,8 @@ fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
         .map(|name| world.acquire(name, timing(LEASE), Wait::Forever))
         .collect();
     world.run(ms(5));
-    // Redis may delete an expired key only at the next access. Acquiring a lock can therefore cause a notification about the previous
-    // holder's key. Simulate this for every lock.
+    // Redis may delete an expired key only at the next access. An attempt to acquire a lock can therefore delete the previous holder's key,
+    // which causes a notification. Simulate this notification for every lock.
     for name in &names {
         let notification = format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n+lock:{name}\r\n");
         world
@@ -837,7 +837,7 @@ fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     }
     world.release(ids[0]);
     world.run(ms(2_000));
-    // Another database is flushed. The server notifies all clients, but the keys of the locks still exist.
+    // Somebody flushes a database that contains none of the locks. The server still notifies all clients.
     world
         .server
         .unsent_notifications

@@ -1,5 +1,5 @@
 //! Tests for the rules S7 and S12. A held lock survives an outage that lasts a third of its lease. The lock is lost if the outage lasts
-//! more than two thirds of the lease. Two tests change the local clock.
+//! more than two thirds of the lease. The tests for S12 check what happens when the local clock jumps.
 
 use core::time::Duration;
 
@@ -65,9 +65,9 @@ fn s7_lock_survives_an_outage_that_lasts_a_third_of_the_lease() {
 fn s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
-            // Connecting takes longer than the reply timeout, but less than the connect timeout. The last renewal is at most 1/5 of a lease
-            // old when the connection closes, and reconnecting takes at most another 1/5. The client is therefore connected again after 2/5
-            // of the lease, and would give up the lock only after 2/3.
+            // Connecting takes longer than the reply timeout, but less than the connect timeout. The connection closes at most 1/5 of a
+            // lease after the last renewal, and reconnecting takes at most another 1/5. Together, that is less than the 2/3 of a lease
+            // after which the client gives up the lock.
             let slow_connect = ConnectResult::SucceedsAfter((lease / 5).min(ms(4_000)));
             let is_lost = is_lock_lost_in_outage(
                 lease,

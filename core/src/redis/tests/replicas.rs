@@ -98,7 +98,7 @@ fn s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
         for (index, line) in log.iter().enumerate() {
             let is_cleanup = line.starts_with("DEL") || line.contains("'DEL'");
             let is_write = line.starts_with("SET") || (line.starts_with("EVAL") && !is_cleanup);
-            // Sometimes the client reads the key between the write and `WAIT`, to subscribe to notifications.
+            // Between the write and `WAIT`, the client may read the key to subscribe to notifications.
             if is_write {
                 let subscribes = log[index + 1].starts_with("CLIENT CACHING");
                 let wait_index = index + 1 + if subscribes { 2 } else { 0 };
@@ -221,7 +221,7 @@ fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
     world.disconnect();
     world.run(ms(700));
     // On the next connection, the client finds its own token in the key. `WAIT` confirms only writes made on the same connection, so the
-    // client has to write the key again first.
+    // client has to write the key again before it sends `WAIT`.
     assert!(world.events_of(id).is_empty());
     let commands = sent_commands(&world, log_len);
     let count_waits =

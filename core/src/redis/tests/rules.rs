@@ -108,8 +108,7 @@ fn s2_buffered_reply_does_not_revive_an_expired_lock() {
 fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    // While the process is paused, a renewal reaches the server, but the lease has already expired. The reply arrives before the process
-    // continues.
+    // During a pause of the process, the lease expires, and then a renewal reaches the server. The reply arrives before the pause ends.
     world.latency = ms(4_000);
     world.run(ms(700));
     world.pause(ms(9_000));
@@ -131,8 +130,8 @@ fn s2_client_reads_buffered_replies_before_giving_up_a_lock() {
     while world.server.count_commands("IFEQ") == renewal_count {
         world.run(Duration::from_micros(100));
     }
-    // The reply to a renewal arrives during the pause. The process resumes after the renewal deadline (2.0 s), but before `valid_until`
-    // (2.7 s). The client must read the reply first, and keep the lock.
+    // The reply to a renewal arrives during the pause. The pause ends after the time for giving up the lock (2.0 s), but before
+    // `valid_until` (2.7 s). The client must read the reply first, and keep the lock.
     world.pause(ms(1_700));
     world.drive();
     assert!(world.is_held(id), "{:?}", world.events_of(id));
@@ -256,7 +255,8 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
     let _ = world.client.poll_output(world.now);
     world.client.transmitted(world.now, 1);
     world.write_limit = usize::MAX;
-    // The simulated server never received that first byte, so it cannot parse the renewal. Check the client's output directly instead.
+    // The simulated server never received the first byte of the renewal, so it cannot parse the renewal. Check the client's output directly
+    // instead.
     world.client.release(world.now, id);
     let crate::redis::Output::Transmit(bytes) = world.client.poll_output(world.now) else {
         panic!()

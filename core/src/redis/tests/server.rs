@@ -63,8 +63,8 @@ pub(super) struct Server {
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
     pub(super) wait_error: Option<&'static str>,
-    /// Whether this connection has written anything. Until the first write, `WAIT` succeeds at once and reports 9 replicas (an arbitrary
-    /// high number).
+    /// Whether the client has sent a write on this connection. Until the first write, `WAIT` succeeds at once and reports 9 replicas (an
+    /// arbitrary high number).
     pub(super) connection_has_written: bool,
     /// How long the last command blocks this connection, in microseconds. The server sends the reply after this time.
     pub(super) blocked_us: u64,

@@ -1,5 +1,5 @@
-//! The client checks whether the settings of the server endanger locks, and reports the risks. A strict client (one with `refuse_eviction`)
-//! refuses a server that can evict keys.
+//! Tests of how the client reports server settings that endanger locks. A strict client (one with `refuse_eviction`) refuses a server that
+//! can evict keys.
 
 use std::vec::Vec;
 

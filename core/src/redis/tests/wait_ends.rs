@@ -1,5 +1,5 @@
-//! Tests for the end of a wait. If the lock is still held when the wait ends, the result is `TimedOut`. If the server has a problem, the
-//! result is `Failed`, and all local waiters for the lock report the same failure.
+//! Tests for the end of a wait. If somebody else still holds the lock when the wait ends, the result is `TimedOut`. If the server has a
+//! problem, the result is `Failed`, and all local waiters for the lock report the same failure.
 
 use core::time::Duration;
 

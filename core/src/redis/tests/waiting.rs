@@ -232,8 +232,8 @@ fn s9_late_grant_is_confirmed_with_a_longer_reply_timeout() {
     let timing = timing(ms(3_000));
     let id = world.acquire("a", timing, Wait::Forever);
     world.pause(ms(1_600));
-    // The grant arrives late, so the client confirms it with a renewal. At this latency, a normal renewal would time out. This renewal is
-    // allowed to take longer, because the caller is not using the lock yet.
+    // The grant arrives late, so the client renews the lock before the caller gets it. At this latency, a normal renewal would time out.
+    // This renewal has a longer timeout, because the caller is not using the lock yet.
     world.latency = ms(200);
     assert!(world.latency * 2 > timing.reply_timeout());
     let resumed_at = world.now;

@@ -357,8 +357,8 @@ impl World {
         self.drive();
     }
 
-    /// Pauses the process. The server continues, but the client reads nothing, and its timers do not fire. The next call of `drive`
-    /// processes everything that has arrived.
+    /// Pauses the client's process. The server continues, but the client reads nothing, and its timers do not fire. The next call of
+    /// `drive` processes everything that has arrived.
     pub(super) fn pause(&mut self, span: Duration) {
         let end = self.now + span;
         while let Some(next_arrival) = self
