@@ -227,7 +227,7 @@ pub(crate) enum OnLost {
 }
 
 impl StoreArgs {
-    /// Returns whether the subcommand in `arguments` accepts the option `--store`. The word `help` can precede the subcommand.
+    /// Returns whether the subcommand in `arguments` accepts the option `--store`. For `tenure help run`, the subcommand is `run`.
     pub(crate) fn has_store_option(arguments: &[OsString]) -> bool {
         let mut arguments = arguments
             .iter()
@@ -334,7 +334,7 @@ fn unsupported_lead_option_message(matches: &ArgMatches) -> Option<&'static str>
 }
 
 impl RunArgs {
-    /// Returns these arguments, marked as the arguments of `tenure lead`.
+    /// Returns these arguments with `is_leader_mode` set.
     pub(crate) fn into_lead_args(self: Box<Self>) -> RunArgs {
         RunArgs {
             is_leader_mode: true,
@@ -355,7 +355,7 @@ impl RunArgs {
         self.limit.unwrap_or(if self.shared { u32::MAX } else { 1 })
     }
 
-    /// Returns the names of all locks of this run, sorted. Every run acquires its locks in this order, so that two runs cannot deadlock.
+    /// Returns the names of all requested locks, sorted. Every `tenure run` acquires its locks in this order, which prevents deadlocks.
     pub(crate) fn sorted_names(&self) -> BTreeSet<&OsStr> {
         let names = self.also.iter().chain([&self.name]);
         names.map(OsString::as_os_str).collect()

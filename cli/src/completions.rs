@@ -24,7 +24,7 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<u8, ExitError> {
     Ok(exit::SUCCESS)
 }
 
-/// Extends the script from `clap_complete`, so that the shell also completes the command after `tenure run NAME`, including its arguments.
+/// Extends the script from `clap_complete`, so that the shell also completes `COMMAND` and `ARGS` in `tenure run NAME -- COMMAND ARGS`.
 fn add_command_completions(shell: Shell, script: String) -> String {
     match shell {
         Shell::Bash => script + include_str!("completions/command.bash"),

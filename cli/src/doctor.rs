@@ -86,7 +86,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
 /// The exit status if a check fails.
 const FAILED: u8 = 1;
 
-/// Converts a connection error into a failed check with the name `reach`.
+/// Converts a connection error into a failed check. The output shows this check as `reach`.
 fn failed_connection_check(error: &Error) -> Check {
     if let Some((message, advice)) = message_and_advice(error) {
         return Check::fail("reach", message, advice);
@@ -102,7 +102,8 @@ fn failed_connection_check(error: &Error) -> Check {
     Check::fail("reach", error.to_string(), advice)
 }
 
-/// Splits an error text into its message and its advice. Returns `None` unless the error comes from a file store or a database.
+/// Splits the text of an error into the problem and the advice on how to fix it. Returns `None` unless the error comes from a file store or
+/// a database.
 fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
     let (Error::Unavailable(reason)
     | Error::Denied(reason)

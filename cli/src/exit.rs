@@ -38,10 +38,10 @@ pub(crate) enum ProcessEnd {
     Status(u8),
     /// `tenure` terminates itself with this signal. The signal either killed the command or was sent to `tenure`.
     Signal(i32),
-    /// A key press such as Ctrl-C sent this signal, which killed the command. `tenure` terminates itself with the same signal.
+    /// The user pressed a key such as Ctrl-C, and the resulting signal killed the command. `tenure` terminates itself with the same signal.
     ///
-    /// The terminal sends the signal only to the command's process group. `tenure` forwards it to its own group, so that a calling script
-    /// stops too.
+    /// The terminal sends the signal only to the command's process group. `tenure` forwards the signal to its own process group, so that a
+    /// script that started `tenure` stops too.
     KeyboardSignal(Signal),
 }
 
@@ -76,8 +76,8 @@ impl ProcessEnd {
     /// Ends this process.
     pub(crate) fn exit_process(self) -> ! {
         if let ProcessEnd::KeyboardSignal(signal) = self {
-            // Ctrl-C should also stop a shell script that called `tenure`. A shell stops its script only if it receives INT and its child
-            // is killed by INT. So send the signal to the process group, which contains both the shell and `tenure`.
+            // Ctrl-C should also stop a shell script that called `tenure`. The script stops only if INT both reaches the shell and kills
+            // `tenure`. So send the signal to the process group, which contains both the shell and `tenure`.
             let _ = kill_current_process_group(signal);
         }
         if let Some(signal) = self.signal() {
@@ -90,8 +90,8 @@ impl ProcessEnd {
 /// Terminates this process with `signal`. Exiting with a status would not be the same: parent processes such as systemd check whether a
 /// child was killed by a signal.
 ///
-/// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with a signal. Also does nothing for KILL,
-/// which would look as if another process had killed `tenure`.
+/// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with a signal. Also does nothing if `signal`
+/// is KILL, because the parent would conclude that another process has killed `tenure`.
 fn terminate_with_signal(signal: i32) {
     if getpid().is_init() || signal == SIGKILL {
         return;

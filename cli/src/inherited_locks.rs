@@ -7,10 +7,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tenure::Inspection;
 use tenure::blocking::Lock;
 
-/// The environment variable that contains the list of locks. The list contains only hashes, so that it does not reveal names or tokens.
+/// The environment variable in which `tenure run` lists its locks for nested runs. The list contains only hashes, so that it does not
+/// reveal names or tokens.
 ///
-/// Each lock has two entries: `HASH` and `HASH/LIMIT`, where `LIMIT` is the maximum number of holders. Older versions of `tenure` write and
-/// read only `HASH`.
+/// The list has two entries for each lock: `HASH` and `HASH/LIMIT`, where `LIMIT` is the maximum number of holders. Older versions of
+/// `tenure` write and read only `HASH`.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
@@ -25,8 +26,9 @@ pub(crate) fn is_inherited(name: &[u8], inspection: &Inspection) -> bool {
         .any(Option::is_some)
 }
 
-/// Returns whether waiting would deadlock, because the `tenure run` processes that started this one leave no room for another holder. Each
-/// of them has its own holder limit, and this process has `limit`. The lowest limit applies.
+/// Returns whether waiting for the lock would deadlock. An outer `tenure run`, which started this process, keeps its lock until this
+/// process ends. So waiting deadlocks if the outer runs alone reach the maximum number of holders. That maximum is `limit`, unless an outer
+/// run has set a lower limit.
 pub(crate) fn would_deadlock_with_outer_run(
     name: &[u8],
     inspection: &Inspection,
@@ -39,14 +41,15 @@ pub(crate) fn would_deadlock_with_outer_run(
     count >= lowest_limit
 }
 
-/// Returns one item for each holder in `inspection`, in the same order. If the holder is a `tenure run` that started this process, the item
-/// is its holder limit. Otherwise the item is `None`.
+/// Returns one item for each holder in `inspection`, in the same order. If the holder is an outer `tenure run`, which started this process,
+/// the item is the maximum number of holders that the outer run allows. For any other holder, the item is `None`.
 ///
-/// A holder is recognized by the lock name, the time of its request and its label. The URL of the store is ignored, because one store can
-/// have many URLs.
+/// This function recognizes a holder by its label, the time of its request, and the name of the lock. The URL of the store is ignored,
+/// because one store can have many URLs.
 pub(crate) fn inherited_limits(name: &[u8], inspection: &Inspection) -> Vec<Option<u32>> {
     let list = inherited_list();
-    // Older versions of `tenure` write no `HASH/LIMIT` entry. Without it, assume that the lock is exclusive unless it has several holders.
+    // Older versions of `tenure` do not put the holder limit into the list. If the limit is missing, assume 1 for a lock with one holder,
+    // and no limit for a lock with several holders.
     let default_limit = if inspection.others.is_empty() {
         1
     } else {
@@ -72,7 +75,7 @@ pub(crate) fn inherited_limits(name: &[u8], inspection: &Inspection) -> Vec<Opti
     limits
 }
 
-/// Returns the list that this process passes to its command: the inherited list, and the locks that this process has acquired.
+/// Returns the value of `TENURE_HELD` for the command: the inherited list of locks, followed by the locks of this process.
 pub(crate) fn lock_list_for_command<'a>(
     locks: impl Iterator<Item = &'a Lock>,
     limit: u32,
@@ -91,7 +94,7 @@ fn inherited_list() -> String {
     env::var(LOCK_LIST_VARIABLE).unwrap_or_default()
 }
 
-/// Returns the public part of a token. The token is `tn1:LETTER:TIME:LABEL.SECRET.SECRET`, and its public part is `TIME:LABEL`.
+/// Returns the public part of a token. The token is `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`, and its public part is `TIME:LABEL`.
 fn token_without_secret(token: &str) -> Option<&str> {
     let (_, from_letter) = token.split_once(':')?;
     let (_, from_time) = from_letter.split_once(':')?;

@@ -136,7 +136,7 @@ pub(crate) fn man(args: &ManArgs) -> Result<u8, ExitError> {
     let command = match &args.verb {
         None => tenure,
         Some(verb) => {
-            // `build` has given each subcommand the name for its manual page, such as `tenure-run`.
+            // The call of `build` above has set the title of each subcommand's manual page, such as `tenure-run`.
             let subcommand = tenure.find_subcommand(verb).cloned();
             subcommand.ok_or_else(|| {
                 ExitError::usage(format!("there is no command `{}`", verb.escape_debug()))

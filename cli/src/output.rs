@@ -16,7 +16,7 @@ pub(crate) struct LineWriter {
 /// A message to the thread of a [`LineWriter`].
 enum WriterCommand {
     Write(String),
-    /// Sends back the first write error, or `Ok` if all earlier lines were written.
+    /// Asks the thread to reply with the first write error, or with `Ok` if all earlier lines were written.
     ReportResult(Sender<Result<(), io::Error>>),
 }
 
@@ -36,7 +36,7 @@ impl LineWriter {
     }
 
     pub(crate) fn write_line(&self, line: impl Into<String>) {
-        // Sending fails only if the thread has ended. `flush` then returns an error.
+        // `send` fails only if the writer thread has ended. The error can be ignored here, because `flush` fails in that case too.
         let _ = self.commands.send(WriterCommand::Write(line.into()));
     }
 

@@ -54,7 +54,7 @@ pub(crate) struct ReleaseArgs {
 
 /// The result of a release.
 enum ReleaseResult {
-    /// This command has released the lock.
+    /// `tenure release` has released the lock.
     Released(Removed),
     /// Nobody held the lock.
     AlreadyFree,

@@ -53,7 +53,7 @@ enum RunEvent {
     Lost(OsString, Lost),
     /// The name of a lock, and the result of releasing it.
     Released(OsString, Result<Released, Error>),
-    /// The thread of [`run_cleanup`] has finished.
+    /// The thread that [`run_cleanup`] started has finished.
     CleanupDone,
 }
 
@@ -91,8 +91,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for closing a client that has no locks and no pending requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long [`run_cleanup`] may take if a signal arrives. The same signal can reach both the command and `tenure`. If `tenure` exited at
-/// once, the lock would stay taken although the command has ended.
+/// The shorter timeout that [`run_cleanup`] uses if `tenure` receives a signal. The timeout is not zero, because `tenure` still needs time
+/// to release its locks.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &RunArgs) -> ProcessEnd {
@@ -141,8 +141,8 @@ fn run_with_lock(
     }
 }
 
-/// Replaces the event channel before `tenure lead` waits for the lock again. Only pending signals move to the new channel. Threads from the
-/// previous run keep the old channel, so their late events cannot affect the next run.
+/// Replaces the event channel before `tenure lead` waits for the lock again. Threads from the previous run keep the old channel, so their
+/// late events cannot affect the next run. Unhandled signals are moved to the new channel.
 fn replace_channel(
     signal_sender: &Mutex<Sender<RunEvent>>,
     old_inbox: &Receiver<RunEvent>,
@@ -240,7 +240,7 @@ fn run_cleanup(
                 result.is_finished = true;
                 break;
             }
-            // The lock was granted just after a signal had ended the wait.
+            // `tenure` stopped waiting for the lock because of a signal, but the store has still granted the lock.
             Ok(RunEvent::RequestFinished(Ok(Attempt::Acquired(lock)))) => lock.release_unused(),
             Ok(_) => {}
             Err(_) => break,

@@ -51,7 +51,7 @@ impl SelectedStore {
             .transpose()
     }
 
-    /// Describes the store that `tenure` uses without `--store`. Help texts show this description. Does not open the store.
+    /// Returns a description for help texts: the store that `tenure` uses if `--store` is not given. Does not open the store.
     pub(crate) fn describe_for_help_text() -> String {
         let description =
             SelectedStore::find_configured(&StoreArgs { store: None }).map(|store| match store {
@@ -115,7 +115,7 @@ impl SelectedStore {
         matches!(scheme, "rediss" | "valkeys")
     }
 
-    /// Returns the URL with its password. Pass this URL only to a command that is allowed to use the store.
+    /// Returns the URL, including its password. Pass this URL only to a command that is allowed to use the store.
     pub(crate) fn url(&self) -> &str {
         &self.url
     }
@@ -166,8 +166,8 @@ fn check_open_file_limit() -> Result<(), ExitError> {
     }
 }
 
-/// Appends the host name and the process ID to the user's label, so that the label identifies this process. Shortens the label if it is too
-/// long.
+/// Appends the host name and the process ID to the user's label, so that the label identifies this process. Shortens the user's label if
+/// the result would be too long.
 fn full_label(label: &str) -> String {
     // `%`, spaces and all bytes outside printable ASCII are escaped as `%XX`, which takes three bytes.
     let escaped_length = |c: char| match c {

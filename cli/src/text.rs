@@ -20,7 +20,7 @@ pub(crate) fn escape_unprintable(bytes: &[u8]) -> String {
 /// Returns whether a character can be printed without escaping. A character is printable if `escape_debug` does not change it. Quotes and
 /// backslashes are also printable, although `escape_debug` escapes them.
 fn is_printable(c: char) -> bool {
-    // `escape_debug` escapes a combining character only at the start of a string. The leading `a` prevents that.
+    // Put an `a` before `c`, because `escape_debug` would escape a combining character at the start of a string.
     matches!(c, '"' | '\'' | '\\') || format!("a{c}").escape_debug().count() == 2
 }
 

@@ -87,7 +87,7 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<u8, ExitError> {
     Ok(exit::SUCCESS)
 }
 
-/// Polls the store until the main thread no longer receives events.
+/// Polls the store until the main thread drops the receiver of the channel.
 fn poll(locks: &Locks, prefix: &[u8], pause: Duration, sender: &Sender<WatchEvent>) {
     while sender
         .send(WatchEvent::Polled(locks.list_up_to(MAX_NAMES, prefix)))

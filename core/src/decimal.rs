@@ -28,8 +28,8 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
     write_next_group(low, out, len)
 }
 
-/// Returns the digits of a number below 10^8 as text, and the number of digits. The text is stored in an integer, with the first digit in
-/// the lowest byte. Unused bytes are zero.
+/// Converts a number below 10^8 to ASCII digits, and returns the digits and their count. The digits are packed into a `u64`, with the first
+/// digit in the lowest byte. Unused bytes are zero.
 #[inline(always)]
 pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
     let digits = eight_digits(number);
@@ -59,7 +59,7 @@ fn write_next_group(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usiz
     len + 8
 }
 
-/// The character `0` in each byte. Adding this constant turns eight digit values into ASCII text.
+/// The ASCII character `0`, repeated eight times. Adding this constant converts each byte from a value of 0 to 9 into its ASCII digit.
 const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 
 /// Returns the eight digits of a number below 10^8, one in each byte. The first digit is in the lowest byte.

@@ -3,8 +3,8 @@
 //! `docs/wire.md` has the full specification. The key of a lock is the prefix followed by the lock name. In the name, `%`, `{` and `}` are
 //! percent-escaped, so the key contains no braces.
 //!
-//! Helper keys store additional data, such as the lock's queue. A helper key contains the lock's key in braces, so that a cluster puts both
-//! keys into the same hash slot.
+//! Helper keys store additional data, such as the lock's queue. The name of a helper key contains the lock's key in braces, so that Redis
+//! Cluster puts both keys into the same hash slot.
 //!
 //! A token has the form `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. A value of any other form belongs to another program.
 //!
@@ -51,8 +51,8 @@ pub struct Names {
 impl Names {
     /// Creates a converter for keys with this prefix and tokens with this label.
     ///
-    /// The label shows people which client holds a lock. Everyone who can read the key can see the label. Bytes that are not printable
-    /// ASCII are percent-escaped.
+    /// The label tells a human reader which client holds a lock. Everyone who can read the key can see the label. Bytes that are not
+    /// printable ASCII are percent-escaped.
     ///
     /// # Errors
     /// [`ConfigError::Prefix`] if the prefix contains a brace or has more than 256 bytes. [`ConfigError::Label`] if the label has more than
@@ -72,7 +72,7 @@ impl Names {
         })
     }
 
-    /// Appends names to the prefix without escaping them, as other lock libraries do.
+    /// Turns off the escaping of lock names. A key is then the prefix followed by the unchanged name, as in other lock libraries.
     #[must_use]
     pub fn plain_keys(mut self) -> Names {
         self.uses_plain_keys = true;
@@ -115,8 +115,7 @@ impl Names {
         Ok(())
     }
 
-    /// Returns the name of the lock with this key. Returns `None` if the key cannot be the key of a lock, for example if it is a helper
-    /// key.
+    /// Converts a key back to the name of its lock. Returns `None` if no lock name results in this key, as is the case for a helper key.
     ///
     /// ```
     /// use tenure_core::names::Names;
@@ -150,7 +149,7 @@ impl Names {
     }
 
     /// Returns whether a key is a helper key. `after_prefix` is the key without the prefix. This check is needed only with
-    /// [`plain_keys`](Names::plain_keys), where the key of a lock can contain braces too.
+    /// [`plain_keys`](Names::plain_keys). Without that option, only helper keys contain braces.
     fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
         HELPER_SUFFIXES.iter().any(|suffix| {
@@ -160,8 +159,8 @@ impl Names {
         })
     }
 
-    /// Returns a helper key of `key`. The helper key has the same prefix and the same hash slot as `key`. If names are escaped, a helper
-    /// key never collides with the key of a lock.
+    /// Returns the key `PREFIX{KEY}:SUFFIX`, which stores additional data for the lock with this `key`. Both keys have the same hash slot.
+    /// Unless [`plain_keys`](Names::plain_keys) is set, the returned key never collides with the key of a lock.
     pub fn helper_key(&self, key: &[u8], suffix: &str) -> Vec<u8> {
         self.helper_key_parts(key, suffix).concat()
     }
@@ -204,12 +203,12 @@ pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
     pattern
 }
 
-/// The wildcard for "all holders". When all holders of a shared lock are removed by force, the force-release note contains this value
-/// instead of a token.
+/// A wildcard that stands for all holders of a shared lock. When a lock is released by force, the store records which token was removed. If
+/// all holders of a shared lock were removed, the store records this value instead.
 pub const ALL_HOLDERS: &[u8] = b"*";
 
-/// Parses a force-release note of the form `LABEL.TOKEN`. Returns the label of the client that removed `token`, or `None` if the note
-/// contains a different token.
+/// Returns the label of the client that removed `token` by force. `note` is the store's record of a forced release, in the form
+/// `LABEL.TOKEN`. Returns `None` if the note contains a different token.
 pub fn force_released_by<'a>(note: &'a [u8], token: &[u8]) -> Option<&'a str> {
     let label = note.strip_suffix(token)?.strip_suffix(b".")?;
     let label = core::str::from_utf8(label).ok()?;
@@ -243,7 +242,7 @@ pub fn escape_text(text: &[u8]) -> String {
         .iter()
         .filter_map(|marker| text.windows(marker.len()).position(|part| part == *marker))
         .min();
-    // Cut the text before the repeated arguments or the first token, because both can be secret.
+    // The error may quote a token or the arguments of the command. Both can be secret, so cut the text where they begin.
     let end = secret_start.unwrap_or(text.len()).min(MAX_TEXT_LEN);
     escape_with(text, end, |b| b == b' ' || b == b'%' || is_printable(b))
 }

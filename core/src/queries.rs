@@ -1,11 +1,12 @@
 //! Queries that do not belong to a lease: inspect a lock, list the locks that are held, or release a lock by force.
 //!
-//! [`Queries`] tracks the pending queries and works with any store. It returns each [`QueryStep`] that the store has to execute, and has a
-//! method for each kind of reply. Each query ends with one [`QueryResult`], unless the caller [cancels](Queries::cancel_query) the query.
-//! For Redis and Valkey, [`commands`](crate::commands) translates the steps into commands, and [`redis`](crate::redis) sends them.
+//! [`Queries`] tracks the pending queries and works with any store. The caller gets each [`QueryStep`] from `Queries`, executes the step on
+//! the store, and passes the reply to one of the `handle_` methods. Each query ends with one [`QueryResult`], unless the caller
+//! [cancels](Queries::cancel_query) the query. For Redis and Valkey, [`commands`](crate::commands) translates the steps into commands, and
+//! [`redis`](crate::redis) sends them.
 //!
-//! If the connection is lost, read-only queries are retried. A query that releases a lock is retried only if it has not been sent yet.
-//! Otherwise it fails with [`Failure::OutcomeUnknown`], because the store may have executed it.
+//! If the connection is lost, read-only queries are retried. A query that releases a lock is retried only if it has not been sent yet. If
+//! it was already sent, it fails with [`Failure::OutcomeUnknown`], because the store may have executed it.
 //!
 //! ```
 //! use core::time::Duration;
@@ -69,7 +70,7 @@ pub enum Query<'a> {
         /// The name of the lock, 1 to 1,024 bytes.
         name: &'a [u8],
     },
-    /// Releases a lock only if its key has this token.
+    /// Releases a lock only if the value of its key is `token`.
     ReleaseByToken {
         /// The name of the lock, 1 to 1,024 bytes.
         name: &'a [u8],
@@ -87,7 +88,7 @@ pub struct QueryId(u64);
 /// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryResult {
-    /// The query.
+    /// The ID of the query.
     pub id: QueryId,
     /// The answer, or the reason why there is none.
     pub result: Result<Answer, ErrorReport>,
@@ -113,11 +114,12 @@ pub enum QueryStep<'a> {
         /// The approximate number of keys to scan.
         count: u64,
     },
-    /// Remove the token of this key. Then call [`handle_force_released`](Queries::handle_force_released).
+    /// Release the lock by removing the token from `key`. Then call [`handle_force_released`](Queries::handle_force_released).
     ForceRelease {
         /// The key.
         key: &'a [u8],
-        /// The label of the client that removes the token. The store records it, so that the holder can find out who released the lock.
+        /// The label of the client that removes the token. The store records this label, so that the holder can find out who released the
+        /// lock.
         released_by: &'a str,
         /// If set, remove only this token. If the key has another token, reply as if the key were free.
         expected_token: Option<&'a [u8]>,
@@ -172,8 +174,8 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// Creates an empty table. A query fails if it has no result after `timeout`. For a list query, the timeout restarts with each page,
-    /// but only until the query loses its connection for the first time.
+    /// Creates an empty table. A query fails if it has no result after `timeout`. The timeout of a list query restarts after each page.
+    /// Once the query has lost its connection, its timeout no longer restarts.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -194,8 +196,8 @@ impl Queries {
         self.pending.is_empty()
     }
 
-    /// Returns whether [`poll_step`](Queries::poll_step) may have a query. False positives are possible, because a query that has ended is
-    /// not removed from the queue at once.
+    /// Returns whether any query is queued for [`poll_step`](Queries::poll_step). `poll_step` can still return `None`, because it skips
+    /// queries that have ended in the meantime.
     pub(crate) fn has_ready_queries(&self) -> bool {
         !self.ready_queries.is_empty()
     }
@@ -246,8 +248,8 @@ impl Queries {
 
     /// Cancels a query. Set `unsent` to `true` if no byte of the query's current step has been sent.
     ///
-    /// A release that was already sent stays in the table until its reply arrives. The client needs the reply to tell the holder and the
-    /// waiters in this process that the lock was released.
+    /// If the query releases a lock and was already sent, it stays pending until its reply arrives. The client still needs the reply, so
+    /// that it can notify the lock's holder and waiters in this process.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
         let is_unanswered_force_release = self.is_unanswered_force_release(id, unsent);
         match self.pending.get_mut(&id) {
@@ -277,16 +279,16 @@ impl Queries {
 
     // ---- inputs ----
 
-    /// Handles the next key's token during a [`QueryStep::Read`]. The first 256 bytes of the token are enough. Pass `None` if the key's
-    /// value is not a string.
+    /// Handles the token that a [`QueryStep::Read`] found in the next key. It is enough to pass the first 256 bytes of the token. Pass
+    /// `None` if the key's value is not a string.
     pub fn handle_token(&mut self, id: QueryId, token: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.lock_info = Some(LockInfo::of(token));
         }
     }
 
-    /// Handles the tokens, the last fence and the TTL of the next key of a [`QueryStep::Read`] in one call. `default_ttl` is used if the
-    /// lock is held, but `info.remaining` is `None`.
+    /// Handles everything that a [`QueryStep::Read`] found for the next key: its tokens, its last fence and its TTL. If the lock is held
+    /// but `info.remaining` is `None`, the TTL is `default_ttl`.
     pub fn handle_key_info(&mut self, now: Tick, id: QueryId, info: &KeyInfo, default_ttl: Ttl) {
         self.record_holders(id, info.tokens.iter().map(|token| &**token));
         if let Some(pending) = self.pending.get_mut(&id) {
@@ -331,7 +333,8 @@ impl Queries {
         let Some(&(_, last_expiry)) = holders.iter().max_by_key(|(_, expiry)| expiry) else {
             return;
         };
-        // The key expires at `last_expiry`, so the server's current time is `last_expiry` minus the key's TTL.
+        // The key expires together with its last holder, at `last_expiry`. So the server's current time is `last_expiry` minus the key's
+        // TTL.
         let server_ms = match ttl {
             Ttl::Remaining(left) => last_expiry.saturating_sub(micros(left) / 1_000),
             _ => 0,
@@ -470,7 +473,8 @@ impl Queries {
         }
     }
 
-    /// Ends all queries when the client closes. See [`handle_timeout`](Queries::handle_timeout) for the `withdraw` callback.
+    /// Ends all queries when the client closes. The `withdraw` callback tries to remove a query's current step from the transmit buffer. It
+    /// must return `false` if any byte of the step has been sent.
     pub fn close(&mut self, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((id, _)) = self.pending.first_key_value() {
             let id = *id;
@@ -491,7 +495,7 @@ impl Queries {
         })
     }
 
-    /// Schedules the next step of a list, or reports the result if the list is complete.
+    /// Schedules the next step of a list query, or reports the result if the list is complete.
     fn continue_list_query(&mut self, now: Tick, id: QueryId) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
@@ -502,7 +506,7 @@ impl Queries {
         if let Some(list_result) = list.take_if_complete() {
             return self.finish(id, Ok(Answer::Listed(list_result)));
         }
-        // Extend the deadline after each step, unless the query has restarted. Otherwise, restarts could keep the query running forever.
+        // Extend the deadline after each step, but only until the first restart. A query that keeps restarting must time out.
         if list.restart_count == 0 {
             self.deadlines.remove(&(pending.deadline, id));
             pending.deadline = pending.deadline.max(now + self.timeout);

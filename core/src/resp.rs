@@ -8,9 +8,9 @@
 //!
 //! | step | item | purpose |
 //! |---|---|---|
-//! | encode | [`encode`] | writes a command to a buffer of the caller |
+//! | encode | [`encode`] | writes a command to a buffer that the caller provides |
 //! | find the end | [`Scanner`] | returns the length of the next frame, or reports missing or invalid bytes |
-//! | decode | [`read`] | reads the values of a complete frame, which borrow from it |
+//! | decode | [`read`] | reads the values of a complete frame without copying them |
 //!
 //! # A round trip
 //!

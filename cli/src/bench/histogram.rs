@@ -1,4 +1,4 @@
-//! A histogram of durations. Its size in memory does not depend on the number of durations.
+//! A histogram of durations. It uses a fixed amount of memory.
 
 use std::fmt::Write as _;
 use std::time::Duration;

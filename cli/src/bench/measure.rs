@@ -13,7 +13,7 @@ use super::histogram::Histogram;
 use crate::exit::ExitError;
 use crate::store::SelectedStore;
 
-/// How long the holder keeps the lock. This gives the other client time to find the lock held and start waiting.
+/// How long the first client in [`hand_over`] keeps the lock. The second client needs this time to start waiting for the lock.
 const HOLD_TIME: Duration = Duration::from_millis(5);
 /// The maximum time to wait for a lock. This limit is reached only if something is wrong.
 const MAX_WAIT: Duration = Duration::from_secs(10);

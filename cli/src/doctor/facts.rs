@@ -195,7 +195,8 @@ fn check_clock(info: &StoreInfo, (query_start, query_end): (SystemTime, SystemTi
             "allow +time for this user; fencing tokens need it",
         );
     };
-    // The server has read its clock between `query_start` and `query_end`.
+    // The server read its clock at an unknown moment between `query_start` and `query_end`. Only a time outside that range shows that the
+    // clocks differ.
     let behind = query_start.duration_since(clock).unwrap_or_default();
     let ahead = clock.duration_since(query_end).unwrap_or_default();
     let (difference, relation) = match behind > ahead {
@@ -282,7 +283,7 @@ fn check_persistence(info: &StoreInfo) -> Option<Check> {
     })
 }
 
-/// Returns the error message of the first query that the server refused. Ignores the `TIME` query.
+/// Returns the error message for the first query that the server refused. Skips `TIME`, which [`check_clock`] reports separately.
 fn first_refusal_message(info: &StoreInfo) -> String {
     let refused = info.refused.iter();
     let refused = refused.filter(|(fact, _)| &**fact != "TIME");

@@ -28,7 +28,7 @@ const NAME_PREFIX: &str = "tenure-doctor";
 const LEASE: Duration = Duration::from_secs(5);
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
-/// How long the client waits for the renewal of a 1 s lease before it reconnects (see `LeaseConfig`).
+/// With a lease of 1 s, the client reconnects if a renewal gets no reply within this time. `tenure doctor` warns about slower replies.
 const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 /// How long to wait until the server reports that a lock was released.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,8 +80,8 @@ impl<'a> Probe<'a> {
 
     /// Checks which operations this user is allowed to execute on the store.
     ///
-    /// If the test lock cannot be acquired, skips the remaining checks. The exception is a permission error from Redis or Valkey, where
-    /// each command has its own permission.
+    /// Normally, this method stops if it cannot acquire the test lock. After a permission error from Redis or Valkey it continues, because
+    /// these servers may still allow other commands.
     pub(super) fn check_operations(&self, config: &Config) -> Vec<Check> {
         let mut checks = match self.request().acquire() {
             Ok(lock) => self.check_renew_and_release(lock),
@@ -118,7 +118,7 @@ impl<'a> Probe<'a> {
         vec![Check::ok("acquire", "allowed"), renew_check, release_check]
     }
 
-    /// Checks the optional features. Keep the permissions here in sync with `docs/operations.md`.
+    /// Checks the optional features. The ACL permissions that are listed below must match `docs/operations.md`.
     fn check_optional_features(&self) -> [Check; 7] {
         let name = &self.name;
         [
@@ -201,7 +201,7 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
             let acquired_at = Instant::now();
             release(lock).map(|_| acquired_at)
         });
-        // Give the other client time to find the lock held and start waiting.
+        // Give `waiting_client` time to start waiting for the lock.
         thread::sleep(Duration::from_millis(100));
         let released_at = Instant::now();
         release(lock)?;

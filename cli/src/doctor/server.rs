@@ -56,7 +56,7 @@ impl CheckedStore {
 
     /// Runs all checks.
     pub(super) fn run_checks(&self) -> Vec<Check> {
-        // Wait for the server version only with Redis or Valkey. Connections to other stores do not report it.
+        // Only a connection to Redis or Valkey reports a server version, so do not wait for the version of other stores.
         let server = match self.config.endpoint() {
             Some(_) => self.reports.server(),
             None => ServerInfo::default(),

@@ -76,7 +76,7 @@ pub(super) fn spawn(
 
 /// Returns the next change in the state of the command, or `None` if nothing has changed.
 ///
-/// If `tenure` has PID 1, as in a container, it must reap all orphaned processes. This function then reports their state changes too.
+/// If `tenure` has PID 1, as in a container, this function also reaps orphaned processes and returns their state changes.
 pub(super) fn next_change(command: Pid) -> Option<ProcessChange> {
     let options = WaitOptions::NOHANG | WaitOptions::UNTRACED;
     loop {
@@ -125,7 +125,7 @@ fn spawn_error(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
             format!("{program}: {error}; a script must start with a line such as #!/bin/sh"),
         ),
         _ if error.kind() == ErrorKind::NotFound => {
-            // Show the lock name too. If the user forgets to name a lock, `tenure run make all` runs `all` under the lock `make`.
+            // Show the lock name too. The user may have forgotten it: `tenure run make all` runs the command `all` under the lock `make`.
             let name = escape_unprintable(args.name.as_bytes());
             let text = format!("command `{program}` was not found (the lock is `{name}`)");
             ExitError::new(NOT_FOUND, "not-found", text)

@@ -85,9 +85,10 @@ impl EventLog {
     }
 }
 
-/// Duplicates a file descriptor that the parent process has passed to `tenure`. The command does not inherit the duplicate.
+/// Duplicates the file descriptor from `--events-fd`. Closes the original, unless it is a standard stream.
 ///
-/// If the command inherited the event pipe, the reader of the pipe would not see end-of-file until the command exits.
+/// Unlike the original descriptor, the duplicate is not inherited by the command. This prevents the command from keeping the event pipe
+/// open after `tenure` has exited.
 fn take_inherited_file(number: i32) -> io::Result<File> {
     let file = match copy_descriptor(number) {
         Ok(duplicate) => duplicate,

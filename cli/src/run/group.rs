@@ -14,7 +14,8 @@ pub(super) enum Group {
 }
 
 impl Group {
-    /// Sends a signal. If the command was already reaped, `command` must be `None`, because the system may have reused the process ID.
+    /// Sends a signal. `command` is the process ID of the command. Pass `None` if the command was already reaped, because the system may
+    /// have reused its ID.
     pub(super) fn send_signal(self, command: Option<Pid>, signal: Signal) {
         // An error only means that the process has already ended.
         if let Group::Whole(group) = self {

@@ -1,7 +1,7 @@
 //! The guard process, which kills the command if `tenure` itself is killed.
 //!
-//! The guard process creates a process group, which the command joins later. Because the group exists first, `tenure` can give it the
-//! terminal before the command tries to read input. While the guard process lives, the system cannot reuse the group's ID.
+//! The guard process creates a process group, which the command joins later. So `tenure` can move this group to the foreground of the
+//! terminal before the command starts and tries to read input. While the guard process lives, the system cannot reuse the group's ID.
 //!
 //! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe closes when `tenure` dies for any reason.
 //! The guard process then kills its group, including itself. After a normal run, `tenure` kills the guard process.
@@ -31,7 +31,7 @@ pub(super) struct GuardProcess {
 }
 
 impl GuardProcess {
-    /// Starts the guard process in a new process group. Waits until the guard process has begun to ignore signals.
+    /// Starts the guard process in a new process group. Waits until the guard process has set itself up to ignore signals.
     pub(super) fn start() -> io::Result<GuardProcess> {
         let mut child = Command::new(executable_path()?)
             .arg0(GUARD_PROCESS_NAME)
@@ -62,7 +62,7 @@ impl GuardProcess {
         Pid::from_child(&self.child)
     }
 
-    /// Tells the guard process to kill `process` as well, even if `process` leaves the group.
+    /// Tells the guard process to kill `process` when `tenure` dies, even if `process` is not in the guard's process group.
     pub(super) fn watch_process(&mut self, process: Pid) -> io::Result<()> {
         let pipe = self.child.stdin.as_mut();
         let pipe = pipe.ok_or(io::ErrorKind::BrokenPipe)?;
@@ -139,7 +139,7 @@ fn run_guard() {
 
 /// The command, which the guard process kills even if the command has left the group.
 ///
-/// On Linux, this is a pidfd instead of a process ID, because the system can reuse a process ID for another process.
+/// On Linux, this type stores a pidfd instead of a process ID, because the system can reuse a process ID for another process.
 #[cfg(target_os = "linux")]
 struct WatchedProcess(Option<std::os::fd::OwnedFd>);
 

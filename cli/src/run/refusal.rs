@@ -35,7 +35,7 @@ const RECOMMENDED_WAIT: Duration = Duration::from_secs(30);
 
 /// Why the lock was not acquired.
 pub(super) enum Refusal {
-    /// Another client holds the lock, and this run does not wait.
+    /// Another client holds the lock, and the user did not ask to wait.
     HeldByOther(Holder),
     /// The wait has ended, and another client still holds the lock.
     TimedOut(Holder),
@@ -68,8 +68,8 @@ impl Refusal {
             return Ok(report_nested_run(args, name, messages, event_log));
         }
         if let (Refusal::TimedOut(Holder::UNKNOWN), None) = (self, &reply) {
-            // The store did not reply, so it is unknown whether the lock is held. Report an error instead of a conflict, because
-            // `--conflict-exit-code 0` makes a conflict look like success.
+            // The store did not reply, so it is unknown whether the lock is held. Do not exit with `--conflict-exit-code`: that status can
+            // be 0, which would hide the failure.
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
@@ -162,7 +162,7 @@ fn find_holder(name: &OsStr, locks: &Locks) -> Option<Option<Inspection>> {
     reply.recv_timeout(INSPECT_TIMEOUT).ok()?.ok()
 }
 
-/// Prints the refusal. If `--conflict-exit-code` is 0, prints the refusal only with `--verbose`.
+/// Prints why the lock was not acquired. If `--conflict-exit-code` is 0, the message appears only with `--verbose`.
 fn print_refusal(args: &RunArgs, messages: &Messages, text: &str) {
     if args.conflict_exit_code != 0 || args.verbose {
         messages.print(text);

@@ -72,7 +72,7 @@ struct RunningCommand<'a> {
     store_problem: Option<String>,
     /// Whether `tenure` has suspended the command with STOP and has not resumed it yet.
     is_suspended: bool,
-    /// When to send KILL. If this is set, `tenure` also waits until the other processes of the group have ended.
+    /// When to send KILL. If this field is set, `tenure` waits for the command's whole process group to end, not only for the command.
     kill_at: Option<Instant>,
     /// When KILL was sent.
     killed_at: Option<Instant>,
@@ -85,8 +85,9 @@ const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
 /// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
 /// killed process never runs its own code again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that killed processes may need to exit on a busy machine. When a lock is lost, `tenure` sends KILL at least this long before
-/// the stop window ends. If the stop window is shorter than 4 s, `tenure` reserves only a quarter of it.
+/// The time that killed processes may need to exit on a busy machine. After a lock is lost, the command must end within the stop window, so
+/// `tenure` sends KILL at least this long before that window ends. If the window is shorter than 4 s, `tenure` reserves a quarter of the
+/// window instead.
 const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
 
 impl Supervisor<'_> {
@@ -121,7 +122,7 @@ impl Supervisor<'_> {
         }
         let mut guard_process =
             GuardProcess::start().map_err(|error| process_start_error(&error))?;
-        // Dropping `terminal` takes the terminal back from the command, even after an early return.
+        // When `terminal` is dropped, `tenure` moves back to the foreground of the terminal.
         let mut terminal = Terminal::open();
         let finished = self.run_command(store, &mut guard_process, &mut terminal);
         if let Some(terminal) = &mut terminal {
@@ -171,8 +172,8 @@ impl Supervisor<'_> {
             }
         }
         let command = command::spawn(self, store, command_group)?;
-        // Send the command's process ID to the guard process. Killing the guard's group is not enough: the command can leave that group,
-        // and with --foreground it never joins. Such a command survives if `tenure` is killed before the guard process gets the ID.
+        // The guard process needs the command's process ID to kill a command that is outside the guard's process group, for example with
+        // --foreground. If `tenure` is killed before it has sent the ID, such a command keeps running.
         let _ = guard_process.watch_process(command);
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
@@ -223,8 +224,7 @@ impl Supervisor<'_> {
         } else {
             RELEASE_TIMEOUT
         };
-        // If `--at-least` is set but the command never started, skip the minimum hold time. Otherwise use `release_all`, which reports
-        // whether each release succeeded.
+        // The minimum hold time (`--at-least`) does not apply if the command never started.
         let skips_min_hold = !was_started && args.min_hold.is_some();
         let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
             match skips_min_hold {
@@ -309,7 +309,8 @@ fn describe_loss(lost: &Lost) -> String {
 }
 
 impl RunningCommand<'_> {
-    /// Handles events until the command has ended. If `tenure` is terminating the command's process group, waits for the whole group.
+    /// Handles events until the command has ended. If `tenure` is terminating the command's process group, this method also waits until the
+    /// other processes of the group have ended.
     fn supervise(&mut self) -> ProcessEnd {
         loop {
             if let Some(ending) = self.command_end
@@ -382,8 +383,8 @@ impl RunningCommand<'_> {
                         let grace = self.supervisor.args.grace;
                         self.terminate(match self.group.have_all_ended() {
                             Some(_) => grace,
-                            // Without /proc, `tenure` cannot see the other processes exit and has to wait for the whole grace period. Keep
-                            // that wait short.
+                            // Without /proc, `tenure` cannot check whether the other processes have exited. It always waits for the whole
+                            // grace period, so shorten that period.
                             None => grace.min(MAX_GRACE_WITHOUT_PROCFS),
                         });
                     }
@@ -490,7 +491,7 @@ impl RunningCommand<'_> {
     }
 
     fn handle_loss(&mut self, name: &OsStr, lost: &Lost) {
-        // Handle each lost lock only once, even if both `resume` and the `on_lost` callback report it.
+        // Both `resume` and the `on_lost` callback can report the same lost lock. Ignore the second report.
         if self.lost_names.iter().any(|lost_name| lost_name == name) {
             return;
         }
@@ -502,7 +503,7 @@ impl RunningCommand<'_> {
             OnLost::Kill => Some(Duration::ZERO),
             OnLost::Ignore => None,
         };
-        // KILL may already be scheduled, because of a signal or another lost lock. Never postpone it.
+        // KILL may already be scheduled, because of a signal or another lost lock. Do not move KILL to a later time.
         let time_left = self.kill_at.map_or(Duration::MAX, |at| {
             at.saturating_duration_since(Instant::now())
         });
@@ -520,8 +521,8 @@ impl RunningCommand<'_> {
             .report_loss(name, lost, self.store_problem.as_deref(), &consequence);
     }
 
-    /// Called when a signal such as TSTP has suspended the command. `tenure` suspends itself too, but only if a shell can resume it. The
-    /// shell then shows a stopped job.
+    /// Called when a signal such as TSTP has suspended the command. If `tenure` runs in a shell with job control, `tenure` suspends itself
+    /// too, so that the shell shows a stopped job.
     fn handle_command_stop(&mut self, signal: i32) {
         if self.is_suspended {
             return;
@@ -538,8 +539,7 @@ impl RunningCommand<'_> {
             return self.send_signal(Signal::CONT);
         }
         if !can_be_resumed() {
-            // Without a shell to resume it, the command would stay suspended. If the signal came from the terminal (such as Ctrl-Z), resume
-            // the command now.
+            // No shell could resume the command later. So if the terminal has suspended the command (as with Ctrl-Z), resume it now.
             if is_stopped_by_terminal {
                 self.send_signal(Signal::CONT);
             }
@@ -588,8 +588,8 @@ impl RunningCommand<'_> {
                 losses.push((OsStr::from_bytes(lock.name()), lost));
             }
         }
-        // Start with the lock that has the shortest stop window. If one lock requires an immediate KILL, the command must not first be
-        // resumed to handle TERM for another lock.
+        // Handle the most urgent loss first, because it may require an immediate KILL. Handling a less urgent loss first would send TERM
+        // and CONT, which would let the command run again.
         losses.sort_by_cached_key(|(_, lost)| self.supervisor.lock.stop_window(lost));
         for (name, lost) in losses {
             self.handle_loss(name, &lost);

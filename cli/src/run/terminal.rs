@@ -1,4 +1,5 @@
-//! Gives the terminal to the command, and takes the terminal back. Only one process group at a time can read from a terminal.
+//! Moves the command to the foreground of the terminal, and later moves `tenure` back. Only the foreground process group can read from a
+//! terminal.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, stdin, stdout};
@@ -10,7 +11,7 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 /// The controlling terminal of this process.
 pub(super) struct Terminal {
     device: File,
-    /// Whether `tenure` has given the terminal to another process group.
+    /// Whether `tenure` has moved the command's process group to the foreground.
     is_given_to_command: bool,
 }
 
@@ -30,8 +31,8 @@ impl Terminal {
 
     /// Returns whether both standard input and standard output are terminals, which suggests that the command is interactive.
     ///
-    /// An interactive command gets the terminal at once. A command in a pipeline gets it only on first use, because another program, such
-    /// as `less`, may need it.
+    /// `tenure` moves an interactive command to the foreground at once. A command in a pipeline stays in the background until it uses the
+    /// terminal, because another program in the pipeline, such as `less`, may need the terminal.
     pub(super) fn has_terminal_input_and_output() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }
@@ -52,7 +53,7 @@ impl Terminal {
         tcgetpgrp(&self.device).is_ok_and(|group| group == getpgrp())
     }
 
-    /// Takes the terminal back, if it was handed over.
+    /// Moves `tenure` back to the foreground, if it has moved the command there before.
     pub(super) fn take_back(&mut self) {
         if !self.is_given_to_command {
             return;
@@ -72,8 +73,8 @@ impl Drop for Terminal {
     }
 }
 
-/// Returns whether a shell could resume this process if it were suspended. Assumes that the session leader is the shell, and checks that it
-/// is alive and in another process group.
+/// Returns whether a shell could resume this process if it were suspended. This is assumed to be true if the session leader, usually a
+/// shell, is alive and in a different process group than this process.
 pub(super) fn can_be_resumed() -> bool {
     getsid(None).is_ok_and(|shell| shell != getpgrp() && getpgid(Some(shell)).is_ok())
 }

@@ -45,7 +45,7 @@ const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before `--wait forever` repeats a request that failed because the store was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Acquires all locks, one after the other. Every run uses the same order, so that two runs cannot deadlock.
+/// Acquires all locks, one after the other. Every `tenure run` uses the same order, which prevents deadlocks.
 pub(super) fn acquire_all(
     args: &RunArgs,
     locks: &Locks,
@@ -74,7 +74,7 @@ pub(super) fn acquire_all(
                 Err(wait_result) => return Ok(wait_result),
             }
         }
-        // If a lock was lost while this process waited for the next one, start again with the first lock.
+        // An earlier lock may have been lost while this process waited for a later one. In that case, release all locks and start again.
         if acquired.0.iter().all(|lock| lock.is_held())
             && let Some(index) = names.iter().position(|name| **name == *args.name)
         {
@@ -212,7 +212,7 @@ fn send_request(
                 }
             },
         };
-        // If the main thread has dropped the receiver, `send` fails. The lock in `result` is then dropped and so released.
+        // If the main thread has dropped the receiver, `send` fails. The lock in `result` is then dropped, which releases it.
         let _ = sender.send(RunEvent::RequestFinished(result));
     })?;
     Ok(())
@@ -234,7 +234,7 @@ fn start_polling_holder(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // Skip the test lock, because its name would be too long.
+                        // The lock is free, but its name is too long to append the suffix for a test lock.
                         None if name.len() + TEST_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }

@@ -46,7 +46,7 @@ pub(super) fn path() -> Option<PathBuf> {
         home_of_user().map(state_folder),
     ];
     let mut folders = folders.into_iter().flatten();
-    // The XDG Base Directory Specification requires that relative paths are ignored.
+    // Skip relative paths, as the XDG Base Directory Specification requires.
     let folder = folders
         .find(|folder| folder.is_absolute() && !runs_as_root_in_folder_of_another_user(folder))?;
     Some(folder.join("tenure/locks.db"))

@@ -1,4 +1,4 @@
-//! Finds the setting that selects the store: an option, an environment variable, or a file for the whole machine.
+//! Finds the setting that selects the store: an option, an environment variable, or a system-wide settings file.
 
 use std::env;
 use std::ffi::OsString;
@@ -25,7 +25,7 @@ pub(super) enum StoreSource {
     Default,
 }
 
-/// The folder with the settings for the whole machine.
+/// The folder that contains the system-wide settings.
 const MACHINE_SETTINGS_FOLDER: &str = "/etc/tenure";
 
 /// Returns the URL of the store and where it is configured, or `None` if no store is configured.

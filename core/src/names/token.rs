@@ -38,8 +38,8 @@ impl TokenKind {
     }
 }
 
-/// The maximum length of a token, `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. The time has up to 20 digits, the secret has 32, and the attempt
-/// has up to 10.
+/// The maximum length of a token, `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. `TIME` has up to 20 digits, `SECRET` has 32, and `ATTEMPT` has up
+/// to 10.
 const MAX_TOKEN_LENGTH: usize = 4 + 2 + 20 + 1 + MAX_LABEL_LENGTH + 1 + 32 + 1 + 10;
 pub(super) const TOKEN_PREFIX: &[u8] = b"tn1:";
 const SECRET_DIGITS: usize = 32;
@@ -48,7 +48,7 @@ const SECRET_DIGITS: usize = 32;
 const TIMESTAMP_OFFSET: usize = TOKEN_PREFIX.len() + 2;
 /// The maximum number of digits in a token's timestamp.
 const MAX_TIME_DIGITS: usize = 20;
-/// The maximum number of bytes that are written after the label: a dot, the secret, a dot, and the attempt.
+/// The maximum number of bytes that are written after the label: a dot, the secret, a dot, and the attempt number.
 const MAX_LEN_AFTER_LABEL: usize = 1 + SECRET_DIGITS + 1 + decimal::BUFFER_LEN;
 /// The buffer size of a [`Token`]. The buffer has spare bytes at the end, because `decimal::write` writes eight digits at a time.
 const BUFFER_LEN: usize =
@@ -146,7 +146,7 @@ impl Token {
             .find(|known| [known.letter()] == kind.as_bytes())?;
         let (time, rest) = rest.split_once(':')?;
         let (rest, attempt) = rest.rsplit_once('.')?;
-        // On Redis, the token of a waiter for a shared lock ends with a space and the maximum number of holders. Ignore this suffix.
+        // Ignore the suffix that a waiter for a shared lock adds to its token on Redis: a space, followed by the maximum number of holders.
         let attempt = match attempt.split_once(' ') {
             Some((attempt, _)) if kind == TokenKind::Reserved => attempt,
             _ => attempt,

@@ -38,7 +38,8 @@ pub struct LockInfo {
     pub released_early: bool,
     /// For a shared lock, the labels of all holders except the one in `label`.
     pub other_holders: Vec<Box<str>>,
-    /// When each of the `other_holders` requested the lock, in the same order. See `requested_at_ms`.
+    /// When each of the `other_holders` requested the lock, in the same order. Each entry is a Unix time in milliseconds on that holder's
+    /// clock, and is for display only.
     pub others_requested_at_ms: Vec<Option<u64>>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
@@ -107,7 +108,7 @@ impl LockInfo {
             label: parsed.map(|parsed| parsed.label.into()),
             requested_at_ms: parsed.and_then(|parsed| parsed.requested_at_ms),
             remaining: None,
-            // A token shows whether the holder has a fence, but not its value. 0 is a placeholder that `with_fence` replaces.
+            // A token shows whether the holder has a fence, but does not contain the fence. Store 0 until `with_fence` sets the real value.
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
             released_early: kind == Some(TokenKind::Placeholder),
             other_holders: Vec::new(),

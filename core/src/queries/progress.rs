@@ -12,7 +12,7 @@ use crate::names::{Names, glob_pattern};
 const MAX_BATCH_SIZE: usize = 60;
 /// The preferred number of keys per page of a scan. A page of this size fits into one reply, even with the longest lock names.
 const PREFERRED_PAGE_SIZE: u64 = 64;
-/// The upper limit of `scan_count`, which grows when a scan finds few locks per page.
+/// The maximum number of keys to scan for one page. A query starts with fewer keys, and scans more if its pages contain few locks.
 const MAX_SCAN_COUNT: u64 = 4096;
 
 /// The state of a query between its steps.

@@ -87,8 +87,8 @@ impl Buffer {
     #[cold]
     fn make_room(&mut self, min_len: usize) {
         let count = self.remaining();
-        // Move the queued bytes to the start of the memory. If that would free too little space, first grow the memory to at least twice
-        // its size. With doubling, the bytes rarely have to move, so appending a byte takes amortized constant time.
+        // Make room by moving the queued bytes to the start of the memory. If moving would free too little space, first grow the memory to
+        // at least twice its size. Doubling keeps the amortized cost of appending a byte constant.
         if count > self.start || self.memory.len() - count < min_len {
             let needed = self.end.saturating_add(min_len);
             self.memory.resize(needed.max(2 * self.memory.len()), 0);

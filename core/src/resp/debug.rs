@@ -1,5 +1,5 @@
-//! The `Debug` output of replies. The output is short, and special characters are escaped. It shows no payloads, because these can be
-//! secret.
+//! The `Debug` output of replies. The output is short, and special characters are escaped. The content of bulk strings is not shown,
+//! because it can be secret.
 
 use core::cell::Cell;
 use core::fmt;

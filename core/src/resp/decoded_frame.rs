@@ -8,8 +8,8 @@ use redis_protocol::resp3::types::{BytesFrame as Resp3Frame, VerbatimStringForma
 
 use super::{MAX_DEPTH, Value, read};
 
-/// A frame of the crate `redis-protocol`: the `BytesFrame` of RESP2 or of RESP3. That crate's `tokio` codecs return these types. The crate
-/// `fred` calls the RESP3 type `Resp3Frame`.
+/// A frame that the crate `redis-protocol` has decoded. This trait is implemented for both `BytesFrame` types (RESP2 and RESP3), which that
+/// crate's `tokio` codecs return. The crate `fred` calls the RESP3 type `Resp3Frame`.
 pub trait Frame: Sized {
     /// Returns the content of the frame. [`read_frame`] calls this.
     #[doc(hidden)]
@@ -39,8 +39,8 @@ pub enum FrameContent<'a, F> {
 /// assert!(items.iter().eq([Value::Int(1), Value::Null]));
 /// ```
 ///
-/// Strings are borrowed from the frame. A [`Value`] can read elements only from encoded bytes, so arrays, maps, sets and pushes are first
-/// encoded into `scratch`. Attributes are omitted. As with [`read`], elements are null if they are nested deeper than [`MAX_DEPTH`].
+/// Strings are borrowed from the frame. Arrays, maps, sets and pushes are encoded as RESP into `scratch`, because a [`Value`] stores its
+/// elements as RESP bytes. Attributes are omitted. As with [`read`], elements are null if they are nested deeper than [`MAX_DEPTH`].
 pub fn read_frame<'a, F: Frame>(frame: &'a F, scratch: &'a mut Vec<u8>) -> Value<'a> {
     match frame.content() {
         FrameContent::Value(value) => value,

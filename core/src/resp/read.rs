@@ -15,7 +15,7 @@ use super::{MAX_DEPTH, line};
 /// assert_eq!(read(b"-ERR no\r\n").error(), Some(b"ERR no".as_slice()));
 /// ```
 ///
-/// The `Debug` output is always short and shows no payload (see [the module](super)).
+/// The `Debug` output is always short. It shows only the length of a bulk string, because the content can be secret.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Value<'a> {
     /// `+`: a status such as `OK`.
@@ -134,8 +134,8 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Limits `count` to `bytes.len() / 3`, because each element has at least three bytes. If the scanner has not validated the frame,
-    /// `count` can be arbitrarily large.
+    /// Creates the list of elements. In a frame that no scanner has checked, `count` can be arbitrarily large. Each element has at least
+    /// three bytes, so this function caps `count` at `bytes.len() / 3`.
     fn new(bytes: &'a [u8], count: u64, depth: u8) -> Self {
         let max_count = bytes.len() / 3;
         let count = usize::try_from(count).map_or(max_count, |count| count.min(max_count));
@@ -196,8 +196,8 @@ impl PartialEq for Items<'_> {
 struct ValueIter<'a> {
     rest: &'a [u8],
     remaining_values: usize,
-    /// The number of values to skip before the next element. When the iterator returns an aggregate, it consumes only the header, and skips
-    /// the nested values in the next call.
+    /// The number of nested values to skip before the next element. When the iterator returns an aggregate, such as an array, it has read
+    /// only the header. So the next call must first skip the aggregate's contents.
     values_to_skip: u64,
     depth: u8,
 }
@@ -259,7 +259,7 @@ struct ValueStart<'a> {
 }
 
 enum Content<'a> {
-    /// The content of the line, or the payload of a bulk type.
+    /// The text of a single-line value, or the payload of a value with a length prefix, such as a bulk string.
     Bytes(&'a [u8]),
     Null,
     Aggregate(u64),

@@ -53,7 +53,7 @@ impl Default for Limits {
 /// Finds the end of each frame in a stream of bytes.
 ///
 /// The input must begin at the start of a frame. When more bytes have arrived, pass the old and the new bytes together. The scanner
-/// continues where it stopped, so bytes that arrive one by one cause no additional work. The result `Some(len)` means that the next frame
+/// continues where it stopped, so passing the old bytes again causes no additional work. The result `Some(len)` means that the next frame
 /// starts at `len`, so pass `bytes[len..]` in the next call.
 ///
 /// ```
@@ -86,7 +86,7 @@ pub struct Scanner {
     /// Whether this is the first frame of the connection. Used to detect a peer that speaks TLS or HTTP instead of RESP.
     is_first_frame: bool,
     expected: Expected,
-    /// The type byte of the current item.
+    /// The type byte of the value that is being scanned.
     type_byte: u8,
     /// The start of the line or the payload that is being processed.
     content_start: usize,
@@ -95,8 +95,8 @@ pub struct Scanner {
     elements: u32,
     /// The number of aggregates that have started but are not complete yet.
     depth: u8,
-    /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame itself, and each other level is an open
-    /// aggregate.
+    /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame itself. Each deeper level is an
+    /// aggregate that is not complete yet.
     remaining_values: [u32; MAX_DEPTH as usize + 1],
     #[cfg(test)]
     bytes_read: usize,
@@ -221,7 +221,8 @@ impl Scanner {
     /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may exceed a limit. Also returns `false` if
     /// the scanner has already failed, or has already scanned a part of this frame.
     ///
-    /// The fast paths match only lines of up to three bytes, such as the `999` in `$999`, so `Limits::line` only has to be at least 3.
+    /// The longest line that a fast path matches has three bytes, such as the `999` in `$999`. So any `Limits::line` of 3 or more is
+    /// enough.
     fn accept_fast_path_frame(&mut self, len: usize) -> bool {
         let is_frame_start = self.position == 0 && self.error.is_none();
         if !is_frame_start || len > self.limits.frame || self.limits.line < 3 {

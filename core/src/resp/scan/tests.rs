@@ -30,7 +30,7 @@ fn scan_in_pieces(
     }
 }
 
-/// The scanner reads each byte at most twice: to find the end of the line, and to parse the line.
+/// The scanner reads each byte at most twice: once to find the end of the line, and once to parse the line.
 #[test]
 fn cost_of_scanning_a_reply_does_not_depend_on_how_it_is_split() {
     let mut reply = b"*90000\r\n".to_vec();
