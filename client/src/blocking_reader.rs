@@ -4,9 +4,9 @@
 //! Reads never block and are protected by the client's mutex, so they are safe on any thread. This module only decides which thread sleeps
 //! until the socket has data.
 //!
-//! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit for its next command. As soon as a
-//! second command is in flight, the permit is revoked and the driver takes over. Otherwise the second caller would depend on the first
-//! caller's thread, which might not be running when the reply arrives.
+//! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit, which allows it to wait on the
+//! socket for its next reply. As soon as a second command is in flight, the client cancels the permit and the driver reads again. Otherwise
+//! the second caller would depend on the first caller's thread, which might not be running when the reply arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,8 +21,8 @@ use crate::lock_state::LockState;
 ///
 /// - Before the request, the thread calls [`acquire_permit`](BlockingReader::acquire_permit) to get a read permit.
 /// - The thread polls the future of the request once. Then it calls [`may_continue`](BlockingReader::may_continue).
-/// - If the result is `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls the future
-///   again. It repeats this step until `read_available` returns `false`.
+/// - If `may_continue` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls
+///   the future again. It repeats this step until `read_available` returns `false`.
 /// - To stop waiting while the permit is still valid, the thread calls [`return_permit`](BlockingReader::return_permit).
 ///
 /// The streams of the runtime must implement [`try_read`](crate::runtime::Stream::try_read). The driver's thread can call
@@ -51,14 +51,14 @@ impl BlockingReader {
     ///
     /// The caller reads the reply itself, so sending the command does not wake the driver. This method never blocks.
     ///
-    /// In a forked process, this method can still return a permit, but the request fails. Do not use such a permit, except to pass it to
-    /// [`return_permit`](BlockingReader::return_permit).
+    /// In a forked process, this method can still return a permit, although every request fails there. The only valid use of such a permit
+    /// is to pass it to [`return_permit`](BlockingReader::return_permit).
     pub fn acquire_permit(&self) -> Option<ReadPermit> {
         self.shared.acquire_permit()
     }
 
     /// Returns whether the caller should now wait on the socket. Call this after the first poll of the request. If the request sent no
-    /// command, or if other commands are in flight, revokes the permit and returns `false`.
+    /// command, or if other commands are in flight, the result is `false` and the permit is no longer valid.
     pub fn may_continue(&self, permit: ReadPermit) -> bool {
         self.shared.may_continue(permit)
     }
@@ -78,11 +78,10 @@ impl BlockingReader {
         self.shared.return_permit(permit);
     }
 
-    /// Tries to pause the driver's reading. Returns `true` if the driver's thread can sleep without watching the socket. Call this before
-    /// each sleep.
+    /// Returns `true` if the driver's thread can sleep without watching the socket. Call this on the driver's thread before each sleep.
     ///
-    /// If the driver is needed to read a reply, the client wakes it. While no command is in flight, the driver must sleep only briefly and
-    /// then check the socket again.
+    /// If the driver must read a reply during such a sleep, the client wakes it. While no command is in flight, the driver must sleep only
+    /// briefly and then check the socket again.
     pub fn pause_reading(&self) -> bool {
         !self.uses_second_connection.load(Ordering::Acquire) && self.shared.pause_reading()
     }
@@ -99,8 +98,8 @@ pub(crate) trait SharedReader: Send + Sync {
     fn pause_reading(&self) -> bool;
 }
 
-/// Decides which thread waits on the socket. In the methods, the argument `in_flight` is the number of commands without a reply, or `None`
-/// if there is no connection.
+/// Decides whether the driver or a caller waits on the socket. Several methods take `in_flight`: the number of commands without a reply, or
+/// `None` if there is no connection.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderSelector {
     /// The permit of the caller that waits on the socket.
@@ -137,15 +136,17 @@ impl ReaderSelector {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Revokes the caller's permit. Call this after the driver has read from the socket. The driver may have read the caller's reply, so
-    /// the caller must stop waiting on the socket.
+    /// Makes the current read permit invalid, so that its caller stops waiting on the socket. Call this after the driver has read from the
+    /// socket, because the driver may have read that caller's reply.
     pub(crate) fn revoke_permit(&mut self) {
         self.permit = None;
     }
 
-    /// Returns `true` if the driver can stop watching the socket, and records the pause. The driver pauses while a caller has a read
-    /// permit, and briefly afterwards. But if a request is waiting for a lock (`has_refused_waiters`), the driver resumes as soon as the
-    /// caller is done, to receive notifications.
+    /// Returns whether the driver can stop watching the socket, and stores the answer in `is_paused`. The driver pauses while a caller has
+    /// a read permit, and briefly afterwards.
+    ///
+    /// `has_refused_waiters` says that a request is waiting for a taken lock. Such a request needs notifications from the server, so the
+    /// pause then ends together with the permit.
     pub(crate) fn pause_reading(
         &mut self,
         in_flight: Option<usize>,
@@ -160,8 +161,8 @@ impl ReaderSelector {
         self.is_paused
     }
 
-    /// Revokes the permit if more than one command is in flight, because the next reply may then be for another request. The client calls
-    /// this whenever it may have sent a command.
+    /// Makes the read permit invalid if more than one command is in flight, because the next reply may then be for another request. The
+    /// client calls this whenever it may have sent a command.
     pub(crate) fn handle_sent(&mut self, in_flight: impl FnOnce() -> Option<usize>) {
         if self.permit.is_some() && in_flight().is_none_or(|count| count > 1) {
             self.permit = None;

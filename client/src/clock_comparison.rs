@@ -30,11 +30,11 @@ impl fmt::Display for ClockStep {
     }
 }
 
-/// The smallest safety margin of any lease. Smaller clock jumps are never reported.
+/// The client never reports a clock jump of this size or less. No lease has a smaller safety margin.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
-/// How far the store's clock is ahead of the client's clock, in microseconds. The offset is updated at each comparison, so slow drift is
-/// not mistaken for a jump.
+/// The offset by which the store's clock is ahead of the client's clock, in microseconds. Each comparison updates the offset, so slow drift
+/// is not mistaken for a jump.
 #[derive(Debug, Default)]
 pub(crate) struct ClockComparison(Option<i128>);
 

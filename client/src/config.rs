@@ -41,8 +41,8 @@ pub struct Config {
     prefix: String,
     plain_keys: bool,
     label: Option<String>,
-    /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. `redis.names` gets its
-    /// value from `prefix` and `label` when a client is created.
+    /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. The field
+    /// `redis.names` is filled in only when a client is created, from `prefix` and `label`.
     redis: RedisConfig,
     pub(crate) defaults: LockOptions,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
@@ -84,8 +84,9 @@ impl Config {
     /// - For a Redis or Valkey server: all parameters in the table above.
     /// - For a file: `prefix`, `reply_timeout`, `label` (see [`label`](Config::label)) and `table` (see
     ///   [`share_table`](Config::share_table)).
-    /// - For a database: `prefix`, `label` and the timeouts. With `mode=session`, a lock belongs to a database session and is not stored in
-    ///   a table. Lock names then have no prefix unless you set one. Tenure passes all other parameters to the database driver.
+    /// - For a database: `prefix`, `label`, the timeouts and `mode`. Tenure passes all other parameters to the database driver. With
+    ///   `mode=session`, a lock belongs to a database session and is not stored in a table. The names of session locks have no prefix
+    ///   unless you set one.
     ///
     /// Percent-encode special characters in the user, the password, the path and the values of parameters. None of the parameters in the
     /// table turns off the verification of certificates.
@@ -111,8 +112,8 @@ impl Config {
             .database()
             .is_some_and(DatabaseUrl::has_session_locks)
         {
-            // Other programs use session locks without a prefix and without escaping. Do the same by default, so that a name refers to the
-            // same lock in Tenure and in those programs.
+            // Other programs pass the name of a session lock to the database unchanged, without a prefix or escaping. Do the same by
+            // default, so that a name refers to the same lock in Tenure and in those programs.
             config.prefix.clear();
             config.plain_keys = true;
         }
@@ -172,9 +173,9 @@ impl Config {
 
     /// Stores the locks in a table of the .NET library DistributedLock, so that this client and a .NET program can use the same locks.
     ///
-    /// `table` is the name of the .NET program's table, such as `__distributed_locks`. This setting applies only to locks in a file. Tenure
-    /// writes lock names as DistributedLock does: unchanged and without a prefix. Tenure stores queues, fences and forced releases in
-    /// separate tables, and changes nothing else in the file.
+    /// `table` is the name of the .NET program's table, such as `__distributed_locks`. This setting applies only to locks in a file. Like
+    /// DistributedLock, Tenure writes lock names unchanged and without a prefix. Tenure adds tables of its own for queues, fences and
+    /// forced releases, and changes nothing else in the file.
     ///
     /// DistributedLock stores times in whole seconds. So if a holder dies, its lock can stay taken for up to one second longer than its
     /// lease.
@@ -216,7 +217,7 @@ impl Config {
 
     /// Sets the timeout for connecting, including the handshake. Default: 5 s.
     ///
-    /// While the client holds locks, it may use a shorter timeout, so that it can try again before they expire.
+    /// While the client holds locks, it may use a shorter timeout, so that it can try to connect again before the locks expire.
     pub fn connect_timeout(mut self, timeout: Duration) -> Config {
         self.redis.connect_timeout = timeout;
         self
@@ -247,21 +248,21 @@ impl Config {
         self
     }
 
-    /// Sets how long a waiter waits for a notification before it tries to acquire the lock again. Polling is needed because notifications
-    /// can get lost. Default: 10 s.
+    /// Sets how long a waiting request waits for a notification before it tries again to acquire the lock. The request polls in this way
+    /// because notifications can get lost. Default: 10 s.
     ///
-    /// [`Duration::MAX`] disables this polling. The waiter still makes an attempt when the holder's lease ends.
+    /// [`Duration::MAX`] disables polling. A waiting request still tries again when the holder's lease ends.
     pub fn max_poll_interval(mut self, interval: Duration) -> Config {
         self.redis.max_poll_interval = interval;
         self
     }
 
-    /// Enables TLS with these settings, also for a URL with the scheme `redis://` or `valkey://`.
+    /// Enables TLS with these settings, even if the URL has the scheme `redis://` or `valkey://`.
     ///
     /// The schemes `rediss://` and `valkeys://` enable TLS without this method, and take the settings from the parameters of the URL.
     ///
-    /// This method is only for Redis and Valkey. For a database, put the TLS settings in the URL: creating the client fails if you set them
-    /// here.
+    /// This method is only for Redis and Valkey. For a database, put the TLS settings in the URL. If you call this method for a database,
+    /// creating the client fails.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -279,8 +280,8 @@ impl Config {
     /// Disables the check for server settings that can cause the loss of locks. The client then sends no `INFO` command and reports no
     /// [`Event::Risk`](crate::Event::Risk).
     ///
-    /// Use this if the client has no permission for `INFO`, to avoid permission errors in the server's log. With
-    /// [`strict_server`](Config::strict_server), the client still checks the eviction policy.
+    /// Use this if the client has no permission for `INFO`, to avoid permission errors in the server's log. If you also set
+    /// [`strict_server`](Config::strict_server), the client still sends `INFO` to check the eviction policy.
     pub fn no_server_checks(mut self) -> Config {
         self.redis.check_server_settings = false;
         self
@@ -292,7 +293,7 @@ impl Config {
     /// client uses the server anyway, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
     ///
     /// The client reads the eviction policy with `INFO memory` each time it connects, before it requests a lock. If eviction is enabled
-    /// later, the client refuses the server at the next reconnect. It then loses the locks that it holds, because it cannot renew them.
+    /// later, the client refuses the server at the next reconnect. The client can then no longer renew its locks, and loses them.
     ///
     /// ```
     /// # use tenure_client as tenure;

@@ -65,8 +65,8 @@ pub struct Lost {
     pub cause: Cause,
     /// The label of the client that replaced or released the lock, if it is known.
     pub by: Option<Box<str>>,
-    /// The work must stop before this time. Until then, no other client can acquire the lock, unless its key was deleted or replaced on the
-    /// server.
+    /// The time by which the work under the lock must stop. Before this time, no other client can acquire the lock, unless its key was
+    /// deleted or replaced on the server.
     ///
     /// [`Held::stop_window`](crate::Held::stop_window) returns how much time is left.
     pub stop_by: Tick,
@@ -106,8 +106,8 @@ impl Error {
         use ServerError::{Denied, NoAuth, NoPerm, WrongPass};
 
         let text_contains = |words| text.as_ref().is_some_and(|text| text.contains(words));
-        // If a Lua script runs a forbidden command, the error code is just `ERR`, so check the message. Its wording depends on the server
-        // version.
+        // If a Lua script runs a forbidden command, the error code is just `ERR`, so check the error message. Different server versions use
+        // different messages.
         let is_script_denied = text_contains("ACL failure in script")
             || text_contains("user executing the script can");
         let reason = Reason::Failure { failure, text };
@@ -217,7 +217,7 @@ impl fmt::Display for Reason {
                 failure.fmt(f)?;
                 match (failure, text) {
                     (_, None) => Ok(()),
-                    // Leave out "the server says", because the store may be a local file.
+                    // Do not write "the server says" before the text, because the store may be a local file.
                     (Failure::Connection(ConnectionFault::Store(_)), Some(text)) => {
                         write!(f, " ({text})")
                     }
@@ -238,7 +238,7 @@ impl Lost {
         }
     }
 
-    /// Creates a `Lost` with [`Cause::Closed`]. The stop window is zero, because another client could already hold the lock.
+    /// Creates a `Lost` with [`Cause::Closed`]. It gives the work no time to stop, because another client could already hold the lock.
     pub(crate) fn closed() -> Lost {
         Lost {
             cause: Cause::Closed,

@@ -14,8 +14,8 @@
 //! - In keys on the Redis or Valkey server that stores the lock: use [`FencedWrite`].
 //! - In another service: send the header [`HEADER`], and let the service compare it.
 //!
-//! As soon as you have the lock, write its fence to the storage, even if you have no data to write yet. From then on, the storage refuses
-//! the writes of earlier holders.
+//! As soon as you have the lock, write its fence to the storage, even if you have no data to write yet. Once the storage has seen your
+//! fence, it refuses the writes of earlier holders.
 
 use tenure_core::error::ConfigError;
 use tenure_core::names::{FENCE_SUFFIX, Names};
@@ -43,8 +43,8 @@ pub const HEADER: &str = "Fence";
 /// The data must be on the same server as the lock. The check and the write are one atomic step, so only the current holder can write.
 /// Process pauses and clock differences do not affect this guarantee.
 ///
-/// The data is a hash with the fields `value` and `fence`. Send the script with any Redis client, as `EVAL text 3 keys.. arguments..`. Pass
-/// the integer reply to [`WriteResult::of`].
+/// The script stores the data in a Redis hash with the fields `value` and `fence`. Send the script with any Redis client, as
+/// `EVAL <text> 3 <keys> <arguments>`, using the fields of this struct. Pass the integer reply to [`WriteResult::of`].
 ///
 /// ```
 /// use tenure_client::fence::{FencedWrite, WriteResult};
@@ -95,7 +95,8 @@ if seen and tonumber(seen)>tonumber(ARGV[1]) then return -1 end \
 redis.call('HSET',KEYS[3],'fence',ARGV[1],'value',ARGV[2]) return 1";
 
 impl FencedWrite {
-    /// Creates a script that writes `value` to the hash `data`. The writer must hold the lock `name` with the given `fence`.
+    /// Creates a script that writes `value` to the Redis hash whose key is `data`. The writer must hold the lock `name` with the given
+    /// `fence`.
     ///
     /// `prefix` is the client's key prefix, which is `lock:` by default. On a cluster, `data` must be in the same slot as the lock. To
     /// ensure this, put the lock's key in braces at the start of `data`, as in `{lock:ledger}:total`.

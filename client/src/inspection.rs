@@ -25,7 +25,7 @@ use tenure_core::queries::{self, Warning};
 #[non_exhaustive]
 pub struct Inspection {
     /// The holder's [label](crate::Config::label), with special characters escaped. By default, the label consists of the host name and the
-    /// process ID. `None` if the key was not written by Tenure. Tenure never shows the content of such a key.
+    /// process ID. `None` if another program wrote the key, because Tenure never shows the content of such a key.
     pub label: Option<Box<str>>,
     /// When the holder requested the lock, according to the holder's own clock. Use this time only for display, because that clock can
     /// differ from yours.
@@ -37,10 +37,11 @@ pub struct Inspection {
     pub fence: Option<u64>,
     /// Whether the lock was already released, but stays taken until its [minimum hold time](crate::LockOptions::min_hold) ends.
     pub released_early: bool,
-    /// The labels of the other holders of a [shared](crate::LockOptions::shared) lock. On Redis and Valkey, the client reads at most 100
-    /// holders.
+    /// If the lock is [shared](crate::LockOptions::shared): the labels of all holders except the one in `label`. On Redis and Valkey, the
+    /// client reads at most 100 holders.
     pub others: Vec<Box<str>>,
-    /// When each of the [`others`](Inspection::others) requested the lock, in the same order. See [`since`](Inspection::since).
+    /// The time at which each holder in [`others`](Inspection::others) requested the lock, by that holder's own clock. Both vectors have
+    /// the same order.
     pub others_since: Vec<Option<SystemTime>>,
     /// Problems with the key, for example that another program wrote it.
     pub warnings: Vec<Warning>,

@@ -45,8 +45,8 @@ impl Request {
     /// # Ok(()) }
     /// ```
     ///
-    /// Returns the result of the work, or `None` if `stop` ended the wait for the lock. If the lock was lost before the work returned, the
-    /// result is dropped, and this process waits for the lock again.
+    /// Returns the result of the work, or `None` if `stop` ended the wait for the lock. If the work returns after the lock was lost, `lead`
+    /// discards the result and waits for the lock again.
     ///
     /// # Errors
     /// Returns errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`] and

@@ -25,8 +25,8 @@ use crate::token::OwnerToken;
 /// Dropping the guard releases the lock, even during a panic or outside a runtime. The drop sends the release to the server but does not
 /// wait for the reply. If the socket does not accept the data at once, the driver sends it later.
 ///
-/// Dropping the guard can block in two cases: if it is the [last handle](crate::Locks#dropping-the-last-handle) of its client, or if a
-/// blocking client uses a file or a database.
+/// Dropping the guard can block in two cases: if the guard is the [last handle](crate::Locks#dropping-the-last-handle) to its client, or if
+/// the client is a blocking client that stores its locks in a file or a database.
 ///
 /// Rust does not drop static variables when the process ends. If a static variable contains your [`Locks`](crate::Locks), call
 /// [`close`](crate::Locks::close) before the process ends. Otherwise, the last releases may never reach the server.
@@ -61,8 +61,8 @@ pub struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Released {
-    /// Whether the server confirmed the release. If `false`, the client keeps trying in the background until the server replies or the
-    /// lease has expired.
+    /// Whether the server confirmed the release. If `false`, the client retries the release in the background until the server replies or
+    /// the lease has expired.
     pub confirmed: bool,
 }
 
@@ -79,7 +79,8 @@ impl Lock {
         self.held.clone()
     }
 
-    /// Releases the lock, and waits for the reply of the server. The default timeout is 5 s or the lease duration, whichever is shorter.
+    /// Releases the lock, and waits for the reply of the server. By default, the wait ends after 5 s or after the duration of the lease,
+    /// whichever is shorter.
     ///
     /// The release begins at the first poll. From then on, [`Held::is_held`] returns `false`. Dropping the future also releases the lock,
     /// even if the future was never polled.
@@ -229,16 +230,19 @@ impl Held {
 
     /// Waits until the lock is lost, and returns the cause.
     ///
-    /// If the lock is released or abandoned, the future never completes. To avoid waiting forever, use `select!` on this future and your
-    /// work. If a separate task awaits the future, abort that task when the work is done. Dropping the future does not affect the lock.
+    /// If the lock is released or abandoned, the future never completes. To avoid waiting forever, await this future and your work together
+    /// in a `select!`. If a separate task awaits the future, abort that task when the work is done. Dropping the future does not affect the
+    /// lock.
     ///
     /// If no renewal is confirmed in time, the client reports the loss before the lease expires. Other clients cannot acquire the lock
     /// until the lease has expired, so the work has [time to stop](Held::stop_window).
     ///
     /// If the key is deleted or replaced on the server, the work has no time to stop, because another client could already hold the lock.
-    /// If the server sends notifications, the client detects the change within two round trips. Right after a grant or renewal, this can
-    /// take up to 100 ms longer. Without notifications, the client detects the change at its next renewal. The same is true
-    /// if the server evicts the key to make room for a command of this client.
+    /// How soon the client detects such a loss depends on the server:
+    ///
+    /// - If the server sends notifications: within two round trips, plus up to 100 ms if the lock was just granted or renewed.
+    /// - If the server sends no notifications: at the next renewal.
+    /// - If a command of this client makes the server evict the key to free memory: at the next renewal.
     pub fn lost(&self) -> WaitLost {
         WaitLost {
             lock_state: Arc::clone(&self.lock_state),

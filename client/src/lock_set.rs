@@ -41,7 +41,7 @@ impl Locks {
     ///
     /// Set options on the request, then call [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire).
     ///
-    /// Requests for several locks cannot deadlock each other, because they all acquire their locks in the same order, sorted by name.
+    /// Two requests for several locks cannot deadlock, because every such request acquires its locks in the order of their names.
     pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> RequestAll {
         let names = names.into_iter().map(|name| name.as_ref().into());
         RequestAll {
@@ -77,8 +77,8 @@ impl RequestAll {
     /// lock.
     ///
     /// The client acquires the locks one after the other. It always uses the option [`fair`](LockOptions::fair), so that requests for
-    /// single locks cannot starve this request. If a lock is lost before all locks are acquired, the client releases the other locks and
-    /// starts again.
+    /// single locks cannot starve this request. If the client loses one lock while it still waits for another, it releases all the locks
+    /// and starts again.
     ///
     /// # Errors
     /// See [`Request::acquire`]. After an error, none of the locks is held.
@@ -176,7 +176,7 @@ impl Drop for AcquiredSoFar {
 
 /// A guard for several locks. Dropping the guard releases all locks.
 ///
-/// If one lock is lost, the other locks stay held until you release them. Your code may still need them for cleanup.
+/// If one lock is lost, the other locks stay held until you release them, because your code may need them to clean up.
 #[derive(Debug)]
 #[must_use = "the locks are released at once; to hold them, write `let locks = ..` or `let _locks = ..`, not `let _ = ..`"]
 pub struct LockSet(Vec<Lock>);

@@ -37,7 +37,7 @@ struct MutableLockState {
     phase: LockPhase,
     /// Wakes the caller that is waiting for the result of `acquire` or `release`.
     caller_waker: Option<Waker>,
-    /// The start time of the request. When the lock is acquired, this field is reset to the current time.
+    /// The time at which the lock was acquired. Until the lock is acquired, the time at which the request started.
     began_at: Tick,
     /// Fields that most locks do not need. They are allocated on first use, to save memory.
     extras: Option<Box<LockExtras>>,
@@ -85,7 +85,7 @@ enum LockPhase {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Transition {
-    /// The time at which the lock was acquired. If the request was still waiting before this event, this is the start time of the request.
+    /// If the lock was acquired before this event, the time at which it was acquired. Otherwise, the time at which the request started.
     pub began_at: Tick,
     /// Whether the request or lock has ended. If `true`, the store can drop the [`LockState`].
     pub has_ended: bool,
@@ -219,7 +219,7 @@ impl LockState {
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 return transition(false);
             }
-            // Make `is_held` return `false` at once. The phase changes later, when the `Lost` event reports the cause.
+            // Make `is_held` return `false` at once. The phase stays `Held` until the `Lost` event arrives with the cause of the loss.
             EventKind::NoLongerHeld => {
                 self.valid_until.store(NOT_HELD, Ordering::Release);
                 return transition(false);
@@ -298,7 +298,7 @@ impl LockState {
             }
             LockPhase::Refused(holder) => Ok(Some(Holder::clone(holder))),
             LockPhase::Failed(error) => Err(Error::clone(error)),
-            // The lock was acquired. If it has been lost in the meantime, the caller learns that from the guard.
+            // The lock was acquired. Report success even if the lock has been lost since then, because the guard reports the loss.
             _ => Ok(None),
         })
     }
@@ -324,7 +324,7 @@ impl LockState {
         match (&inner.phase, self.valid_until()) {
             (LockPhase::Lost(lost), _) => Err(Error::Lost(Lost::clone(lost))),
             (LockPhase::Held, Some(until)) if now < until => Ok(()),
-            // The lock has expired, but the driver has not reported it yet.
+            // The lock has expired, but the driver has not reported the expiry yet.
             (LockPhase::Held, Some(until)) => {
                 let late_by = now.saturating_since(until);
                 Err(Error::Lost(Lost {

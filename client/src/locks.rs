@@ -33,9 +33,9 @@ use crate::token::OwnerToken;
 /// handle blocks until the pending releases are certain to reach the server. Otherwise, the process could exit before the background thread
 /// has sent them.
 ///
-/// The drop blocks for at most 5 s per connection, and gives up earlier if the server is silent for 1 s. With a file or a database, it can
-/// take longer, because it also waits for a running command to finish or time out. To avoid blocking a thread of your executor,
-/// [`close`](Locks::close) the client first.
+/// Dropping the last handle blocks for at most 5 s per connection, and returns earlier if the server sends nothing for 1 s. With a file or
+/// a database, the drop can take longer, because it also waits for a running command to finish or time out. To avoid blocking a thread of
+/// your executor, [`close`](Locks::close) the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -80,7 +80,8 @@ impl Locks {
         }
     }
 
-    /// Sets the default options for the requests of this `Locks`. Later clones inherit the options, but existing clones do not change.
+    /// Sets the default options for the requests of this `Locks`. Clones that you create afterwards inherit the options. Existing clones
+    /// keep their own options.
     #[must_use]
     pub fn with_defaults(mut self, defaults: LockOptions) -> Locks {
         self.defaults = defaults;
@@ -171,8 +172,8 @@ impl Locks {
     ///
     /// The result has at most 10,000 names. [`List::limit`] changes this limit.
     ///
-    /// The client reads the names in pages, so that the server can serve other clients in between. If a lock is acquired or released during
-    /// the query, the result may or may not contain that lock. Dropping the future cancels the query.
+    /// The client reads the names in pages, so that the server can serve other clients between two pages. If a lock is acquired or released
+    /// during the query, the result may or may not contain that lock. Dropping the future cancels the query.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -196,13 +197,12 @@ impl Locks {
 
     /// Releases a lock that another process holds. Returns who held the lock, or `None` if the lock was free.
     ///
-    /// Use this if you know that the holder is gone or must stop. If the server sends notifications, the holder learns of the loss soon.
-    /// Otherwise, the holder learns of the loss at its next renewal. Until then, the holder keeps working, although another client could
-    /// already hold the lock. The holder gets [`Lost`](crate::Lost) with [`Cause::Forced`](crate::Cause::Forced) and the label of this
-    /// client.
+    /// Use this if you know that the holder is gone or must stop. The holder keeps working until it learns of the loss, although another
+    /// client could already hold the lock. It learns of the loss soon if the server sends notifications, and otherwise at its next renewal.
+    /// The holder then gets a [`Lost`](crate::Lost) that contains [`Cause::Forced`](crate::Cause::Forced) and the label of this client.
     ///
-    /// This method also removes a key that was not written by Tenure. Dropping the future cancels the release only if the client has not
-    /// started to send the command.
+    /// This method removes the lock's key even if the key was not written by Tenure. Dropping the future cancels the release only if the
+    /// client has not started to send the command.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -280,8 +280,8 @@ impl Locks {
     /// Waits until the client is connected, or the first attempt to connect has failed.
     ///
     /// # Errors
-    /// If the client has never connected, returns the most recent connection error. The client keeps trying in the background. Once it has
-    /// connected, this method returns `Ok`.
+    /// If the client has never connected, returns the most recent connection error. The client keeps trying in the background. After the
+    /// first successful connection, this method returns `Ok`.
     pub fn ready(&self) -> Ready {
         Ready(WakerRegistration::new(&self.store))
     }
@@ -301,7 +301,7 @@ impl Locks {
         Close(WakerRegistration::new(&self.store))
     }
 
-    /// Closes this client like [`close`](Locks::close), but waits for `limit` at most.
+    /// Closes this client like [`close`](Locks::close), but waits no longer than `limit`.
     ///
     /// Returns whether all locks were released in time. If the result is `false`, the client keeps trying to release the remaining locks
     /// while the runtime runs. A lock that the client cannot release stays taken until its lease expires.
@@ -327,8 +327,8 @@ impl Locks {
         let Close(mut closing) = self.close();
         std::future::poll_fn(move |cx| {
             loop {
-                // The timeout fires early when the driver ends. Poll `closing` after it, so that a successful close is not reported as a
-                // timeout.
+                // When the driver ends, `timeout` fires even if its time has not come. So poll `timeout` first and `closing` second. In the
+                // opposite order, a successful close could be reported as a timeout.
                 let timed_out = timeout.poll(cx);
                 if let Poll::Ready(all_released) = closing.poll_closed(cx) {
                     return Poll::Ready(all_released);
@@ -336,7 +336,8 @@ impl Locks {
                 if Arc::ptr_eq(&timeout.registration.store, &closing.store) {
                     return timed_out.map(|()| false);
                 }
-                // The main store has closed, so its timer no longer runs. Move the timeout to the second store, which is still closing.
+                // The main store has closed, so its timer has stopped. The store for locks with replicas is still closing, so move the
+                // timeout to that store.
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
         })

@@ -40,8 +40,8 @@ pub(crate) trait Machine: Send + 'static {
     fn receive(&mut self) -> Received {
         Received::default()
     }
-    /// Lets the calling task read its own reply, if only one command is in flight. If the reply has not arrived yet, the task is woken when
-    /// data arrives. Returns `None` if the driver must read the reply, for example because other requests share the connection.
+    /// Lets the calling task read its own reply from the socket. If the reply has not arrived yet, the task is woken when data arrives.
+    /// Returns `None` if only the driver may read, for example because more than one command is in flight.
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<Received> {
         let _ = cx;
         None
@@ -59,8 +59,8 @@ pub(crate) trait Machine: Send + 'static {
     fn needs_driver(&self) -> bool {
         false
     }
-    /// Returns how many replies the caller must read before it can safely close the connection. Returns `None` if closing is already safe,
-    /// or if only the driver can read from the socket.
+    /// Returns how many replies the caller must read before it can close the connection without losing commands. Returns `None` if the
+    /// caller need not wait, or if it cannot read because only the driver can.
     fn replies_needed_before_close(&self) -> Option<usize> {
         None
     }

@@ -119,7 +119,8 @@ impl Machine for Memory {
                     self.leases.handle_reply(now, &op, now, reply);
                 }
             }
-            // Ignore cancellations. Commands are executed immediately, so there is never a queued command to cancel.
+            // Discard the list of cancelled operations. This store executes each command immediately, so there is no queued command to
+            // remove.
             while self.leases.poll_cancelled().is_some() {}
             if let Some(id) = self.queries.poll_step() {
                 if let Some(key) = self.store.execute_query_step(now, &mut self.queries, id) {

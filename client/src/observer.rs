@@ -22,9 +22,10 @@ use crate::error::{Error, Lost};
 /// current tracing span may belong to another request. Only [`request_started`](Observer::request_started) always runs on the thread that
 /// makes the request.
 ///
-/// An observer must not block. It can call the methods of [`Locks`](crate::Locks), but should not store a `Locks`: the reference cycle
-/// would keep the client alive. Panics in an observer are caught. A client that uses [replicas](crate::LockOptions::replicas) has two
-/// connections, and reports the events of both connections.
+/// An observer must not block. It can call the methods of [`Locks`](crate::Locks), but should not store a `Locks`, because the resulting
+/// reference cycle would keep the client alive. If an observer panics, the client catches the panic.
+///
+/// A client that uses [replicas](crate::LockOptions::replicas) has two connections, and reports the events of both connections.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -149,8 +150,8 @@ pub enum Event<'a> {
     },
     /// The connection was lost. The client reconnects.
     Disconnected(ConnectionFault),
-    /// The server does not notify clients when a lock is released, so waiters poll a few times per second. The event contains the reason,
-    /// and is not repeated while the reason stays the same.
+    /// The server does not notify clients when a lock is released, so waiters poll a few times per second. The event says why there are no
+    /// notifications. The client reports the event again only if that reason changes.
     NoNotifications(&'a NoNotifications),
     /// A setting of the server can cause the loss of locks. For example, the server evicts locks when its memory is full, or loses them
     /// when it restarts. The event is not repeated while the setting stays the same.
@@ -206,8 +207,8 @@ pub enum Event<'a> {
         lock: ObservedLock<'a>,
         /// How long after its scheduled time the renewal was confirmed. Usually about one round trip.
         delay: Duration,
-        /// The planned time between renewals. Zero if the lock is not renewed automatically. If `delay` is longer than this interval, at
-        /// least one renewal was missed.
+        /// The planned time between renewals. If `delay` is longer than this interval, at least one renewal was missed. The interval is
+        /// zero if the lock is not renewed automatically.
         interval: Duration,
     },
     /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.

@@ -113,7 +113,7 @@ fn deliver_lease_event(
             let error = &fault.clone().into();
             deliver(Event::RenewalFailed { lock, error });
         }
-        // Observers learn of these changes from other events: `ObserverEvent::Renewed` and `EventKind::Lost`.
+        // Observers need neither event. They learn of a renewal from `ObserverEvent::Renewed`, and of a loss from `EventKind::Lost`.
         EventKind::Renewed { .. } | EventKind::NoLongerHeld => {}
         EventKind::Lost { lost, by } => {
             let lost = &Lost::new(*lost, by.clone());

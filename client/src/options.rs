@@ -123,27 +123,29 @@ impl LockOptions {
 
     /// Sets how long the client waits for a confirmed renewal before it reports the lock as lost. Default: two thirds of the lease.
     ///
-    /// When the lock is reported as lost, your work still has time to stop. Its deadline is the end of the lease minus the [safety
-    /// margin](LockOptions::margin).
+    /// When the lock is reported as lost, your work still has time to stop. The work must stop one [safety margin](LockOptions::margin)
+    /// before the lease ends.
     pub const fn give_up_after(mut self, after: Duration) -> LockOptions {
         self.lease = self.lease.give_up_after(after);
         self
     }
 
-    /// Sets how long the client waits for the reply to a renewal before it reconnects. Default:
-    /// ([`give_up_after`](LockOptions::give_up_after) - [`renew_every`](LockOptions::renew_every)) / 5, at most 5 s. Maximum:
-    /// `(give_up_after - renew_every) / 3`.
+    /// Sets how long the client waits for the reply to a renewal before it reconnects.
     ///
-    /// If the client's own [`reply_timeout`](crate::Config::reply_timeout) (5 s by default) is shorter, that timeout applies instead.
+    /// The default and the maximum depend on the difference between [`give_up_after`](LockOptions::give_up_after) and
+    /// [`renew_every`](LockOptions::renew_every). Default: a fifth of the difference, at most 5 s. Maximum: a third of the difference.
+    ///
+    /// If [`Config::reply_timeout`](crate::Config::reply_timeout) (5 s by default) is shorter than `limit`, the client uses the shorter
+    /// timeout.
     pub const fn reply_timeout(mut self, limit: Duration) -> LockOptions {
         self.lease = self.lease.reply_timeout(limit);
         self
     }
 
-    /// Sets the maximum hold time. The client stops renewing early enough that the lock expires within `max_hold`. Default: no maximum.
+    /// Sets the maximum hold time: the lock is valid for at most `max_hold` after the grant. The client stops renewing early enough to
+    /// ensure this. Default: no maximum.
     ///
-    /// `max_hold` must be at least as long as the lease. If you do not set a lease, it defaults to 30 s or `max_hold`, whichever is
-    /// shorter.
+    /// `max_hold` must be at least as long as the lease. If you do not set a lease, the lease is 30 s or `max_hold`, whichever is shorter.
     pub const fn max_hold(mut self, max_hold: Duration) -> LockOptions {
         self.lease = self.lease.max_hold(max_hold);
         if self.has_default_lease {
@@ -161,9 +163,11 @@ impl LockOptions {
     /// After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`.
     /// Waiters get the lock when the minimum hold time has passed.
     ///
-    /// The minimum also applies when you drop a [`Lock`](crate::Lock) that was lost through failed renewals, if its key still exists. It
-    /// does not apply if the process dies or calls [`Lock::abandon`](crate::Lock::abandon). The lock then becomes free when its lease
-    /// expires.
+    /// The minimum hold time also applies when you drop a [`Lock`](crate::Lock) that was lost because its renewals failed, provided that
+    /// its key still exists.
+    ///
+    /// The minimum hold time does not apply if the process dies or calls [`Lock::abandon`](crate::Lock::abandon). In these two cases, the
+    /// lock becomes free when its lease expires.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -251,7 +255,7 @@ impl LockOptions {
     /// Sets how long a waiting process keeps its place in the queue without a heartbeat, and enables [`fair`](LockOptions::fair). Default:
     /// 5 s.
     ///
-    /// A waiting process sends three heartbeats during each `lease`. If the process dies, it delays the other waiters by at most
+    /// A waiting process sends a heartbeat three times per `lease`. If the process dies, it delays the other waiters by at most
     /// `2 * lease`.
     ///
     /// ```
@@ -273,11 +277,11 @@ impl LockOptions {
     ///
     /// For example, with `max_waiters(1)`, one request holds the lock, a second request waits, and all further requests are refused.
     ///
-    /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts waiting clients,
-    /// except those that already hold the lock.
+    /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the clients that wait
+    /// for the lock, but leaves out a client that also holds it.
     ///
-    /// Every fair request counts as a waiter, but only requests that set `max_waiters` can be refused. A process that has died while
-    /// waiting still counts as a waiter until its [`waiter_lease`](LockOptions::waiter_lease) ends.
+    /// Every waiting request with the option `fair` counts towards the limit, but only requests that set `max_waiters` can be refused. If a
+    /// process dies while it waits, it counts until its [`waiter_lease`](LockOptions::waiter_lease) ends.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -302,11 +306,11 @@ impl LockOptions {
     /// For a read-write lock, set this option for readers but not for writers. A request without this option gets the lock only when nobody
     /// else holds it.
     ///
-    /// While readers hold the lock, a waiting writer has priority over new readers. While a writer holds the lock, a waiting writer has
-    /// this priority only if it uses [`fair`](LockOptions::fair).
+    /// If readers hold the lock, a waiting writer has priority over new readers. If a writer holds the lock, a second writer has priority
+    /// over new readers only if it uses [`fair`](LockOptions::fair).
     ///
-    /// Requests that hold the lock at the same time have the same [fencing token](LockOptions::fenced). You cannot combine a shared lock
-    /// with a [minimum hold time](LockOptions::min_hold). All other options work as for an exclusive lock.
+    /// All requests that hold a shared lock at the same time have the same [fencing token](LockOptions::fenced). You cannot combine a
+    /// shared lock with a [minimum hold time](LockOptions::min_hold). All other options work in the same way as for an exclusive lock.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -330,7 +334,7 @@ impl LockOptions {
     /// Use this to limit the number of workers, or the number of simultaneous requests to a service.
     ///
     /// Requests for the same lock can have different limits, for example during a deployment. The lowest limit among the current holders
-    /// then applies. `limit(1)` is an exclusive lock. All other options work as for a [`shared`](LockOptions::shared) lock.
+    /// then applies. `limit(1)` is an exclusive lock. The other options work in the same way as for a [`shared`](LockOptions::shared) lock.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -358,8 +362,8 @@ impl LockOptions {
     /// Set `count` to the number of replicas that can become the primary. After a failover to one of them, the new primary knows that the
     /// lock is held, and does not grant it to another client. `docs/operations.md` describes the limits of this guarantee.
     ///
-    /// Waiting for replicas blocks all other commands on a connection, so these locks use a second connection. The first request with this
-    /// option opens that connection.
+    /// Waiting for replicas blocks all other commands on a connection, so locks with this option use a second connection. The first request
+    /// with this option opens that connection.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;
@@ -380,8 +384,8 @@ impl LockOptions {
     /// Requires that the server and the replicas have written the grant and each renewal to disk. Use this together with
     /// [`replicas`](LockOptions::replicas).
     ///
-    /// The client sends the command `WAITAOF`, which needs Redis 7.2 or Valkey, with an append-only file on each server. A replica reports
-    /// its disk writes only once per second, so pass a timeout of more than one second to `replicas`.
+    /// For this option, the client sends the command `WAITAOF`. Each server must run Redis 7.2 or Valkey, with its append-only file
+    /// enabled. A replica reports its disk writes only once per second, so pass a timeout of more than one second to `replicas`.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;
@@ -429,9 +433,10 @@ impl LockOptions {
 
     /// Writes a new token with every renewal, to detect a second copy of this process.
     ///
-    /// A second copy exists, for example, if a virtual machine is restored from a snapshot while the original still runs. One of the copies
-    /// learns at its first renewal that the lock was [replaced](crate::Cause::Replaced). **Until then, both copies hold the lock.**
-    /// `docs/safety.md` lists the cases that this option does not detect.
+    /// A second copy exists, for example, if a virtual machine is restored from a snapshot while the original still runs. When one copy
+    /// renews the lock, the token of the other copy becomes invalid. The other copy learns at its next renewal that the lock was
+    /// [replaced](crate::Cause::Replaced). **Until then, both copies hold the lock.** `docs/safety.md` lists the cases that this option
+    /// does not detect.
     ///
     /// Each renewal reads 16 random bytes from the system. This option has no effect together with [`no_renew`](LockOptions::no_renew).
     ///
@@ -450,7 +455,8 @@ impl LockOptions {
     }
 
     /// Disables automatic renewal, so the lock is held for one lease at most. The client reports the lock as lost shortly before the lease
-    /// ends, so that your work can stop in time. By default, the time left at that point is twice the [safety margin](LockOptions::margin).
+    /// ends, so that your work can stop in time. By default, the report comes two [safety margins](LockOptions::margin) before the end of
+    /// the lease.
     pub const fn no_renew(mut self) -> LockOptions {
         self.lease = self.lease.no_renew();
         self

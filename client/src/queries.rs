@@ -18,7 +18,7 @@ pub(crate) const DEFAULT_LIST_LIMIT: usize = 10_000;
 /// The implementation that all query futures share. The first poll sends the query.
 pub(crate) struct QueryFuture {
     store: Arc<dyn Store>,
-    /// The query, until the first poll sends it.
+    /// The query to send. `None` after the first poll.
     unsent_query: Option<OwnedQuery>,
     /// The state of the query, from the first poll until the result is known.
     pending_query: Option<Arc<PendingQuery>>,
@@ -124,8 +124,8 @@ futures! {
 }
 
 impl List {
-    /// Sets the maximum number of names to return. Default: 10,000. [`Listed::more`] says whether more locks are held. The client keeps all
-    /// names in memory until the query ends.
+    /// Sets the maximum number of names to return. Default: 10,000. If the limit cuts the list short, [`Listed::more`] is `true`. The
+    /// client keeps all names in memory until the query ends.
     ///
     /// ```
     /// # use tenure_client as tenure;

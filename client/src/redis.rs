@@ -136,8 +136,8 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
             let Poll::Ready(read) = read else {
                 return received;
             };
-            // If the read did not fill the buffer, the socket is probably empty, so `try_read` can stop here. A later call detects a closed
-            // connection. `poll_read` must continue until it returns `Pending`, because only then does it register the waker.
+            // If the read did not fill the buffer, the socket is probably empty, so the loop can skip another `try_read`. With `poll_read`,
+            // the loop must continue, because only a call that returns `Pending` registers the waker.
             let is_short_read = matches!(read, Ok(count) if count < recv_space.len());
             let (now, is_open) = self.handle_read(read);
             received.received_at = Some(now);
@@ -151,7 +151,8 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
 
     /// Processes the result of a read. Returns the current time, and whether the connection is still open.
     ///
-    /// The time must be taken after the read. With an earlier time, a late reply could appear to be on time and extend an expired lease.
+    /// This method reads the clock after the data has arrived. With an earlier clock reading, a late reply could appear to be on time and
+    /// extend an expired lease.
     #[inline(always)]
     fn handle_read(&mut self, read: io::Result<usize>) -> (Tick, bool) {
         let now = self.runtime.now();

@@ -12,7 +12,8 @@ use crate::locks::{Request, Timeout};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
 ///
-/// The value matches the driver's `CLOCK_CHECK_INTERVAL`. With a shorter timeout, `run` would often have to reset the driver's timer.
+/// The value equals `CLOCK_CHECK_INTERVAL`, so the driver's timer is usually already set to fire early enough. With a shorter timeout,
+/// `run` would often have to reset that timer.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`Request::run`]. Each variant says what happened to the work.
@@ -62,9 +63,9 @@ impl Request {
     ///
     /// If the work returns a `Result`, `run` returns a nested `Result`. Write `run(..).await??` to propagate both errors.
     ///
-    /// Some values must be dropped while the lock is still held, such as a transaction that rolls back on drop. Move the whole value into
-    /// your `async move` block. For example, if the block uses only `job.id`, Rust does not move `job.transaction` into the block. The
-    /// transaction is then dropped after the lock is released, which is too late.
+    /// Some values must be dropped while the lock is still held, such as a transaction that rolls back on drop. Make sure that your
+    /// `async move` block owns such a value. For example, if the block uses only `job.id`, Rust moves only that field into the block.
+    /// `job.transaction` stays outside, and is dropped after the lock is released, which is too late.
     ///
     /// `Ok` means that the lock was held until the work had finished. `run` then waits up to 1 s for the server to confirm the release.
     ///
@@ -100,7 +101,7 @@ impl Request {
 impl Lock {
     /// Runs `work` until it finishes or the lock is lost. Before each poll of `work`, checks that the lock has not expired.
     ///
-    /// The attribute `#[tenure::locked]` and [`Request::run`] call this method. After this call, drop the work, and then call
+    /// The attribute `#[tenure::locked]` and [`Request::run`] call this method. After it returns, drop the future `work`, and then call
     /// [`release_after_work`](Lock::release_after_work). This method may change before version 1.0.
     ///
     /// # Errors
@@ -188,7 +189,7 @@ impl<T> fmt::Display for RunError<T> {
     }
 }
 
-// Implemented by hand, so that `unwrap` also works for results that are not `Debug`.
+// Not derived, so that `unwrap` works on the result of `run` even if `T` does not implement `Debug`.
 impl<T> fmt::Debug for RunError<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

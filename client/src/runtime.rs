@@ -66,8 +66,8 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the current time, to be recorded as the send time of a command.
     ///
-    /// Unlike [`now`](Runtime::now), this method can skip the check for a recent suspension of the machine, which makes it faster. The
-    /// result can then be too early. An early send time is safe: it only makes the lease expire sooner on the client. Default:
+    /// Unlike [`now`](Runtime::now), this method can save time by not checking whether the machine was just suspended. It may therefore
+    /// return a time that is too early. An early send time is safe: it only makes the lease expire sooner on the client. Default:
     /// [`now`](Runtime::now).
     fn now_for_sending(&self) -> Tick {
         self.now()
@@ -103,7 +103,7 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns whether the calling thread is allowed to block. Must return `false` on the threads of an async executor. Default: `false`.
     ///
-    /// If `true`, the calling thread accesses a file or database directly. Otherwise, a worker thread does that.
+    /// If `true`, the calling thread itself makes the blocking calls to a file or database. If `false`, a worker thread makes these calls.
     fn may_block(&self) -> bool {
         false
     }
@@ -123,9 +123,9 @@ pub trait Stream: Send + 'static {
     /// Reads bytes that have arrived, or registers the current task to be woken. Returns 0 at the end of the stream.
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// Returns whether tasks other than the driver are allowed to call [`poll_read`](Stream::poll_read). If `true`, new data must wake the
-    /// task that polled most recently. This lets a task read the reply to its own request, as long as no other request is in flight.
-    /// Default: `false`.
+    /// Returns whether tasks other than the driver are allowed to call [`poll_read`](Stream::poll_read). Return `true` only if new data
+    /// always wakes the task that called `poll_read` most recently. A task can then read the reply to its own request, as long as no other
+    /// request is in flight. Default: `false`.
     fn wakes_last_reader(&self) -> bool {
         false
     }
@@ -157,7 +157,8 @@ pub trait Stream: Send + 'static {
     /// A stream with its own buffer, such as a TLS stream, returns `false` until that buffer is empty. The driver then calls
     /// [`poll_write_ready`](Stream::poll_write_ready).
     ///
-    /// If your stream stores an error to return it from the next read, also return `false`. The driver then wakes up and does that read.
+    /// Also return `false` while your stream has saved an error for the next read to return. This makes the driver read, and so find the
+    /// error.
     fn is_flushed(&self) -> bool {
         true
     }

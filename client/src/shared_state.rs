@@ -1,7 +1,7 @@
 //! The shared state of one client: its state machine and its locks. Callers and the driver use this state.
 //!
-//! Every change has the same steps: lock the state, change it, send the resulting commands, and unlock it. Wakers and observers are called
-//! afterwards.
+//! Every change has the same steps: lock the state, change it, send the resulting commands, and unlock the state. The client calls wakers
+//! and observers only after these steps.
 //!
 //! While earlier commands are in flight, calls such as `acquire` and `release` only queue their commands. The driver then sends the queued
 //! commands in one batch.
@@ -88,15 +88,15 @@ const CALLER_MAX_JOB_TIME: Duration = Duration::from_millis(100);
 
 /// How long a task can wait on the socket for its own reply before the driver resumes reading.
 ///
-/// Keep this below 100 ms. At 100 ms after a grant, the driver must subscribe to changes of the lock's key.
+/// Keep this below 100 ms. The driver must run 100 ms after a lock is granted, to subscribe to changes of the lock's key.
 const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
 
 /// The maximum number of requests that the driver sends in one write. Small batches let the server work on one batch while the client
 /// prepares the next.
 const MAX_REQUESTS_PER_WRITE: usize = 32;
 
-/// How many events one thread delivers to the observers before it returns to its own work. The driver delivers the rest. Without this
-/// limit, a flood of events could keep the driver from renewing locks.
+/// The maximum number of events that a thread delivers to the observers before it returns to its own work. The driver delivers the
+/// remaining events later. The limit also applies to the driver, so that a flood of events cannot keep it from renewing locks.
 const MAX_EVENTS_IN_A_ROW: u64 = 256;
 
 /// The parts of a client that callers and the driver share.
@@ -117,16 +117,17 @@ struct ClientState<M> {
     locks: Vec<Option<Arc<LockState>>>,
     /// The queries that have no reply yet.
     queries: BTreeMap<QueryId, Arc<PendingQuery>>,
-    /// Locks that have ended. Drop them only after the state is unlocked, to avoid a deadlock.
+    /// Locks that have ended. To avoid a deadlock, drop them only after the client's mutex is unlocked.
     ///
-    /// A `LockState` contains wakers, and dropping a waker can drop its task. If that task owns a `Lock`, `Lock::drop` locks the state.
+    /// A `LockState` contains wakers, and dropping a waker can drop its task. If that task owns a `Lock`, `Lock::drop` needs the client's
+    /// mutex.
     ended_locks: Vec<Arc<LockState>>,
     /// The waker of the driver's task.
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
     batched_request_count: usize,
-    /// Random secrets for the next requests of the current batch. `flush` discards the unused ones, so that two clones of a virtual machine
-    /// do not use the same secrets.
+    /// Random bytes for the tokens of the next requests in the current batch. `flush` discards the unused bytes, so that two clones of a
+    /// virtual machine do not create the same tokens.
     spare_secrets: Vec<[u8; 16]>,
     /// Whether new data from the server wakes the driver. When another task polls the socket, its waker replaces the driver's waker. This
     /// field is then `false` until the driver runs again.
@@ -140,8 +141,8 @@ struct ClientState<M> {
     timer_deadline: Tick,
     /// The earliest time at which a caller needs the driver to run.
     ///
-    /// The driver sets its timer to this time even if the caller's lock is already released. Otherwise, each short-lived lock would have to
-    /// wake the driver just to set the timer.
+    /// The driver sets its timer to this time even if the caller has released its lock in the meantime. The timer is then already early
+    /// enough for the next short-lived locks, so they do not have to wake the driver.
     requested_wake_time: Tick,
     /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
     connect_result: Option<Result<(), Error>>,
@@ -165,14 +166,14 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         !self.owner_process.is_current()
     }
 
-    /// Leaks the state, so that a forked child never drops the socket. Parent and child share one poller, such as `epoll`. If the child
-    /// removed the socket from that poller, the parent would receive no more data.
+    /// Leaks the state, so that a forked child never drops the socket. Parent and child share one poller, such as `epoll`. Dropping the
+    /// socket in the child would remove it from that poller, and the parent would receive no more data.
     fn leak(self: &Arc<Self>) {
         std::mem::forget(Arc::clone(self));
     }
 
-    /// Runs `change` on the locked state. Sends the resulting commands immediately, if the socket accepts them. `change` can add wakers,
-    /// which are called after the state is unlocked.
+    /// Runs `change` on the locked state. Sends the resulting commands immediately, if the socket accepts them. `change` can add wakers to
+    /// the vector that it receives. This method calls them after it has unlocked the state.
     fn change_state<T>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
@@ -199,8 +200,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         // Read the clock before `change` creates a command. The client must not start counting a lease later than the server does.
         let now = self.runtime.now_for_sending();
         let result = change(&mut state, now, &mut wakers);
-        // A request that fails immediately leaves an event in the lease table. Deliver that event now: before the driver runs, a new
-        // request could reuse the slot of the failed one.
+        // Do not batch if the lease table has an event, such as the result of a request that failed immediately. The event must be
+        // delivered before a new request reuses the failed request's slot in the table.
         let should_batch = driver_may_send
             && state.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && state.can_batch_requests()
@@ -239,7 +240,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         Arc::clone(job_runner).spawn_worker();
     }
 
-    /// Tries to complete the release of a dropped guard now, because the process could exit right after the drop.
+    /// Called after a guard is dropped. Tries to complete the release on this thread, because the process could exit right after the drop.
     ///
     /// Executes up to [`CALLER_MAX_JOBS`] jobs. If another thread is executing a job, waits for that job too. Does nothing if this thread
     /// is not allowed to block.
@@ -270,7 +271,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         let mut wakers = Vec::new();
         let mut state = self.lock();
         let is_other_task = |waker: &Waker| !waker.will_wake(cx.waker());
-        // This task must not read while other tasks or queries expect replies, because a slow reader would delay them.
+        // Leave the reading to the driver if another task or a query expects a reply. If this task were slow, it would delay that reply.
         let would_delay_others = state.reader_task_waker.as_ref().is_some_and(is_other_task)
             || !state.queries.is_empty();
         let last_request_at = state
@@ -525,7 +526,7 @@ impl<M: Machine> ClientState<M> {
             has_ended,
         } = lock_state.handle_event(&event.kind, now, wakers);
         if let Some((until, validity, interval)) = renewal_times {
-            // The time since the previous successful renewal was sent. For the first renewal, the time since the lock was acquired.
+            // The time since the client sent the previous successful renewal, or since it acquired the lock if this is the first renewal.
             let elapsed = validity.saturating_sub(until.saturating_since(now));
             let late_by = now.saturating_since(until);
             self.observer_events.push_back(ObserverEvent::Renewed {
@@ -654,8 +655,8 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
     }
 
     fn acquire_permit(&self) -> Option<ReadPermit> {
-        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is busy, and
-        // only an idle client issues a permit.
+        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is not idle,
+        // so the caller gets no permit.
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

@@ -55,8 +55,8 @@ pub trait Store: Send + Sync + 'static {
         self.forked_error().map_or(Ok(false), Err)
     }
 
-    /// Sends all queued commands now, without waiting for the driver. Called when an unfinished `release` future is dropped, because the
-    /// process could exit right afterwards.
+    /// Sends all queued commands now, without waiting for the driver. An unfinished `release` future calls this when it is dropped, because
+    /// the process could exit right after the drop.
     fn flush(&self) {}
 
     /// Ends a request or releases a lock.
@@ -92,11 +92,11 @@ pub trait Store: Send + Sync + 'static {
     fn close(&self);
 
     /// Called after [`close`](Store::close). Waits until all locks are released or have expired, and then returns `true`. Returns `false`
-    /// if the driver ends earlier. For `watcher_id`, see [`poll_ready`](Store::poll_ready).
+    /// if the driver ends earlier. `watcher_id` identifies the waiting future from one poll to the next.
     fn poll_closed(&self, watcher_id: &mut Option<u32>, cx: &mut Context<'_>) -> Poll<bool>;
 
-    /// Waits until `deadline`. The wait uses the driver's timer, so it ends early if the driver ends. For `watcher_id`, see
-    /// [`poll_ready`](Store::poll_ready).
+    /// Waits until `deadline`. The wait uses the driver's timer, so it ends early if the driver ends. `watcher_id` identifies the waiting
+    /// future from one poll to the next.
     fn poll_deadline(
         &self,
         deadline: Tick,

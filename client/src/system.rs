@@ -13,8 +13,8 @@ use tenure_core::time::Tick;
 /// How long a runtime tries to connect to one address of a host before it tries the next. This timeout does not apply to the last address.
 pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The shortest suspension that [`Clock`] detects, in microseconds. Suspensions are measured by comparing system clocks. Smaller
-/// differences are noise, because the clocks cannot be read at exactly the same time.
+/// The shortest suspension of the machine that [`Clock`] detects, in microseconds. `Clock` measures a suspension as a difference between
+/// system clocks. Smaller differences are noise, because the clocks cannot be read at exactly the same time.
 const MIN_SUSPENSION_US: u64 = 1_000;
 
 /// A clock that keeps counting while the machine is suspended, and never goes back. It reads the runtime's clock and adds the duration of
@@ -98,7 +98,7 @@ impl<R: RunningClock> Clock<R> {
 
     /// Returns the current time, including all suspensions.
     pub fn now(&self) -> Tick {
-        // Call `suspended` last. If the machine is suspended between these two lines, the result then still includes that suspension.
+        // Call `suspended` after `elapsed`, so that the result includes a suspension of the machine between the two calls.
         let elapsed = micros(self.running.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
@@ -128,8 +128,8 @@ impl<R: RunningClock> Clock<R> {
         Tick::from_micros(now.max(latest))
     }
 
-    /// Converts `tick` to a time on the runtime's clock, assuming that the machine is not suspended between now and `tick`. Under that
-    /// assumption, a timer set to the result can fire too early, but never too late.
+    /// Converts `tick` to a time on the runtime's clock. A timer that is set to the result can fire before `tick`. It fires late only if
+    /// the machine is suspended between now and `tick`.
     pub fn running_time_at(&self, tick: Tick) -> Duration {
         let suspension = self.detected_suspension.load(Ordering::Relaxed);
         Duration::from_micros(tick.as_micros().saturating_sub(suspension))
@@ -161,8 +161,8 @@ pub fn entropy(bytes: &mut [u8]) -> io::Result<()> {
 /// [`Stream::abort`](crate::runtime::Stream::abort).
 pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
     let socket = socket.into();
-    // Ignore an error from `set_linger`. Without this option, a buffered command can still reach the server after the socket is closed. At
-    // worst, a lock then stays taken until its key expires.
+    // Ignore an error from `set_linger`. If the call fails, a buffered command can still reach the server after the socket is closed. At
+    // worst, that command acquires a lock, which stays taken until its key expires.
     let _ = socket.set_linger(Some(Duration::ZERO));
     // Reset the connection now. Closing the socket is not enough while another thread is waiting on it, or while a forked child has it
     // open.
@@ -191,8 +191,8 @@ fn micros(span: Duration) -> u64 {
         .saturating_add(u64::from(span.subsec_micros()))
 }
 
-/// Returns a function that measures how far the monotonic clock has fallen behind since this call. The clock falls behind while the machine
-/// is suspended, or while the operating system slows the clock down.
+/// Returns a function that measures how much time the monotonic clock has missed since `measure_suspensions` was called. The clock misses
+/// time while the machine is suspended, or while the operating system slows the clock down.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     let start = read_clocks();
@@ -219,8 +219,8 @@ type ClockReadings = [u64; 3];
 fn read_clocks() -> ClockReadings {
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
-    // Read `Monotonic` last. If it were read first, it would seem to lag behind the other clocks, as it does after a suspension. If
-    // the machine is really suspended between the readings, the next call detects that.
+    // Read `Monotonic` last. If it were read first, it would seem to lag behind the other clocks, which looks like a suspension. If the
+    // machine is really suspended between two of these readings, the next call detects the suspension.
     [ClockId::Boottime, ClockId::MonotonicRaw, ClockId::Monotonic].map(|clock| {
         let Timespec { tv_sec, tv_nsec } = clock_gettime(clock);
         // A `u64` can hold 584 years in nanoseconds, so this does not overflow.
@@ -229,8 +229,8 @@ fn read_clocks() -> ClockReadings {
     })
 }
 
-/// Returns how far `Monotonic` has fallen behind the faster of the other two clocks since `start`. Differences that already existed at
-/// `start` are ignored.
+/// Compares how far each clock has advanced from `start` to `now`. Returns by how much `Monotonic` lags behind the clock that has advanced
+/// the most.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
 fn time_suspended_between(start: ClockReadings, now: ClockReadings) -> Duration {
     let [boot, raw, counted] = std::array::from_fn(|i| now[i].saturating_sub(start[i]));

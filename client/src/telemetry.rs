@@ -5,27 +5,27 @@
 //! | feature | observer | writes |
 //! |---|---|---|
 //! | `tracing` | [`Tracing`] | spans and log events |
-//! | `opentelemetry` | [`OpenTelemetry`] | instruments of an OpenTelemetry meter |
-//! | `metrics` | [`Metrics`] | the recorder of the crate `metrics` |
+//! | `opentelemetry` | [`OpenTelemetry`] | metrics, to an OpenTelemetry meter |
+//! | `metrics` | [`Metrics`] | metrics, to the recorder of the crate `metrics` |
 //!
 //! # Metrics
 //!
-//! | OpenTelemetry | crate `metrics`, Prometheus | kind | counts |
+//! | OpenTelemetry | crate `metrics`, Prometheus | kind | meaning |
 //! |---|---|---|---|
-//! | `tenure.lock.acquire.duration` | `tenure_lock_acquire_duration_seconds` | histogram | requests that have ended, by how long they waited and how they ended |
-//! | `tenure.lock.hold.duration` | `tenure_lock_hold_duration_seconds` | histogram | locks that have ended, by how long they were held and how they ended |
-//! | `tenure.lock.pending` | `tenure_lock_pending` | gauge | requests that wait now |
-//! | `tenure.lock.active` | `tenure_lock_active` | gauge | locks that are held now |
-//! | `tenure.lock.losses` | `tenure_lock_losses_total` | counter | locks that were lost, by cause |
-//! | `tenure.lock.late_renewals` | `tenure_lock_late_renewals_total` | counter | renewals that were confirmed so late that the next renewal was already due |
+//! | `tenure.lock.acquire.duration` | `tenure_lock_acquire_duration_seconds` | histogram | how long each request waited, with a label that says how the request ended |
+//! | `tenure.lock.hold.duration` | `tenure_lock_hold_duration_seconds` | histogram | how long each lock was held, with a label that says how the lock ended |
+//! | `tenure.lock.pending` | `tenure_lock_pending` | gauge | the number of requests that are waiting |
+//! | `tenure.lock.active` | `tenure_lock_active` | gauge | the number of locks that are held |
+//! | `tenure.lock.losses` | `tenure_lock_losses_total` | counter | the number of lost locks, with a label for the cause |
+//! | `tenure.lock.late_renewals` | `tenure_lock_late_renewals_total` | counter | the number of renewals that were confirmed so late that the next renewal was already due |
 //!
-//! Every metric has the label `tenure.store` (`redis`, `postgres`, `mysql`, `sqlite` or `memory`). Locks with a [metric
-//! name](crate::LockOptions::metric_name) also have the label `tenure.lock.name`. The name of the lock itself is never a label: with names
-//! such as `order:42`, there would be a new time series for every order.
+//! Every metric has the label `tenure.store` (`redis`, `postgres`, `mysql`, `sqlite` or `memory`). If a lock has a
+//! [metric name](crate::LockOptions::metric_name), its metrics also have the label `tenure.lock.name`, whose value is that metric name. The
+//! name of the lock itself is never used: with names such as `order:42`, there would be a new time series for every order.
 //!
-//! | label | of | values |
+//! | label | metric | values |
 //! |---|---|---|
-//! | `tenure.lock.outcome` | `acquire.duration` | `acquired`, `held` (taken, and the request did not wait), `timed_out`, `queue_full`, `cancelled`, `failed` |
+//! | `tenure.lock.outcome` | `acquire.duration` | `acquired`, `held` (the lock was taken, and the request did not wait), `timed_out`, `queue_full`, `cancelled`, `failed` |
 //! | `tenure.lock.outcome` | `hold.duration` | `released`, `abandoned`, `lost` |
 //! | `error.type` | `acquire.duration` with the outcome `failed` | `unavailable`, `denied`, `misconfigured`, `protocol`, `closed`, `other` |
 //! | `tenure.lock.loss.cause` | `losses` | `expired`, `max_hold`, `replaced`, `gone`, `forced`, `closed`, `other` |
@@ -53,8 +53,8 @@ use std::time::Duration;
 use crate::error::Error;
 use crate::observer::Event;
 
-/// Returns `(outcome, error type, time waited)` if the event ends a request, and `None` otherwise. The first two are the values of the
-/// labels `tenure.lock.outcome` and `error.type`. Only a failed request has an error type.
+/// If the event ends a request, returns the value of the label `tenure.lock.outcome`, the value of the label `error.type`, and how long the
+/// request waited. Only a failed request has an error type.
 fn outcome(event: &Event<'_>) -> Option<(&'static str, Option<&'static str>, Duration)> {
     Some(match event {
         Event::Acquired { waited, .. } => ("acquired", None, *waited),

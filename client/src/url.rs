@@ -239,8 +239,8 @@ fn parse_database_url(url: &str) -> Result<(DatabaseUrl, UrlQuery<'_>), Error> {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let (query, driver_parameters) = UrlQuery::split_known(query, DATABASE_PARAMETERS)?;
     if driver_parameters.contains('@') {
-        // In `postgres://user:abc?def@host`, the `?` is part of the password. Refuse such a URL, or messages would show `user:abc` as the
-        // address.
+        // In `postgres://user:abc?def@host`, the user probably meant the `?` as part of the password. Refuse such a URL, because error
+        // messages would otherwise show `user:abc` as the address.
         return Err(Error::invalid_input(
             "the URL has an `@` after a `?`; write %3F for a `?` in the password, and %40 for an `@` in a parameter",
         ));

@@ -9,7 +9,7 @@ use tenure_core::time::Tick;
 pub(crate) enum WaitReason {
     /// A renewal succeeds or fails, or the lock is no longer held.
     Renewal,
-    /// The lock is lost, or the client finishes connecting or shuts down.
+    /// For a lock: the lock is lost. For a client: the first attempt to connect has a result, or the client shuts down.
     End,
     /// The given time is reached, or the client shuts down.
     Time(Tick),
@@ -17,9 +17,9 @@ pub(crate) enum WaitReason {
 
 /// The wakers of the waiting futures.
 ///
-/// The methods never wake or drop a waker. They return it, so that the caller can first unlock the mutex that protects this list. Dropping
-/// a waker can drop a whole task, including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock` needs the same mutex,
-/// and would deadlock.
+/// The methods of this type never wake or drop a waker. They return the waker, so that the caller can first unlock the mutex that protects
+/// this list. Dropping a waker can drop a whole task, including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock`
+/// needs the same mutex, and would deadlock.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     entries: Vec<(u32, WaitReason, Waker)>,
@@ -61,7 +61,8 @@ impl Watchers {
         Some(self.entries.swap_remove(index).2)
     }
 
-    /// Takes the wakers of the futures that wait for a renewal. If `reason` is [`WaitReason::End`], takes all wakers.
+    /// Moves wakers into `wakers`. With [`WaitReason::End`], moves all of them. With any other `reason`, moves only the wakers of the
+    /// futures that wait for a renewal.
     pub(crate) fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Vec<Waker>) {
         self.take_wakers_if(
             |awaited| reason == WaitReason::End || awaited == WaitReason::Renewal,

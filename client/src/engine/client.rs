@@ -27,8 +27,7 @@ use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
-/// The minimum timeout of a job whose caller has almost reached its deadline. With a shorter timeout, even a healthy store might not reply
-/// in time.
+/// The minimum timeout of a job, even if its caller has less time left. With a shorter timeout, a healthy store might not reply in time.
 const MIN_JOB_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before the first attempt to open the store again. The delay doubles after each failure, up to the maximum reconnect delay.
 const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
@@ -75,12 +74,12 @@ pub(super) struct EngineClient<E: Engine> {
     unreported_events: VecDeque<MachineEvent>,
     /// The latest result of [`Engine::polling_settings`].
     polling_settings: PollingSettings,
-    /// The requests that found their lock taken and are now waiting. Used only if the store cannot report which keys have changed. In that
-    /// case, all these requests try again whenever another client changes any key.
+    /// The requests that found their lock taken and are now waiting. They all try again whenever another client changes any key. This set
+    /// stays empty if the store can report exactly which keys have changed.
     refused_waiters: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
     last_checked_at: Option<Tick>,
-    /// The shortest `give_up_after` of all granted locks. It is reset when no lock is held.
+    /// The shortest `give_up_after` setting of the locks that were granted since the client last held no lock.
     shortest_give_up_after: Duration,
     clock_comparison: ClockComparison,
     /// Whether the locks belong to a database session.
@@ -202,7 +201,7 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
     fn next_change_check_at(&self) -> Option<Tick> {
-        // With `checks_while_idle`, the store also uses `Engine::changes` to release expired locks. So keep calling it even if
+        // A store that sets `checks_while_idle` releases its expired locks in `Engine::changes`. The client must call that method even if
         // notifications are disabled.
         let is_enabled = self.settings.notifications || self.polling_settings.checks_while_idle;
         let can_check = is_enabled && self.connection == EngineState::Open;
@@ -277,8 +276,8 @@ impl<E: Engine> EngineClient<E> {
             JobResult::Queried(id, Err(error)) => {
                 let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
                 match error.fault {
-                    // The client reopens the store and retries the query. The exception is a forced release that may already have been
-                    // executed.
+                    // The client reopens the store and retries the query. It does not retry a forced release that the store may already
+                    // have executed.
                     StoreFault::Io => {
                         self.queries
                             .handle_no_reply(id, error.maybe_executed, fault);
@@ -316,8 +315,8 @@ impl<E: Engine> EngineClient<E> {
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let text = ReplyPart::ErrorText(error.text.as_bytes());
         self.leases.handle_reply_part(op.id, text);
-        // If the connection broke during a release, report `Unanswered`, so that the release is retried right after the reconnect. With
-        // `Failed`, the retry would be delayed.
+        // If the connection broke during a release, report `Reply::Unanswered`. The lease table then retries the release right after the
+        // reconnect. After `Reply::Failed`, it would retry only after a delay.
         let needs_reconnect = op.kind == OpKind::Release && error.fault == StoreFault::Io;
         let reply = match error.maybe_executed || needs_reconnect {
             true => Reply::Unanswered {
@@ -336,16 +335,16 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
         match error.fault {
-            // The store is open, but temporarily unusable. Report a lost connection, so that the lease table does not try to release locks
-            // that expire in the meantime.
+            // The store is open, but temporarily unusable. Tell the lease table that the connection is down, so that it stops retrying a
+            // release once the lock has expired.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
             _ => self.reopen(now, error, EngineState::Open),
         }
     }
 
-    /// Marks the store as closed, and schedules the next attempt to open it. Does nothing if the state has changed since the error occurred
-    /// (`state_at_error`).
+    /// Marks the store as closed after an error, and schedules the next attempt to open it. Does nothing if `self.connection` no longer
+    /// equals `state_at_error`.
     fn reopen(&mut self, now: Tick, error: StoreError, state_at_error: EngineState) {
         if self.connection != state_at_error {
             return;
@@ -371,8 +370,8 @@ impl<E: Engine> EngineClient<E> {
                 Job::Open | Job::CheckChanges => {}
             }
         }
-        // Do this after a failed attempt to open too. A renewal that was queued behind the attempt has removed the deadline of the
-        // clean-up.
+        // For each lock, this call sets the time after which the client stops retrying a release. Make the call even after a failed attempt
+        // to open the store, because a renewal that was queued during that attempt has cleared the time.
         self.leases.handle_connection_down(now);
         let failure = Failure::Connection(fault);
         self.queries.handle_connection_failed(failure, text);

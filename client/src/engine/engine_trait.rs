@@ -11,11 +11,11 @@ pub use tenure_core::record::{Bytes, KeyInfo};
 
 /// Stores the keys of locks.
 ///
-/// All clients of a store must use the same clock. The store reads this clock as part of each atomic step. When a lease has expired,
+/// All clients of a store must use the same clock. The store reads this clock each time it executes a command. When a lease has expired,
 /// another client can acquire the lock. Until another client does so, the holder can still renew its lease. This lets a holder keep its
 /// lock when the clock jumps forward.
 ///
-/// Other clients must see either all changes of a step or none of them.
+/// Each command must be atomic: other clients see either all of its changes or none of them.
 ///
 /// The parameter `timeout` says how long a call may take. While a call runs, the client cannot renew its locks.
 pub trait Engine: Send + 'static {
@@ -55,9 +55,10 @@ pub trait Engine: Send + 'static {
 
     /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, removes the token only if it matches.
     ///
-    /// The store must also save a note, `{released_by}.{token}`, which tells the former holder who released its lock. Return the note in
-    /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note) when that holder sends another command for this
-    /// key. Keep the note for the remaining lease time or for one minute, whichever is longer.
+    /// The store must also save a note with the text `{released_by}.{token}`. The note tells the former holder who released its lock. When
+    /// the former holder sends another command for this key, return the note in
+    /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note). Keep the note for the remaining lease time or
+    /// for one minute, whichever is longer.
     ///
     /// # Errors
     /// Returns an error if the removal failed. After an error, the token still exists, unless
@@ -79,8 +80,10 @@ pub trait Engine: Send + 'static {
     }
 
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
-    /// that nothing has changed. If [`PollingSettings::reports_all_keys`] is `false`, the result can omit changed keys. It must always
-    /// include the keys of locks that were released by force. Default: always `None`.
+    /// that nothing has changed. Default: always `None`.
+    ///
+    /// The result must include the key of every lock that was released by force. It can omit other changed keys if
+    /// [`PollingSettings::reports_all_keys`] is `false`.
     ///
     /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
     /// [`polling_settings`](Engine::polling_settings) sets the time between two calls.
@@ -97,8 +100,8 @@ pub trait Engine: Send + 'static {
         PollingSettings::default()
     }
 
-    /// Returns whether the locks belong to a [database session](super::SessionLocks). Session locks cannot be shared, and support no
-    /// fencing tokens, no queue and no minimum hold time. The client refuses requests with these options. Default: `false`.
+    /// Returns whether the locks belong to a [database session](super::SessionLocks). If `true`, the client refuses every request for a
+    /// shared lock, a fencing token, a place in a queue or a minimum hold time. Default: `false`.
     fn has_session_locks(&self) -> bool {
         false
     }
@@ -125,9 +128,10 @@ pub struct PollingSettings {
     /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
     /// attempt after each change. Default: `false`.
     pub reports_all_keys: bool,
-    /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. The client never uses a shorter delay
-    /// than `interval_while_waiting`. A holder can take this long to notice a forced release, unless the store uses its [`ChangeNotifier`].
-    /// Default: 500 ms.
+    /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. If `interval_while_waiting` is longer,
+    /// the client uses that value. Default: 500 ms.
+    ///
+    /// Unless the store uses its [`ChangeNotifier`], a holder may notice a forced release only after this delay.
     pub interval_while_held: Duration,
     /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Use this if your implementation of
     /// `changes` also releases expired locks. Default: `false`.

@@ -22,8 +22,8 @@ use crate::machine::JobRunner;
 use crate::process::OwnerProcess;
 use crate::watchers;
 
-/// The job timeout while the client holds a short lease. A longer timeout would let a hanging job delay renewals further. With a shorter
-/// one, waiting for a row lock could be mistaken for a broken connection.
+/// While the client holds a short lease, it reduces the job timeout, but never below this value. A higher value would let a hanging job
+/// delay renewals for longer. With a lower value, a wait for a row lock could be mistaken for a broken connection.
 pub(super) const SHORT_LEASE_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The clock of the runtime.
@@ -184,7 +184,7 @@ impl<E: Engine> JobQueue<E> {
     /// Executes the next job, or several commands in one batch. If another thread is using the engine and `wait` is `false`, returns `None`
     /// instead of blocking.
     ///
-    /// Returns the waker of the driver, or `None` if no job was executed.
+    /// Returns `None` if no job was executed. Otherwise returns the driver's waker, if one is registered.
     fn run_next_job(&self, wait: bool) -> Option<Option<Waker>> {
         let mut engine = match self.engine.try_lock() {
             Ok(engine) => engine,
@@ -193,8 +193,8 @@ impl<E: Engine> JobQueue<E> {
         };
         let engine = engine.as_mut()?;
         let (job, timeout) = lock(&self.state).jobs.pop_front()?;
-        // Read the clocks before the job runs, because this time becomes the start of the lease. With a later start, the client could still
-        // use the lock after it has expired in the store.
+        // Read the clocks before the job runs, because the client counts the lease from this time. If it counted from a later time, it
+        // could still use the lock after the lock has expired in the store.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match job {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),

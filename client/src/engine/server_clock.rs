@@ -17,8 +17,8 @@ pub struct ServerClock {
 
 /// How far the server's clock is ahead of the local clock, in microseconds.
 ///
-/// A measurement is not exact: after a round trip of 50 ms, the offset is known only within a range of 50 ms. `estimate` changes only if a
-/// new range does not overlap `bounds`. This way, a slow reply is not mistaken for a jump of the server's clock.
+/// A measurement gives only a range of possible offsets: after a round trip of 50 ms, the range is 50 ms wide. `estimate` changes only if
+/// the range of a new measurement does not overlap `bounds`. This way, a slow reply is not mistaken for a jump of the server's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ClockOffset {
     estimate: i64,
@@ -41,7 +41,7 @@ impl ServerClock {
             .set(self.offset.get().with_measurement((least, most)));
     }
 
-    /// Returns Unix time in microseconds.
+    /// Returns the estimated time on the server's clock, as Unix time in microseconds.
     pub fn now_us(&self) -> i64 {
         self.offset.get().estimate + self.local_us()
     }
@@ -52,7 +52,7 @@ impl ServerClock {
 }
 
 impl ClockOffset {
-    /// Returns the updated offset, given a new measurement that puts it between `least` and `most`.
+    /// Returns the offset after a new measurement, which says that the true offset is between `least` and `most`.
     fn with_measurement(self, (least, most): (i64, i64)) -> ClockOffset {
         let Some((known_least, known_most)) = self.bounds else {
             return ClockOffset {

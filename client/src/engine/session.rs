@@ -57,12 +57,12 @@ pub trait Session: Send + 'static {
     /// Returns which session has locked each of these names.
     ///
     /// # Errors
-    /// Returns an error if the server did not reply. If the session has ended, this method must fail even for an empty `names`, because the
-    /// engine uses it as a health check.
+    /// Returns an error if the server did not reply. If the session has ended, this method must fail even if `names` is empty. The engine
+    /// makes such calls to check that the session is alive.
     fn owners(&mut self, names: &[Self::Name], timeout: Duration)
     -> Result<Vec<Owner>, StoreError>;
 
-    /// Returns facts about the server: see [`Engine::facts`](super::Engine::facts).
+    /// Returns facts about the server and its settings, as pairs of a name and a value.
     ///
     /// # Errors
     /// Returns an error if the server does not report the facts.

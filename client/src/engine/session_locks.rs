@@ -17,8 +17,8 @@ use super::session::{Owner, Session};
 const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 /// How long a key stays in `awaited_keys` after its last refused attempt.
 ///
-/// The engine is not told when a request stops waiting, so the entries must expire. When an entry expires, the engine reports its key as
-/// changed. A request that is still waiting then tries again, which adds a new entry if the lock is still taken.
+/// The engine is not told when a request stops waiting, so the entries of `awaited_keys` must expire. When an entry expires, the engine
+/// reports its key as changed. A request that is still waiting then tries again. If the lock is still taken, that attempt adds a new entry.
 const AWAITED_KEY_LIFETIME: Duration = Duration::from_secs(5);
 /// How long [`Engine::changes`] keeps returning the keys of lost locks after a session has ended. The client checks each returned key,
 /// finds that the lock is lost, and notifies the holder.
@@ -41,7 +41,7 @@ pub struct SessionLocks<S: Session> {
     /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
     /// The keys whose locks were lost when the session ended. [`Engine::changes`] keeps returning each key until the client has checked it,
-    /// but not after `report_losses_until`.
+    /// or until the time `report_losses_until` is reached.
     lost_keys: HashSet<Bytes>,
     report_losses_until: Tick,
     change_notifier: ChangeNotifier,
@@ -53,8 +53,8 @@ struct LockedName {
     key: Bytes,
     token: Bytes,
     lease: Duration,
-    /// The end of the lease, after which the engine unlocks the name. Until the server confirms the lock, this time is in the past, so the
-    /// lock counts as expired.
+    /// The end of the lease, after which the engine unlocks the name. While the server has not confirmed the lock, this time is in the
+    /// past, so the lock counts as expired.
     held_until: Tick,
 }
 
@@ -134,8 +134,8 @@ impl<S: Session> SessionLocks<S> {
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns whether this attempt has locked the name, or may have locked it. Checks only the token in `locked`, and does not ask the
-    /// server.
+    /// Returns whether the attempt with this number has locked the name, or may have locked it. Compares the attempt's token with the token
+    /// in `self.locked`, and does not ask the server.
     fn may_be_locked_by_attempt(
         &self,
         (name, command): &CommandWithLockName<'_, S::Name>,
@@ -215,7 +215,7 @@ impl<S: Session> SessionLocks<S> {
         let mut owners = Vec::new();
         if !refused.is_empty() {
             self.set_idle_timeout();
-            // The holders are only informational. If the query fails, ignore the error and report the holders as unknown.
+            // Ask who holds the refused locks. The answer is only for display, so if the query fails, report the holders as unknown.
             owners = self.session.owners(&refused, timeout).unwrap_or_default();
         }
         let mut owners = owners.into_iter();
@@ -231,7 +231,8 @@ impl<S: Session> SessionLocks<S> {
         granted.into_iter().map(reply).map(Ok).collect()
     }
 
-    /// Locks the names that are free. If the session has ended while it held no locks, opens a new session and tries again.
+    /// Locks the names that are free. If this fails because the session has ended, and no locks were lost with it (`had_no_locks`), opens a
+    /// new session and tries again.
     fn lock(
         &mut self,
         names: &[S::Name],
@@ -334,8 +335,8 @@ impl<S: Session> SessionLocks<S> {
 
     /// Decides whether to keep the session after an error, and returns the error for the client.
     ///
-    /// Keeps the session if it is alive and holds at least one lock. Otherwise closes it, which makes the server release all its locks.
-    /// This includes locks that the client does not know about because a reply was lost.
+    /// Keeps the session if it is alive and holds at least one lock. Otherwise closes the session. The server then releases all locks of
+    /// the session, even those that the client does not know about because a reply was lost.
     fn handle_error(&mut self, error: StoreError) -> StoreError {
         let now = self.session.now();
         let is_in_use = self.locked.values().any(|locked| locked.held_until > now);
@@ -367,8 +368,8 @@ impl<S: Session> SessionLocks<S> {
 
     /// Returns the reason why the session is closed, or `None` if it is open.
     ///
-    /// The client must learn which locks it has lost before it opens a new session. Until those locks are reported, the returned fault is
-    /// `Busy`, so that the client waits instead of reconnecting.
+    /// The client must learn which locks it has lost before it opens a new session. While a loss is still unreported, the returned error
+    /// has the fault `Busy`, which makes the client wait instead of reconnecting.
     fn session_error(&self) -> Option<StoreError> {
         let error = self.session_error.clone()?;
         let are_losses_reported =
@@ -382,8 +383,8 @@ impl<S: Session> SessionLocks<S> {
         })
     }
 
-    /// Sets the session's idle limit to the longest lease among its locks. If the client freezes, the server ends the idle session, so the
-    /// locks become free soon after their leases end.
+    /// Sets the session's idle timeout to the longest lease among its locks. If the client freezes, the server ends the idle session, so
+    /// the locks become free soon after their leases end.
     ///
     /// The idle timeout never cuts a lease short. The lease starts when the client sends a statement, and the server's idle timer starts
     /// only after that statement has arrived.
@@ -392,8 +393,8 @@ impl<S: Session> SessionLocks<S> {
         self.session.set_idle_timeout(longest_lease);
     }
 
-    /// Unlocks the names whose leases have ended, and returns the keys that waiting requests should try again. These are the keys whose
-    /// locks are now free, and the keys that no request has tried for [`AWAITED_KEY_LIFETIME`].
+    /// Unlocks the names whose leases have ended. Returns the keys that waiting requests should try again: each key in `awaited_keys` whose
+    /// lock is now free, or whose last attempt is older than [`AWAITED_KEY_LIFETIME`].
     fn check_changes(&mut self, timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -441,7 +442,7 @@ impl<S: Session> Engine for SessionLocks<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         if self.session_error.is_some() {
             let opened = self.session.open(timeout);
-            // Commands that are already queued fail with the same error.
+            // If the session could not be opened, save the error. Commands that are already queued will fail with it.
             self.session_error = opened.clone().err().map(|error| StoreError {
                 maybe_executed: false,
                 ..error

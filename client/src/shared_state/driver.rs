@@ -117,7 +117,8 @@ struct ConnectionDriver<M: Machine, R: Runtime> {
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<R::Timer>>>,
     reusable_buffers: ReusableBuffers,
-    /// Whether the driver has already yielded. It yields once before it sends a batch, so that other tasks can add their requests.
+    /// Whether the driver has already yielded for the current batch of requests. It yields once before it sends a batch, so that other
+    /// tasks can add their requests.
     has_yielded: bool,
 }
 
@@ -167,8 +168,8 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
             let mut received = state.machine.poll_receive(cx);
             let mut now = received.received_at.unwrap_or_else(|| shared.runtime.now());
             if !received.may_have_more && state.machine.deadline(now).is_some_and(|at| at <= now) {
-                // A timeout is due. If the process was paused, the reply may be in the socket although the runtime has not reported it yet.
-                // Read the socket directly to find out (rule S2).
+                // A timeout is due. After a pause of the process, the socket can contain a reply that the runtime has not reported yet.
+                // Read the socket directly, so that this reply is processed before the timeout (rule S2 in `docs/safety.md`).
                 let direct_read = state.machine.receive();
                 if let Some(received_at) = direct_read.received_at {
                     (received, now) = (direct_read, received_at);
@@ -274,8 +275,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// Blocks until the server has replied to the pending releases. Closing the socket too early could make the server discard these
     /// commands. This thread reads the replies itself, because the runtime has shut down or the process is about to exit.
     ///
-    /// This method polls instead of blocking on the socket. If the driver is still running, it could read the reply first, and a blocked
-    /// thread would not wake up.
+    /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
+    /// running could take the reply first.
     pub(super) fn wait_for_releases(&self) {
         let latest_end = Instant::now() + MAX_TOTAL_WAIT;
         let (mut awaited, mut give_up_at) = (None, latest_end);

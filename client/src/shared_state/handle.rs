@@ -152,8 +152,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
             return Ok(());
         };
         let is_observed = self.shared.is_observed();
-        // Only `release` can leave the command to the driver, because its caller awaits the reply. In all other cases, such as a dropped
-        // guard, send the command now: the process could exit before the driver runs.
+        // The caller of `release` awaits the reply, so the driver can send that command later. In all other cases, such as a dropped guard,
+        // send the command now, because the process could exit before the driver runs.
         let driver_may_send = end_action == EndAction::Release;
         self.shared
             .apply_change(driver_may_send, |state, now, wakers| {
@@ -163,8 +163,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                     false => None,
                 };
                 let ended = lock_state.begin_release(wakers);
-                // `release` on a lost lock returns an error without waiting for the server. Remove the key in the background, as for a
-                // dropped guard.
+                // If the lock is already lost, `release` returns an error without waiting for the server. Treat the call like a dropped
+                // guard, so that the client removes the key in the background.
                 let end_action = match end_action {
                     EndAction::Release if ended == Ended::Lost => EndAction::Drop,
                     end_action => end_action,

@@ -11,10 +11,10 @@ use crate::observer::{Event, LockContext, ObservedLock, Observer};
 /// Writes spans and log events with the crate [`tracing`](::tracing).
 ///
 /// Each request has a span named `tenure.acquire`, with the fields `tenure.lock.name` and `tenure.lock.outcome`. Its parent is the span in
-/// which the request was made. The span covers only the wait for the lock. A span is exported when it ends, so including the hold time
-/// could delay the export by days.
+/// which the request was made. `tenure.acquire` covers only the wait for the lock, and not the time for which the lock is held. A lock can
+/// be held for days, and a span is exported only when it ends.
 ///
-/// Events after the end of the request have no parent span. Their levels are:
+/// The result of a request is logged inside the request's span. Later log events have no parent span, and use these levels:
 ///
 /// - `WARN`: a lost lock, a failed or late renewal, or a problem with the connection.
 /// - `INFO`: a new connection.

@@ -114,8 +114,8 @@ impl<S: Stream> TlsStream<S> {
         }
     }
 
-    /// Reads all available data into `bytes`. The runtime wakes the caller only for new data on the socket, so data left in the TLS buffer
-    /// would go unnoticed. If an error occurs after some data was read, the next read returns the error.
+    /// Reads all available data into `bytes`. Decrypted data must not stay behind in rustls, because the runtime wakes the caller only for
+    /// new data on the socket. If an error occurs after some data was read, the next read returns the error.
     fn fill_buffer(
         &mut self,
         bytes: &mut [u8],
@@ -198,7 +198,7 @@ impl<S: Stream> Stream for TlsStream<S> {
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
         let written = self.tls.writer().write(bytes)?;
-        // An error would tell the caller that nothing was sent, but some bytes may have been. So report success even if the flush fails.
+        // Report success even if the flush fails. Some bytes may already have been sent, and an error would tell the caller that none were.
         self.flush_or_save_error();
         Ok(written)
     }
@@ -227,8 +227,8 @@ type OptionalContext<'a, 'b> = Option<&'a mut Context<'b>>;
 struct StreamReader<'a, 'b, S> {
     stream: &'a mut S,
     cx: OptionalContext<'a, 'b>,
-    /// Whether the last read found no data. Rustls receives a `WouldBlock` error in that case. This flag distinguishes it from a real error
-    /// of the inner stream.
+    /// Whether the last read found no data. Rustls sees only a `WouldBlock` error, so this flag is needed to tell "no data yet" from a
+    /// failure of the inner stream.
     pending: bool,
 }
 

@@ -20,9 +20,9 @@ impl<'a> UrlQuery<'a> {
     /// Parses the parameters. Fails if a parameter is unknown or occurs twice, so that typos are noticed. `known[0]` lists the allowed
     /// names. For a server URL, `known[1]` lists the names that are allowed only with TLS.
     ///
-    /// If a password contains an unescaped `?`, the rest of the password looks like an unknown parameter. To keep it secret, the error
-    /// message identifies an unknown parameter by its position. The name is shown only if the parameter has the form `word=value` and
-    /// `text` contains no `@`.
+    /// If a password contains an unescaped `?`, the rest of the password looks like an unknown parameter. To keep the password secret, the
+    /// error message normally gives only the position of an unknown parameter. It shows the parameter's name only if the parameter has the
+    /// form `word=value` and `text` contains no `@`.
     pub(super) fn parse(text: &'a str, known: &[&str]) -> Result<UrlQuery<'a>, Error> {
         let mut query = UrlQuery(Vec::new());
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
