@@ -138,7 +138,7 @@ impl OutcomeTable {
             "# Outcomes\n\n\
              With this page, you can look up what can happen to a lock. Each row says what the caller gets, and what is left on the \
              server.\n\n\
-             The column *wait* says what happens to a request that is allowed to wait for its lock:\n\n\
+             The column *wait* says how each event affects a request that is allowed to wait for its lock:\n\n\
              - *within wait*: the request keeps trying until its `wait` time has passed.\n\
              - *ends*: the request fails at once, because waiting cannot help.\n\
              - *n/a*: the event does not affect a waiting request.\n\n\

@@ -12,12 +12,12 @@ const HEAD: &str = "\
 With this page, you can look up which tests run on your runtime and store.
 
 Every runtime gives the same guarantees on every store. The scenarios in `tests/conformance/src/scenarios` test this. Each scenario is
-written once, and runs on every runtime and on every store that has what the scenario needs.
+written once, and runs on every runtime and on every store that has the features it needs.
 
 | command | runs the scenarios |
 |---|---|
 | `cargo xtask test` | with tokio and with threads, on all stores except the databases |
-| `cargo xtask verify` | with the other runtimes on all these stores, and with one runtime on the databases |
+| `cargo xtask verify` | with the other runtimes on all stores except the databases, and with one runtime on the databases |
 | `cargo xtask verify databases` | with every runtime on the databases |
 
 ## Runtimes
@@ -36,8 +36,8 @@ Redis8, Valkey9 and Redis7 are simulated servers of `tenure-sim`. The other stor
 const SCENARIOS: &str = "
 ## Scenarios
 
-Each cell shows how many runtimes run the scenario. `-` means that the store lacks something that the scenario needs. A name that begins
-with `s` and a number belongs to that [rule](safety.md#rules).
+Each cell shows how many runtimes run the scenario. `-` means that the store lacks a feature that the scenario needs. A name that begins
+with `s7`, for example, marks a test of [rule](safety.md#rules) S7.
 
 ";
 
@@ -67,7 +67,7 @@ const RUNTIMES: &[(&str, &str)] = &[
 const fn column_title(need: Need) -> &'static str {
     match need {
         Need::Keys => "other programs can read and write the keys",
-        Need::Types => "keys can have other types",
+        Need::Types => "a key can be a list or another non-string type",
         Need::Link => "has a connection, which tests can cut",
         Need::Server => "has a server, which tests can stop",
         Need::Redis => "has Lua scripts and a memory limit",
