@@ -77,14 +77,14 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
     Ok(
         match checks.iter().any(|check| check.status == CheckStatus::Fail) {
             _ if !is_connected => exit::UNAVAILABLE,
-            true => FAILED,
+            true => FAILED_CHECK_EXIT_STATUS,
             false => exit::SUCCESS,
         },
     )
 }
 
 /// The exit status if a check fails.
-const FAILED: u8 = 1;
+const FAILED_CHECK_EXIT_STATUS: u8 = 1;
 
 /// Converts a connection error into a failed check. The output shows this check as `reach`.
 fn failed_connection_check(error: &Error) -> Check {

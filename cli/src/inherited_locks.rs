@@ -20,8 +20,8 @@ pub(crate) fn has_inherited_locks() -> bool {
 }
 
 /// Returns whether any holder of the lock is a `tenure run` that started this process, directly or indirectly.
-pub(crate) fn is_inherited(name: &[u8], inspection: &Inspection) -> bool {
-    inherited_limits(name, inspection)
+pub(crate) fn is_held_by_outer_run(name: &[u8], inspection: &Inspection) -> bool {
+    holder_limits_of_outer_runs(name, inspection)
         .iter()
         .any(Option::is_some)
 }
@@ -34,7 +34,9 @@ pub(crate) fn would_deadlock_with_outer_run(
     inspection: &Inspection,
     limit: u32,
 ) -> bool {
-    let limits = inherited_limits(name, inspection).into_iter().flatten();
+    let limits = holder_limits_of_outer_runs(name, inspection)
+        .into_iter()
+        .flatten();
     let (count, lowest_limit) = limits.fold((0, limit), |(count, lowest), limit| {
         (count + 1, lowest.min(limit))
     });
@@ -46,7 +48,10 @@ pub(crate) fn would_deadlock_with_outer_run(
 ///
 /// This function recognizes a holder by its label, the time of its request, and the name of the lock. The URL of the store is ignored,
 /// because one store can have many URLs.
-pub(crate) fn inherited_limits(name: &[u8], inspection: &Inspection) -> Vec<Option<u32>> {
+pub(crate) fn holder_limits_of_outer_runs(
+    name: &[u8],
+    inspection: &Inspection,
+) -> Vec<Option<u32>> {
     let list = inherited_list();
     // Older versions of `tenure` do not put the holder limit into the list. If the limit is missing, assume 1 for a lock with one holder,
     // and no limit for a lock with several holders.
@@ -96,10 +101,10 @@ fn inherited_list() -> String {
 
 /// Returns the public part of a token. The token is `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`, and its public part is `TIME:LABEL`.
 fn token_without_secret(token: &str) -> Option<&str> {
-    let (_, from_letter) = token.split_once(':')?;
-    let (_, from_time) = from_letter.split_once(':')?;
-    let (without_last_secret, _) = from_time.rsplit_once('.')?;
-    let (public_part, _) = without_last_secret.rsplit_once('.')?;
+    let (_, after_version) = token.split_once(':')?;
+    let (_, after_kind) = after_version.split_once(':')?;
+    let (without_attempt_number, _) = after_kind.rsplit_once('.')?;
+    let (public_part, _) = without_attempt_number.rsplit_once('.')?;
     Some(public_part)
 }
 

@@ -49,8 +49,9 @@ impl LockStatus<'_> {
             add_line("State:", self.state().name());
             return text;
         };
-        let inherited_limits = inherited_locks::inherited_limits(self.name, inspection);
-        let describe_holder = |index: usize, label| match inherited_limits[index] {
+        let holder_limits_of_outer_runs =
+            inherited_locks::holder_limits_of_outer_runs(self.name, inspection);
+        let describe_holder = |index: usize, label| match holder_limits_of_outer_runs[index] {
             Some(_) => format!("{} (this is you)", readable_label(label)),
             None => readable_label(label),
         };
@@ -104,7 +105,7 @@ impl LockStatus<'_> {
             .map(format_duration);
         let fence = inspection.and_then(|inspection| inspection.fence);
         let mut notes: Vec<&str> = Vec::new();
-        if self.is_inherited() {
+        if self.is_held_by_outer_run() {
             notes.push("(this is you)");
         }
         if self.state() == Availability::ReleasedEarly {
@@ -149,7 +150,7 @@ impl LockStatus<'_> {
             let others = inspection.others.iter().map(|other| raw_label(other));
             json.insert("others".into(), others.collect());
         }
-        json.insert("you".into(), self.is_inherited().into());
+        json.insert("you".into(), self.is_held_by_outer_run().into());
         let warnings = inspection
             .warnings
             .iter()
@@ -159,9 +160,9 @@ impl LockStatus<'_> {
     }
 
     /// Returns whether this process is a descendant of the `tenure run` that holds the lock.
-    fn is_inherited(&self) -> bool {
+    fn is_held_by_outer_run(&self) -> bool {
         self.inspection
-            .is_some_and(|inspection| inherited_locks::is_inherited(self.name, inspection))
+            .is_some_and(|inspection| inherited_locks::is_held_by_outer_run(self.name, inspection))
     }
 }
 

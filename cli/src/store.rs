@@ -96,7 +96,7 @@ impl SelectedStore {
     ) -> Result<Locks, ExitError> {
         let mut config = self.config.clone().observe(observer);
         if let Some(label) = label {
-            config = config.label(full_label(label));
+            config = config.label(label_with_host_and_pid(label));
         }
         Ok(connect_lazily(&config)?)
     }
@@ -168,7 +168,7 @@ fn check_open_file_limit() -> Result<(), ExitError> {
 
 /// Appends the host name and the process ID to the user's label, so that the label identifies this process. Shortens the user's label if
 /// the result would be too long.
-fn full_label(label: &str) -> String {
+fn label_with_host_and_pid(label: &str) -> String {
     // `%`, spaces and all bytes outside printable ASCII are escaped as `%XX`, which takes three bytes.
     let escaped_length = |c: char| match c {
         '!'..='~' if c != '%' => 1,
@@ -222,9 +222,9 @@ mod tests {
 
     #[test]
     fn long_label_is_shortened_to_the_allowed_length() {
-        let host_and_pid = full_label("");
+        let host_and_pid = label_with_host_and_pid("");
         for label in ["", "nightly", &"x".repeat(500), &"ä b%".repeat(50)] {
-            let full = full_label(label);
+            let full = label_with_host_and_pid(label);
             assert!(full.ends_with(&host_and_pid), "{full}");
             let start = full.trim_end_matches(&host_and_pid).trim_end_matches("...");
             assert!(label.starts_with(start), "{full}");
@@ -232,8 +232,11 @@ mod tests {
             assert!(memory_config(&config).is_ok(), "{full}");
         }
         // A shortened label uses the full allowed length.
-        assert_eq!(full_label(&"x".repeat(500)).len(), MAX_LABEL_LENGTH);
-        assert!(full_label("nightly").starts_with("nightly@"));
+        assert_eq!(
+            label_with_host_and_pid(&"x".repeat(500)).len(),
+            MAX_LABEL_LENGTH
+        );
+        assert!(label_with_host_and_pid("nightly").starts_with("nightly@"));
     }
 
     #[test]

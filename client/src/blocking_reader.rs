@@ -138,7 +138,7 @@ impl ReaderSelector {
 
     /// Makes the current read permit invalid, so that its caller stops waiting on the socket. Call this after the driver has read from the
     /// socket, because the driver may have read that caller's reply.
-    pub(crate) fn revoke_permit(&mut self) {
+    pub(crate) fn invalidate_permit(&mut self) {
         self.permit = None;
     }
 
@@ -175,9 +175,10 @@ impl ReaderSelector {
         in_flight: impl FnOnce() -> Option<usize>,
         has_refused_waiters: bool,
     ) -> bool {
-        let commands_of_caller = usize::from(self.permit.is_some());
-        let needs_driver =
-            |count| count > commands_of_caller || (has_refused_waiters && commands_of_caller == 0);
+        let caller_command_count = usize::from(self.permit.is_some());
+        let needs_driver = |count| {
+            count > caller_command_count || (has_refused_waiters && caller_command_count == 0)
+        };
         self.is_paused && in_flight().is_none_or(needs_driver)
     }
 }
@@ -260,7 +261,7 @@ mod tests {
         let slow_permit = acquire_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         // The driver reads the slow caller's reply and immediately sends the next command, possibly for another caller.
-        reader_selector.revoke_permit();
+        reader_selector.invalidate_permit();
         reader_selector.handle_sent(|| Some(1));
         assert!(!reader_selector.pause_reading(Some(1), false));
         assert!(!reader_selector.may_continue(slow_permit, Some(1)));

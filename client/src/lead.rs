@@ -81,8 +81,8 @@ impl Request {
                 Err(error) => return Err(error),
             };
             let held = lock.held();
-            // The `async` block delays the call of `work` until `while_held` has checked that the lock is still held.
-            let work_result = lock.while_held(pin!(async { work(held).await })).await;
+            // The `async` block delays the call of `work` until `run_until_lost` has checked that the lock is still held.
+            let work_result = lock.run_until_lost(pin!(async { work(held).await })).await;
             if let Ok(result) = lock.release_after_work(work_result).await {
                 return Ok(Some(result));
             }

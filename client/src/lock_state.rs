@@ -93,7 +93,7 @@ pub struct Transition {
 
 /// The result of [`LockState::begin_release`]: the phase that the request or lock was in before the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum PhaseBeforeRelease {
     /// The request was still waiting. Contains the time at which it started.
     Request(Tick),
     /// The lock was held. Contains the time at which it was granted.
@@ -245,19 +245,19 @@ impl LockState {
     }
 
     /// Marks the lock as no longer held when the caller releases or drops it. Returns the phase that the lock was in before.
-    pub(crate) fn begin_release(&self, wakers: &mut Vec<Waker>) -> Ended {
+    pub(crate) fn begin_release(&self, wakers: &mut Vec<Waker>) -> PhaseBeforeRelease {
         let mut inner = self.inner();
         self.valid_until.store(NOT_HELD, Ordering::Release);
         match inner.phase {
-            LockPhase::Pending => Ended::Request(inner.began_at),
+            LockPhase::Pending => PhaseBeforeRelease::Request(inner.began_at),
             LockPhase::Held => {
                 inner.phase = LockPhase::Releasing;
                 // Wake any pending `renew_now` calls. They would otherwise wait forever, because a released lock is not renewed.
                 inner.take_wakers(WaitReason::Renewal, wakers);
-                Ended::Lock(inner.began_at)
+                PhaseBeforeRelease::Lock(inner.began_at)
             }
-            LockPhase::Lost(_) => Ended::Lost,
-            _ => Ended::Nothing,
+            LockPhase::Lost(_) => PhaseBeforeRelease::Lost,
+            _ => PhaseBeforeRelease::Nothing,
         }
     }
 

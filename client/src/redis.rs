@@ -114,7 +114,7 @@ type DialFn<R, S> = dyn Fn(&R, &Endpoint) -> ConnectFuture<S> + Send + Sync;
 enum Transport<S> {
     Closed,
     /// The state machine needs a connection. The driver will open it.
-    MustDial,
+    ConnectRequested,
     Dialling(ConnectFuture<S>),
     Open(S),
 }
@@ -208,7 +208,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
                         stream.abort();
                     }
                 }
-                Output::Connect => self.transport = Transport::MustDial,
+                Output::Connect => self.transport = Transport::ConnectRequested,
                 Output::Transmit(bytes) => {
                     let written = match &mut self.transport {
                         Transport::Open(stream) => stream.try_write(bytes),
@@ -299,7 +299,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {
-        if let Transport::MustDial = self.transport {
+        if let Transport::ConnectRequested = self.transport {
             self.transport = Transport::Dialling((self.dial)(&self.runtime, &self.endpoint));
         }
         if let Transport::Dialling(dial) = &mut self.transport {
@@ -354,7 +354,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.transport {
             // Return `Ready`, so that the driver runs another round and opens the connection.
-            Transport::MustDial => Poll::Ready(()),
+            Transport::ConnectRequested => Poll::Ready(()),
             Transport::Open(stream) if self.has_unsent_data => {
                 // Ignore an error here, because the next write reports it.
                 stream.poll_write_ready(cx).map(|_| ())
@@ -364,7 +364,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
     }
 
     fn needs_driver(&self) -> bool {
-        self.has_unsent_data || matches!(self.transport, Transport::MustDial)
+        self.has_unsent_data || matches!(self.transport, Transport::ConnectRequested)
     }
 
     fn replies_needed_before_close(&self) -> Option<usize> {

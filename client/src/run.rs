@@ -93,7 +93,7 @@ impl Request {
         let held = lock.held();
         // Call `work` inside an async block, so that it is never called if the lock has already expired. The work's future is dropped at
         // the end of this statement, before the lock is released.
-        let work_result = lock.while_held(pin!(async { work(held).await })).await;
+        let work_result = lock.run_until_lost(pin!(async { work(held).await })).await;
         lock.release_after_work(work_result).await
     }
 }
@@ -107,7 +107,10 @@ impl Lock {
     /// # Errors
     /// Returns why the lock was lost.
     #[doc(hidden)]
-    pub async fn while_held<F: Future>(&self, mut work: Pin<&mut F>) -> Result<F::Output, Lost> {
+    pub async fn run_until_lost<F: Future>(
+        &self,
+        mut work: Pin<&mut F>,
+    ) -> Result<F::Output, Lost> {
         let mut lost = self.lost();
         std::future::poll_fn(|cx| {
             if let Poll::Ready(lost) = Pin::new(&mut lost).poll(cx) {
@@ -122,7 +125,7 @@ impl Lock {
         .await
     }
 
-    /// Releases the lock after [`while_held`](Lock::while_held).
+    /// Releases the lock after [`run_until_lost`](Lock::run_until_lost).
     ///
     /// # Errors
     /// Returns [`RunError::Interrupted`] or [`RunError::FinishedAfterLoss`] if the lock was lost.

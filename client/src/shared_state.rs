@@ -192,7 +192,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     fn apply_change<T>(
         &self,
-        driver_may_send: bool,
+        allow_batching: bool,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
     ) -> T {
         let mut wakers = Vec::new();
@@ -202,7 +202,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         let result = change(&mut state, now, &mut wakers);
         // Do not batch if the lease table has an event, such as the result of a request that failed immediately. The event must be
         // delivered before a new request reuses the failed request's slot in the table.
-        let should_batch = driver_may_send
+        let should_batch = allow_batching
             && state.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && state.can_batch_requests()
             && !state.machine.leases().has_events();
@@ -214,7 +214,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         } else {
             state.batched_request_count = 0;
             self.flush(&mut state, now, &mut wakers);
-            state.last_request_at = driver_may_send.then_some(now);
+            state.last_request_at = allow_batching.then_some(now);
             if state.needs_driver(now) {
                 wakers.extend(state.driver_waker.clone());
             }
@@ -244,7 +244,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     ///
     /// Executes up to [`CALLER_MAX_JOBS`] jobs. If another thread is executing a job, waits for that job too. Does nothing if this thread
     /// is not allowed to block.
-    fn finish_jobs(&self) {
+    fn run_jobs_after_guard_drop(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
             self.run_jobs_on_this_thread(job_runner, true, false);
         }

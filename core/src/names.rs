@@ -38,7 +38,7 @@ use token::TOKEN_PREFIX;
 pub use token::{ParsedToken, Token, TokenKind};
 
 /// The maximum length of an error message from a server, in bytes. Longer messages are truncated.
-const MAX_TEXT_LEN: usize = 200;
+const MAX_ERROR_MESSAGE_LEN: usize = 200;
 
 /// Converts lock names to keys, and stores the label that the client puts into its tokens.
 #[derive(Clone, Debug)]
@@ -243,7 +243,9 @@ pub fn escape_text(text: &[u8]) -> String {
         .filter_map(|marker| text.windows(marker.len()).position(|part| part == *marker))
         .min();
     // The error may quote a token or the arguments of the command. Both can be secret, so cut the text where they begin.
-    let end = secret_start.unwrap_or(text.len()).min(MAX_TEXT_LEN);
+    let end = secret_start
+        .unwrap_or(text.len())
+        .min(MAX_ERROR_MESSAGE_LEN);
     escape_with(text, end, |b| b == b' ' || b == b'%' || is_printable(b))
 }
 

@@ -335,11 +335,13 @@ impl Queries {
         };
         // The key expires together with its last holder, at `last_expiry`. So the server's current time is `last_expiry` minus the key's
         // TTL.
-        let server_ms = match ttl {
+        let server_now_ms = match ttl {
             Ttl::Remaining(left) => last_expiry.saturating_sub(micros(left) / 1_000),
             _ => 0,
         };
-        let live = holders.iter().filter(|(_, expiry)| *expiry >= server_ms);
+        let live = holders
+            .iter()
+            .filter(|(_, expiry)| *expiry >= server_now_ms);
         self.record_holders(id, live.map(|(token, _)| &token[..]));
     }
 

@@ -117,14 +117,9 @@ impl Record {
             }
             Action::Release {
                 attempts,
-                held_lock_attempt_count,
+                holder_token_count,
                 after_release,
-            } => self.release(
-                now,
-                command,
-                (attempts, held_lock_attempt_count),
-                after_release,
-            ),
+            } => self.release(now, command, (attempts, holder_token_count), after_release),
         }
     }
 
@@ -229,12 +224,12 @@ impl Record {
         if !self.is_shared() {
             self.shared_fence = None;
         }
-        let waiting_token = tokens.waiter_token();
-        let waiting_token = waiting_token.as_bytes();
+        let waiter_token = tokens.waiter_token();
+        let waiter_token = waiter_token.as_bytes();
         let entry = queue
             .waiter
-            .map(|waiter| self.queue_entry(now, waiting_token, &waiter));
-        let reserved_index = self.holder_index(waiting_token).filter(|_| entry.is_some());
+            .map(|waiter| self.queue_entry(now, waiter_token, &waiter));
+        let reserved_index = self.holder_index(waiter_token).filter(|_| entry.is_some());
         let comes_first = self.first_waiter().is_none_or(|first| {
             let entry = entry.as_ref();
             entry.is_some_and(|entry| {
@@ -248,7 +243,7 @@ impl Record {
             };
             if let Reply::Granted { .. } = reply {
                 if entry.is_some() {
-                    self.leave_queue(waiting_token);
+                    self.leave_queue(waiter_token);
                 }
                 if self.is_shared() {
                     self.admit_waiters(now);
@@ -260,10 +255,7 @@ impl Record {
             self.hand_over(now);
         }
         let state = self.state(now, None);
-        let is_queued = self
-            .queue
-            .iter()
-            .any(|entry| *entry.token == *waiting_token);
+        let is_queued = self.queue.iter().any(|entry| *entry.token == *waiter_token);
         let max_waiters = queue
             .max_waiters
             .map_or(usize::MAX, |max_waiters| max_waiters as usize);
@@ -307,7 +299,7 @@ impl Record {
         &mut self,
         now: u64,
         command: &Command<'_>,
-        (attempts, held_lock_attempt_count): (&[u32], usize),
+        (attempts, holder_token_count): (&[u32], usize),
         after_release: AfterRelease<'_>,
     ) -> Reply<'static> {
         let tokens = &command.tokens;
@@ -317,7 +309,7 @@ impl Record {
             let wrote_token = |attempt: &u32| *holder.token == *tokens.token(*attempt).as_bytes();
             let index = attempts.iter().position(wrote_token);
             had_own_token |= index.is_some();
-            was_held |= index.is_some_and(|index| index < held_lock_attempt_count);
+            was_held |= index.is_some_and(|index| index < holder_token_count);
             index.is_some()
         };
         match after_release {
@@ -344,13 +336,13 @@ impl Record {
                 next_request: next, ..
             } => {
                 self.queue.retain(|entry| entry.until > now);
-                let waiting_token = tokens.waiter_token();
-                self.leave_queue(waiting_token.as_bytes());
+                let waiter_token = tokens.waiter_token();
+                self.leave_queue(waiter_token.as_bytes());
                 self.holders.retain(|holder| !has_own_token(holder));
                 // The lock may have been reserved for this request while it was waiting. Remove that reservation too.
                 let previous_holder_count = self.holders.len();
                 let is_reserved = |holder: &HolderEntry| {
-                    holder.until > now && *holder.token == *waiting_token.as_bytes()
+                    holder.until > now && *holder.token == *waiter_token.as_bytes()
                 };
                 self.holders.retain(|holder| !is_reserved(holder));
                 had_own_token |= self.holders.len() < previous_holder_count;

@@ -85,7 +85,7 @@ use server_checks::ServerChecks;
 const MAX_UNSENT_BYTES: usize = 16 * 1024;
 /// The maximum delay before the first attempt to reconnect. The maximum doubles with each failure, up to
 /// [`RedisConfig::max_reconnect_delay`].
-const MAX_FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(10);
+const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(10);
 
 /// What the driver has to do next.
 #[derive(Debug)]
@@ -119,7 +119,7 @@ enum ConnectionState {
 
 /// Whether `CLIENT TRACKING` has to be sent again. A server refuses this command while it loads its data or runs a long script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Resubscribe {
+enum TrackingRetry {
     No,
     /// Send `CLIENT TRACKING` again after the next successful write to a lock.
     AfterNextWrite,
@@ -145,7 +145,7 @@ pub struct RedisClient {
     failed_connections: u32,
     /// A fault and its error message. The client first processes the remaining replies, and then ends the connection with this fault.
     pending_fault: Option<(ConnectionFault, Vec<u8>)>,
-    resubscribe: Resubscribe,
+    tracking_retry: TrackingRetry,
     partial_reply: PartialReply,
     /// The longest time that the server may wait for replicas during any one of the unanswered commands.
     longest_replica_wait: Duration,
@@ -174,7 +174,7 @@ impl RedisClient {
             must_disconnect: false,
             failed_connections: 0,
             pending_fault: None,
-            resubscribe: Resubscribe::No,
+            tracking_retry: TrackingRetry::No,
             partial_reply: PartialReply::default(),
             longest_replica_wait: Duration::ZERO,
             reported_polling_reason: None,
@@ -321,8 +321,8 @@ impl RedisClient {
     pub fn received(&mut self, now: Tick, n: usize) {
         self.connection.received(n);
         let fault = self.process_received(now);
-        if fault.is_none() && self.resubscribe == Resubscribe::Now {
-            self.resubscribe = Resubscribe::No;
+        if fault.is_none() && self.tracking_retry == TrackingRetry::Now {
+            self.tracking_retry = TrackingRetry::No;
             self.capabilities.start_tracking();
             self.connection.start_tracking();
         }
@@ -415,7 +415,7 @@ impl RedisClient {
                     self.capabilities.set_tracking(error_text.is_none());
                     let is_temporary = |text| ServerError::of(text).is_temporary();
                     if error_text.is_some_and(is_temporary) {
-                        self.resubscribe = Resubscribe::AfterNextWrite;
+                        self.tracking_retry = TrackingRetry::AfterNextWrite;
                     } else if let Some(text) = error_text {
                         let reason = NoNotifications::Refused(escape_text(text).into());
                         report_no_notifications(
@@ -450,15 +450,15 @@ impl RedisClient {
                         RequestTag::Query(_) | RequestTag::Check(_) => false,
                     };
                     let awaits_write = self.failed_connections > 0
-                        || self.resubscribe == Resubscribe::AfterNextWrite;
+                        || self.tracking_retry == TrackingRetry::AfterNextWrite;
                     if awaits_write
                         && error.is_none()
                         && is_write()
                         && self.state == ConnectionState::Up
                     {
                         self.failed_connections = 0;
-                        if self.resubscribe == Resubscribe::AfterNextWrite {
-                            self.resubscribe = Resubscribe::Now;
+                        if self.tracking_retry == TrackingRetry::AfterNextWrite {
+                            self.tracking_retry = TrackingRetry::Now;
                         }
                     }
                     match reply.tag {
@@ -610,7 +610,7 @@ impl RedisClient {
             });
         self.server_checks.clear();
         self.partial_reply = PartialReply::default();
-        (self.pending_fault, self.resubscribe) = (None, Resubscribe::No);
+        (self.pending_fault, self.tracking_retry) = (None, TrackingRetry::No);
         // If the attempt to connect has failed, there is no connection to abort.
         self.must_disconnect |= fault != ConnectionFault::ConnectFailed;
         let text = match self.connection.fault_text() {
@@ -636,7 +636,7 @@ impl RedisClient {
     /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. If the client holds locks,
     /// the delay is at most a quarter of the shortest reply timeout among these locks.
     fn reconnect_delay(&mut self) -> Duration {
-        let max_delay = MAX_FIRST_RECONNECT_DELAY * (1 << self.failed_connections.min(7));
+        let max_delay = INITIAL_RECONNECT_BACKOFF * (1 << self.failed_connections.min(7));
         let max_delay = max_delay
             .min(self.config.max_reconnect_delay)
             .min(self.leases.shortest_reply_timeout() / 4);

@@ -95,7 +95,7 @@ pub enum Action<'a> {
         attempts: &'a [u32],
         /// The number of entries at the start of `attempts` whose tokens prove that the request holds the lock. The store sets `was_held`
         /// in [`Reply::Released`] only if it finds one of these tokens.
-        held_lock_attempt_count: usize,
+        holder_token_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
     },
@@ -364,7 +364,7 @@ impl Command<'_> {
             Action::Read { attempt } => Action::Read { attempt },
             Action::Release {
                 attempts,
-                held_lock_attempt_count,
+                holder_token_count,
                 after_release,
             } => {
                 owned_attempts = attempts.into();
@@ -385,7 +385,7 @@ impl Command<'_> {
                 };
                 Action::Release {
                     attempts: &[],
-                    held_lock_attempt_count,
+                    holder_token_count,
                     after_release,
                 }
             }

@@ -98,7 +98,7 @@ impl<'a> Expansion<'a> {
                     let ended = {
                         #held
                         let work = ::core::pin::pin!(async move { #move_parameters #work });
-                        lock.while_held(work).await
+                        lock.run_until_lost(work).await
                     };
                     lock.release_after_work(ended).await
                 }

@@ -321,7 +321,7 @@ impl RunningCommand<'_> {
             match self.next_event() {
                 Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_changes(),
                 Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
-                Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_all(),
+                Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_command_and_self(),
                 Ok(RunEvent::Signal(signal)) => self.forward_signal(signal),
                 Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
                 Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,
@@ -455,9 +455,9 @@ impl RunningCommand<'_> {
     /// Forwards a signal to the command. If `tenure` is already stopping the command, TERM or INT makes `tenure` send KILL at once.
     fn forward_signal(&mut self, signal: i32) {
         let name = signals::short_name(signal);
-        let asks_to_end = matches!(signal, SIGTERM | SIGINT);
-        self.shutdown_requested |= asks_to_end;
-        if asks_to_end && self.kill_at.is_some() {
+        let is_shutdown_signal = matches!(signal, SIGTERM | SIGINT);
+        self.shutdown_requested |= is_shutdown_signal;
+        if is_shutdown_signal && self.kill_at.is_some() {
             self.supervisor
                 .messages
                 .print_verbose(&format!("received {name}; killing the command now"));
@@ -466,20 +466,20 @@ impl RunningCommand<'_> {
         }
         // With --foreground, `tenure` and the command share a process group, so both receive INT and QUIT from the terminal. Do not send
         // the signal a second time.
-        let already_received = self.supervisor.args.foreground
+        let was_delivered_by_terminal = self.supervisor.args.foreground
             && matches!(signal, SIGINT | SIGQUIT)
             && self
                 .terminal
                 .as_ref()
                 .is_some_and(Terminal::is_tenure_in_foreground);
-        if !already_received && let Some(known_signal) = Signal::from_named_raw(signal) {
+        if !was_delivered_by_terminal && let Some(known_signal) = Signal::from_named_raw(signal) {
             self.sent_signals.push(signal);
             self.send_signal(known_signal);
         }
         self.supervisor
             .event_log
             .report("signal", |object| object.text("signal", &name));
-        if asks_to_end && !already_received {
+        if is_shutdown_signal && !was_delivered_by_terminal {
             let grace = self.supervisor.args.grace;
             self.kill_at = Some(Instant::now() + grace);
             self.send_signal(Signal::CONT);
@@ -552,11 +552,12 @@ impl RunningCommand<'_> {
     }
 
     /// Handles TSTP: suspends the command and `tenure`.
-    fn suspend_all(&mut self) {
+    fn suspend_command_and_self(&mut self) {
         // With --foreground, the terminal has also sent TSTP to the command. So do nothing here: `handle_command_stop` suspends `tenure`
         // once the command is suspended.
-        let stops_after_command = self.supervisor.args.foreground && self.terminal.is_some();
-        if stops_after_command || !can_be_resumed() {
+        let waits_for_command_to_suspend =
+            self.supervisor.args.foreground && self.terminal.is_some();
+        if waits_for_command_to_suspend || !can_be_resumed() {
             return;
         }
         if let Some(terminal) = self.terminal.as_mut() {

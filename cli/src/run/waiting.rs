@@ -105,8 +105,8 @@ fn acquire_one(
 ) -> Result<Result<Lock, WaitResult>, ExitError> {
     send_request(args.wait_limit(), request, sender.clone())
         .map_err(|error| process_start_error(&error))?;
-    // Dropping `holder_queries` stops the thread that asks the store who holds the lock.
-    let mut holder_queries = None;
+    // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
+    let mut holder_poller = None;
     // `tenure` looks up the holder only to show it in messages, or to detect a deadlock. Waiting would deadlock if this process was started
     // by the `tenure run` that holds the lock.
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
@@ -130,7 +130,7 @@ fn acquire_one(
                 if store_problem.is_none() {
                     messages.print_verbose(&format!("waiting for `{readable_name}`"));
                 }
-                holder_queries = start_polling_holder(name, locks, sender.clone());
+                holder_poller = start_polling_holder(name, locks, sender.clone());
             }
             Err(RecvTimeoutError::Disconnected) => {
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
@@ -153,7 +153,7 @@ fn acquire_one(
                 }
             }
             Ok(RunEvent::RequestFinished(result)) => {
-                drop(holder_queries);
+                drop(holder_poller);
                 let refusal = match result {
                     Ok(Attempt::Acquired(lock)) => return Ok(Ok(lock)),
                     Ok(Attempt::Held(holder)) => Refusal::HeldByOther(holder),

@@ -41,9 +41,9 @@ pub struct SessionLocks<S: Session> {
     /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
     /// The keys whose locks were lost when the session ended. [`Engine::changes`] keeps returning each key until the client has checked it,
-    /// or until the time `report_losses_until` is reached.
+    /// or until the time `loss_report_deadline` is reached.
     lost_keys: HashSet<Bytes>,
-    report_losses_until: Tick,
+    loss_report_deadline: Tick,
     change_notifier: ChangeNotifier,
 }
 
@@ -89,7 +89,7 @@ impl<S: Session> SessionLocks<S> {
             locked: HashMap::new(),
             awaited_keys: HashMap::new(),
             lost_keys: HashSet::new(),
-            report_losses_until: Tick::ZERO,
+            loss_report_deadline: Tick::ZERO,
             change_notifier: ChangeNotifier::new(|| ()),
         }
     }
@@ -287,9 +287,9 @@ impl<S: Session> SessionLocks<S> {
             .map(|named_command| match named_command.1.action {
                 Action::Release {
                     attempts,
-                    held_lock_attempt_count,
+                    holder_token_count,
                     ..
-                } => attempts[..held_lock_attempt_count]
+                } => attempts[..holder_token_count]
                     .iter()
                     .any(|attempt| self.may_be_locked_by_attempt(named_command, *attempt)),
                 _ => false,
@@ -354,7 +354,7 @@ impl<S: Session> SessionLocks<S> {
         let locked = self.locked.drain().map(|(_, locked)| locked);
         let held_locks = locked.filter(|locked| locked.held_until > now);
         self.lost_keys.extend(held_locks.map(|locked| locked.key));
-        self.report_losses_until = now + LOSS_REPORT_PERIOD;
+        self.loss_report_deadline = now + LOSS_REPORT_PERIOD;
         self.session_error = Some(StoreError {
             fault: match error.fault {
                 StoreFault::Busy | StoreFault::Full => StoreFault::Io,
@@ -373,7 +373,7 @@ impl<S: Session> SessionLocks<S> {
     fn session_error(&self) -> Option<StoreError> {
         let error = self.session_error.clone()?;
         let are_losses_reported =
-            self.lost_keys.is_empty() || self.session.now() >= self.report_losses_until;
+            self.lost_keys.is_empty() || self.session.now() >= self.loss_report_deadline;
         Some(match are_losses_reported {
             true => error,
             false => StoreError {

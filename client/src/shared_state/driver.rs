@@ -176,7 +176,7 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
                 }
             }
             if received.received_at.is_some() {
-                state.reader_selector.revoke_permit();
+                state.reader_selector.invalidate_permit();
             }
             if received.may_have_more {
                 // Process all received data before checking for timeouts. The data could contain the reply to a renewal that would
@@ -261,13 +261,13 @@ impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
 
 impl<M: Machine, R: Runtime> Shared<M, R> {
     /// Blocks until the pending releases have been written to the file or database. Does nothing for other stores.
-    pub(super) fn wait_for_last_jobs(&self) {
+    pub(super) fn wait_for_release_jobs(&self) {
         let Some(job_runner) = &self.job_runner else {
             return;
         };
-        let latest_end = Instant::now() + MAX_TOTAL_WAIT;
+        let overall_deadline = Instant::now() + MAX_TOTAL_WAIT;
         let has_releases = || !self.lock().machine.leases().is_empty();
-        while has_releases() && Instant::now() < latest_end && job_runner.run_one_job(true) {
+        while has_releases() && Instant::now() < overall_deadline && job_runner.run_one_job(true) {
             self.receive();
         }
     }
@@ -278,8 +278,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
     /// running could take the reply first.
     pub(super) fn wait_for_releases(&self) {
-        let latest_end = Instant::now() + MAX_TOTAL_WAIT;
-        let (mut awaited, mut give_up_at) = (None, latest_end);
+        let overall_deadline = Instant::now() + MAX_TOTAL_WAIT;
+        let (mut awaited, mut give_up_at) = (None, overall_deadline);
         let [mut pause, longest_pause] = REPLY_POLL_DELAY_RANGE;
         loop {
             while self.receive() {}
@@ -289,7 +289,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             }
             let now = Instant::now();
             if missing_replies != awaited {
-                (awaited, give_up_at) = (missing_replies, latest_end.min(now + MAX_REPLY_WAIT));
+                (awaited, give_up_at) =
+                    (missing_replies, overall_deadline.min(now + MAX_REPLY_WAIT));
             }
             if now >= give_up_at {
                 return;

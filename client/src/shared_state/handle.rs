@@ -11,7 +11,7 @@ use tenure_core::time::Tick;
 
 use super::{ClientState, Shared, fill_random};
 use crate::error::{Error, Lost};
-use crate::lock_state::{Ended, LockState};
+use crate::lock_state::{LockState, PhaseBeforeRelease};
 use crate::machine::Machine;
 use crate::observer_events::ObserverEvent;
 use crate::options::LockOptions;
@@ -92,7 +92,7 @@ impl<M: Machine, R: Runtime> Drop for Handle<M, R> {
             self.shared.wait_for_releases();
             // Do not wait again after an explicit close, because that could exceed the time limit given to `close_within`.
             if !was_closed {
-                self.shared.wait_for_last_jobs();
+                self.shared.wait_for_release_jobs();
             }
         }
     }
@@ -154,9 +154,9 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
         let is_observed = self.shared.is_observed();
         // The caller of `release` awaits the reply, so the driver can send that command later. In all other cases, such as a dropped guard,
         // send the command now, because the process could exit before the driver runs.
-        let driver_may_send = end_action == EndAction::Release;
+        let allow_batching = end_action == EndAction::Release;
         self.shared
-            .apply_change(driver_may_send, |state, now, wakers| {
+            .apply_change(allow_batching, |state, now, wakers| {
                 // Check whether the lock has expired, because the driver may not have noticed the expiry yet.
                 let unreported_loss = match is_observed {
                     true => lock_state.check(now).err().and_then(error_to_loss_event),
@@ -166,7 +166,7 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                 // If the lock is already lost, `release` returns an error without waiting for the server. Treat the call like a dropped
                 // guard, so that the client removes the key in the background.
                 let end_action = match end_action {
-                    EndAction::Release if ended == Ended::Lost => EndAction::Drop,
+                    EndAction::Release if ended == PhaseBeforeRelease::Lost => EndAction::Drop,
                     end_action => end_action,
                 };
                 let was_dropped = matches!(end_action, EndAction::Drop | EndAction::Cancel);
@@ -176,25 +176,22 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                     state
                         .observer_events
                         .extend(match (ended, unreported_loss) {
-                            (Ended::Request(began_at), _) => Some(ObserverEvent::Cancelled(
-                                lock_state,
-                                duration_from(began_at),
-                            )),
-                            (Ended::Lock(began_at), Some(lost)) => Some(ObserverEvent::Lease(
-                                lock_state,
-                                lost,
-                                duration_from(began_at),
-                            )),
-                            (Ended::Lock(began_at), None) => {
+                            (PhaseBeforeRelease::Request(began_at), _) => Some(
+                                ObserverEvent::Cancelled(lock_state, duration_from(began_at)),
+                            ),
+                            (PhaseBeforeRelease::Lock(began_at), Some(lost)) => Some(
+                                ObserverEvent::Lease(lock_state, lost, duration_from(began_at)),
+                            ),
+                            (PhaseBeforeRelease::Lock(began_at), None) => {
                                 Some(ObserverEvent::Dropped(lock_state, duration_from(began_at)))
                             }
-                            (Ended::Lost | Ended::Nothing, _) => None,
+                            (PhaseBeforeRelease::Lost | PhaseBeforeRelease::Nothing, _) => None,
                         });
                 }
                 state.machine.end(now, id, end_action);
                 // Remove the `LockState` if the caller needs no more events: the guard or future was dropped, or the loss was already
                 // reported.
-                if was_dropped || ended == Ended::Lost {
+                if was_dropped || ended == PhaseBeforeRelease::Lost {
                     let slot = state.locks.get_mut(id.index());
                     slot.and_then(|slot| slot.take_if(|present| Arc::ptr_eq(present, lock_state)));
                 }
@@ -203,7 +200,7 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                 }
             });
         if end_action == EndAction::Drop {
-            self.shared.finish_jobs();
+            self.shared.run_jobs_after_guard_drop();
         }
         Ok(())
     }

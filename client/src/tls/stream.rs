@@ -116,7 +116,7 @@ impl<S: Stream> TlsStream<S> {
 
     /// Reads all available data into `bytes`. Decrypted data must not stay behind in rustls, because the runtime wakes the caller only for
     /// new data on the socket. If an error occurs after some data was read, the next read returns the error.
-    fn fill_buffer(
+    fn read_all_available(
         &mut self,
         bytes: &mut [u8],
         mut cx: OptionalContext<'_, '_>,
@@ -181,11 +181,11 @@ impl<S: Stream> TlsStream<S> {
 
 impl<S: Stream> Stream for TlsStream<S> {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
-        self.fill_buffer(bytes, Some(cx))
+        self.read_all_available(bytes, Some(cx))
     }
 
     fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        match self.fill_buffer(bytes, None) {
+        match self.read_all_available(bytes, None) {
             Poll::Ready(filled) => filled,
             Poll::Pending => Err(ErrorKind::WouldBlock.into()),
         }

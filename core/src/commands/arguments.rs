@@ -237,7 +237,7 @@ fn script_arguments(
         }
         Action::Release {
             attempts,
-            held_lock_attempt_count,
+            holder_token_count,
             after_release,
         } => {
             let released_tokens: Vec<_> = attempts
@@ -272,7 +272,7 @@ fn script_arguments(
                 }
                 AfterRelease::Delete => return,
             }
-            args.push(Arg::Int(held_lock_attempt_count as u64));
+            args.push(Arg::Int(holder_token_count as u64));
             args.extend(
                 released_tokens
                     .iter()

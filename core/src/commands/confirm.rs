@@ -88,12 +88,19 @@ mod tests {
 
     #[test]
     fn s16_disk_confirmation_needs_both_the_primary_and_the_replicas() {
-        let failure_of_bytes = |bytes: &[u8]| confirmation_failure(true, crate::resp::read(bytes));
-        assert_eq!(failure_of_bytes(b"*2\r\n:1\r\n:2\r\n"), None);
+        let failure_for_encoded_reply =
+            |bytes: &[u8]| confirmation_failure(true, crate::resp::read(bytes));
+        assert_eq!(failure_for_encoded_reply(b"*2\r\n:1\r\n:2\r\n"), None);
         let unconfirmed =
             |confirmed_count| Some(Failure::Unconfirmed(Confirmed::new(confirmed_count, 2)));
-        assert_eq!(failure_of_bytes(b"*2\r\n:0\r\n:2\r\n"), unconfirmed(2));
-        assert_eq!(failure_of_bytes(b"*2\r\n:1\r\n:1\r\n"), unconfirmed(1));
-        assert_eq!(failure_of_bytes(b"*1\r\n:1\r\n"), unconfirmed(0));
+        assert_eq!(
+            failure_for_encoded_reply(b"*2\r\n:0\r\n:2\r\n"),
+            unconfirmed(2)
+        );
+        assert_eq!(
+            failure_for_encoded_reply(b"*2\r\n:1\r\n:1\r\n"),
+            unconfirmed(1)
+        );
+        assert_eq!(failure_for_encoded_reply(b"*1\r\n:1\r\n"), unconfirmed(0));
     }
 }

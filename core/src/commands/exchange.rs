@@ -472,7 +472,7 @@ impl Exchange {
         let Exchange { op, form, .. } = *self;
         match (reply.value.error(), reply.value.as_int()) {
             (None, Some(count)) => {
-                let is_holder_token = || {
+                let is_token_of_held_lock = || {
                     let lease = leases.lease(op.id)?;
                     Some(
                         usize::from(details.release_reply_count)
@@ -481,7 +481,7 @@ impl Exchange {
                 };
                 // If a single script removes all tokens, the script itself reports whether the request held the lock.
                 let is_held = count > 0
-                    && (self.releases_with_one_script() || is_holder_token() == Some(true));
+                    && (self.releases_with_one_script() || is_token_of_held_lock() == Some(true));
                 details.was_held |= is_held;
             }
             (text, _) => details.error = Some(text.map_or(ServerError::Other, ServerError::of)),

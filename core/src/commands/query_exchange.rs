@@ -16,11 +16,11 @@ use crate::time::Tick;
 
 /// The end index for the `GETRANGE` that reads a token. It keeps the reply small, even if another program has stored a large value under
 /// the key.
-const LAST_TOKEN_BYTE_INDEX: u64 = 255;
+const TOKEN_RANGE_END: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
 /// The end index for the `GETRANGE` that reads the fence counter.
-const LAST_COUNTER_DIGIT_INDEX: u64 = 19;
+const COUNTER_RANGE_END: u64 = 19;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
 /// connection ends before the last reply, call [`Queries::handle_no_reply`].
@@ -80,7 +80,7 @@ impl QueryExchange {
                     let fence_counter = queries.names().helper_key_parts(key, FENCE_SUFFIX);
                     let (key, fence_counter) = (Arg::Bytes(key), Arg::Parts(&fence_counter));
                     let (getrange, start) = ("GETRANGE".into(), Arg::Int(0));
-                    on_command(&[getrange, key, start, Arg::Int(LAST_TOKEN_BYTE_INDEX)]);
+                    on_command(&[getrange, key, start, Arg::Int(TOKEN_RANGE_END)]);
                     // The key of a shared lock is a sorted set. Members with a positive score are tokens of holders.
                     let (zrangebyscore, positive_score, max_score) =
                         (Arg::Bytes(b"ZRANGEBYSCORE"), "(0".into(), "+inf".into());
@@ -95,12 +95,7 @@ impl QueryExchange {
                         holders,
                         "WITHSCORES".into(),
                     ]);
-                    on_command(&[
-                        getrange,
-                        fence_counter,
-                        start,
-                        Arg::Int(LAST_COUNTER_DIGIT_INDEX),
-                    ]);
+                    on_command(&[getrange, fence_counter, start, Arg::Int(COUNTER_RANGE_END)]);
                     on_command(&["PTTL".into(), key]);
                 }
             }

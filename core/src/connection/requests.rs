@@ -16,7 +16,7 @@ pub(super) struct Requests<T> {
     /// The number of *started* requests in `queue`. A request has started when at least one of its bytes has been sent.
     started_request_count: usize,
     /// The end of the last started request, as a byte offset in the outgoing stream.
-    last_started_request_end: u64,
+    end_of_started_requests: u64,
     /// The bytes that the transport has not accepted yet.
     pub(super) unsent: Buffer,
     /// The offset of the first unsent byte in the outgoing stream.
@@ -53,7 +53,7 @@ impl<T: Copy> Requests<T> {
         Requests {
             queue: VecDeque::new(),
             started_request_count: 0,
-            last_started_request_end: 0,
+            end_of_started_requests: 0,
             unsent: Buffer::new(),
             unsent_position: 0,
             last_transmit_at: Tick::ZERO,
@@ -101,12 +101,12 @@ impl<T: Copy> Requests<T> {
         let count = count.min(self.unsent.remaining());
         self.unsent.advance(count);
         self.unsent_position += count as u64;
-        while self.last_started_request_end < self.unsent_position {
+        while self.end_of_started_requests < self.unsent_position {
             let Some(entry) = self.queue.get_mut(self.started_request_count) else {
                 return;
             };
             entry.sent_at = self.last_transmit_at;
-            self.last_started_request_end = entry.end_position;
+            self.end_of_started_requests = entry.end_position;
             self.started_request_count += 1;
             let due_at = self.last_transmit_at + entry.timeout;
             self.earliest_reply_deadline = Some(
@@ -151,7 +151,7 @@ impl<T: Copy> Requests<T> {
 
     /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
     pub(super) fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
-        let mut start = self.last_started_request_end;
+        let mut start = self.end_of_started_requests;
         for index in self.started_request_count..self.queue.len() {
             let end = self.queue[index].end_position;
             if is_match(&self.queue[index].tag) {
@@ -203,7 +203,7 @@ impl<T: Copy> Requests<T> {
         self.unsent.clear();
         (
             self.started_request_count,
-            self.last_started_request_end,
+            self.end_of_started_requests,
             self.unsent_position,
         ) = (0, 0, 0);
         self.earliest_reply_deadline = None;

@@ -253,7 +253,7 @@ impl Lease {
         if self.attempts_on_server.is_empty()
             || self.all_tokens_expire_at.is_some_and(|at| at <= now)
         {
-            self.apply(Input::NothingLeft, now);
+            self.apply(Input::NoTokensLeft, now);
         } else if self.current_op == CurrentOp::Idle && self.next_action_at.is_none() {
             self.current_op = CurrentOp::Due(OpKind::Release);
         }

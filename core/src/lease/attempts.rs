@@ -17,7 +17,7 @@ const CAPACITY: usize = MAX_UNANSWERED_ATTEMPTS + 2;
 pub struct AttemptsOnServer {
     attempts: [u32; CAPACITY],
     len: u8,
-    held_lock_attempt_count: u8,
+    holder_token_count: u8,
     /// Whether the request may have a place in the queue of a fair lock.
     pub(super) may_be_in_queue: bool,
     /// Whether a clean-up may already have removed the tokens, although the server has not confirmed the removal.
@@ -33,7 +33,7 @@ impl AttemptsOnServer {
     /// Returns the attempts that may have written the holder's current token. The request holds the lock as long as the key contains the
     /// token of one of them.
     pub fn held_lock_attempts(&self) -> &[u32] {
-        &self.attempts[..usize::from(self.held_lock_attempt_count)]
+        &self.attempts[..usize::from(self.holder_token_count)]
     }
 
     /// Returns whether the request has left nothing on the server: no token, and no place in the queue of a fair lock.
@@ -67,33 +67,32 @@ impl AttemptsOnServer {
 
     /// Adds a token rotation that got no reply. It becomes the last entry of [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
     pub(super) fn push_unanswered_rotation(&mut self, attempt: u32) {
-        self.insert(usize::from(self.held_lock_attempt_count), attempt);
+        self.insert(usize::from(self.holder_token_count), attempt);
     }
 
     /// Removes all attempts in [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
     pub(super) fn remove_held_lock_attempts(&mut self) {
         self.attempts
-            .rotate_left(usize::from(self.held_lock_attempt_count));
-        self.len -= self.held_lock_attempt_count;
-        self.held_lock_attempt_count = 0;
+            .rotate_left(usize::from(self.holder_token_count));
+        self.len -= self.holder_token_count;
+        self.holder_token_count = 0;
     }
 
     fn insert(&mut self, position: usize, attempt: u32) {
         self.remove(attempt);
         // If the list is full, its last attempt is dropped.
-        let position = position.min(usize::from(self.held_lock_attempt_count));
+        let position = position.min(usize::from(self.holder_token_count));
         self.attempts[position..].rotate_right(1);
         self.attempts[position] = attempt;
         self.len = (self.len + 1).min(CAPACITY as u8);
-        self.held_lock_attempt_count += 1;
+        self.holder_token_count += 1;
     }
 
     pub(super) fn remove(&mut self, attempt: u32) {
         if let Some(position) = self.as_slice().iter().position(|listed| *listed == attempt) {
             self.attempts[position..].rotate_left(1);
             self.len -= 1;
-            self.held_lock_attempt_count -=
-                u8::from(position < usize::from(self.held_lock_attempt_count));
+            self.holder_token_count -= u8::from(position < usize::from(self.holder_token_count));
         }
     }
 }

@@ -63,8 +63,8 @@ impl Lease {
     /// Returns the latest time at which a renewal can be sent. A later renewal would keep the lock valid beyond
     /// [`max_hold`](crate::config::LeaseConfig::max_hold).
     fn renewals_allowed_until(&self) -> Option<Tick> {
-        let max_end = self.hold()?.granted_at? + self.timing().max_hold()?;
-        Some(max_end - self.timing().validity())
+        let max_hold_end = self.hold()?.granted_at? + self.timing().max_hold()?;
+        Some(max_hold_end - self.timing().validity())
     }
 
     /// Returns whether a renewal sent at `now` would keep the lock valid beyond `max_hold`.

@@ -540,7 +540,7 @@ impl Lease {
                 }
                 DeadlineReason::GiveUp => Input::GiveUp,
                 DeadlineReason::ReleaseReplyOverdue => Input::ReleaseReplyOverdue,
-                DeadlineReason::CleanUpUnneeded => Input::NothingLeft,
+                DeadlineReason::CleanUpUnneeded => Input::NoTokensLeft,
                 _ => Input::RetryDue,
             };
             self.apply(input, now);

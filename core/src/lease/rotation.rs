@@ -30,9 +30,9 @@ impl Lease {
     /// Returns the attempts whose tokens prove that this lease still holds the lock. The last confirmed attempt comes first. The token
     /// rotations that got no reply follow, from oldest to newest.
     pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
-        let unanswered_renewals = self.attempts_on_server.held_lock_attempts().iter().copied();
+        let unanswered_rotations = self.attempts_on_server.held_lock_attempts().iter().copied();
         core::iter::once(self.confirmed_attempt)
-            .chain(unanswered_renewals.filter(|attempt| *attempt != self.confirmed_attempt))
+            .chain(unanswered_rotations.filter(|attempt| *attempt != self.confirmed_attempt))
     }
 
     /// Returns the attempt number of the oldest rotation that got no reply. The server may have executed that rotation, so its token may be
@@ -63,10 +63,10 @@ impl Lease {
     /// - An earlier rotation wrote the token, but the reply was lost.
     /// - A proxy sent the current rotation twice. The first copy wrote the token, so the server refused the second copy.
     pub(crate) fn was_written_by_this_holder(&self, kind: OpKind, seen_attempt: u32) -> bool {
-        let is_token_of_op =
+        let is_written_by_this_rotation =
             matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
         self.state.is_held()
-            && (is_token_of_op
+            && (is_written_by_this_rotation
                 || self
                     .attempts_on_server
                     .held_lock_attempts()

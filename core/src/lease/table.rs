@@ -96,7 +96,7 @@ pub enum Input {
     /// The reply to a release is overdue.
     ReleaseReplyOverdue,
     /// No token of this lease is left on the server. All of them were removed or have expired.
-    NothingLeft,
+    NoTokensLeft,
     /// The holder releases the lock.
     Release,
     /// The holder stops renewing, and the lock expires.
@@ -241,13 +241,13 @@ pub const RULES: &[Rule] = rules! {
     Releasing: Failed FinalFailure => CleanUpLater, Releasing;
     Releasing: Unsent ReplyLost RetryDue => CleanUp, Releasing;
     Releasing: ReleaseReplyOverdue => ReportUnconfirmed, Ending;
-    Releasing: NothingLeft => ReportUnconfirmed, Done;
+    Releasing: NoTokensLeft => ReportUnconfirmed, Done;
     Releasing: Drop => Nothing, Ending;
     Lost: Drop Release => Nothing, Ending;
-    Lost: Abandon NothingLeft => Nothing, Done;
+    Lost: Abandon NoTokensLeft => Nothing, Done;
     Ending: Failed FinalFailure => CleanUpLater, Ending;
     Ending: Unsent ReplyLost RetryDue => CleanUp, Ending;
-    Ending: TokenRemoved TokenNotFound NothingLeft => Nothing, Done;
+    Ending: TokenRemoved TokenNotFound NoTokensLeft => Nothing, Done;
 };
 
 /// Maps a state and an input to the position of their rule in [`RULES`], counted from 1. Zero means that the input is ignored.

@@ -82,7 +82,7 @@ impl LeaseTable {
 
     /// Returns the local waiter to wake after lease `id` gets `outcome`, and the method that wakes it. The table has to do this itself,
     /// because the store does not notify a process of its own changes to a key.
-    pub(super) fn wake_up_after(&self, id: LeaseId, outcome: Outcome) -> Option<WakeUp> {
+    pub(super) fn waiter_to_wake_after(&self, id: LeaseId, outcome: Outcome) -> Option<WakeUp> {
         let slot = self.slot(id)?;
         let is_shared = slot.sharing().is_shared();
         let wake = match outcome {

@@ -50,7 +50,7 @@ impl LeaseTable {
                 let attempts_on_server = slot.lease.attempts_on_server();
                 Action::Release {
                     attempts: attempts_on_server.as_slice(),
-                    held_lock_attempt_count: attempts_on_server.held_lock_attempts().len(),
+                    holder_token_count: attempts_on_server.held_lock_attempts().len(),
                     after_release: self.after_release(slot, op),
                 }
             }

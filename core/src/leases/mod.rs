@@ -378,7 +378,7 @@ impl LeaseTable {
     /// Handles the outcome of an operation.
     pub fn handle_outcome(&mut self, now: Tick, id: LeaseId, seq: Seq, outcome: Outcome) {
         self.clear_notification(now, id, Some(outcome));
-        let wake_up = self.wake_up_after(id, outcome);
+        let wake_up = self.waiter_to_wake_after(id, outcome);
         self.update_lease(now, id, |lease, now| {
             lease.handle_outcome(now, seq, outcome)
         });

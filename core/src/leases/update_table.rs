@@ -38,9 +38,9 @@ impl LeaseTable {
         let stays_held = slot.state.is_held() && slot.lease.state().is_held();
         let id = self.id(index);
         if slot.lease.has_events() {
-            self.take_events(now, id);
+            self.forward_events(now, id);
         }
-        let also_changed = match stays_held {
+        let other_changed_lease = match stays_held {
             true => None,
             false => self.update_queue(now, index),
         };
@@ -72,12 +72,12 @@ impl LeaseTable {
             (slot.last_seen, slot.extras) = (None, None);
             self.free_slots.push(index);
         }
-        if let Some(other) = also_changed {
+        if let Some(other) = other_changed_lease {
             self.update_table(now, other);
         }
     }
 
-    fn take_events(&mut self, now: Tick, id: LeaseId) {
+    fn forward_events(&mut self, now: Tick, id: LeaseId) {
         while let Some(event) = self.slots[id.index()].lease.poll_event() {
             let kind = self.event_kind(now, id.index, event);
             self.events.push_back(LockEvent { id, kind });
@@ -152,8 +152,8 @@ impl LeaseTable {
     /// Copies the last seen holder and error from request `from` to request `to`. Both requests are for the same lock.
     pub(super) fn copy_last_seen(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
-        let is_held_here = source.state.is_held() && source.lease.state() != State::Lost;
-        let (failure, mut last_seen) = if is_held_here {
+        let is_held_by_this_process = source.state.is_held() && source.lease.state() != State::Lost;
+        let (failure, mut last_seen) = if is_held_by_this_process {
             let holder = Holder::labelled(self.names.label(), None);
             let last_seen = LastSeen {
                 holder,
@@ -171,7 +171,7 @@ impl LeaseTable {
         };
         let slot = &mut self.slots[to as usize];
         slot.lease
-            .handle_known_holder(failure, is_held_here.then_some(now));
+            .handle_known_holder(failure, is_held_by_this_process.then_some(now));
         // If request `from` has no error text, request `to` keeps its own. That text may come from a partly received reply, whose failure
         // is still to be reported.
         let own_text = slot

@@ -85,10 +85,10 @@ const MAX_FACTS: usize = 1_000;
 impl StoreFacts {
     /// Escapes the given `(name, value)` pairs and adds them to the facts.
     pub fn add_facts<'a>(&mut self, facts: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
-        let free_places = MAX_FACTS.saturating_sub(self.facts.len());
+        let remaining_capacity = MAX_FACTS.saturating_sub(self.facts.len());
         let escaped = |text| escape_text(text).into();
         let facts = facts.map(|(name, value)| (escaped(name), escaped(value)));
-        self.facts.extend(facts.take(free_places));
+        self.facts.extend(facts.take(remaining_capacity));
     }
 
     /// Records that the store refused to report the facts in `section`. `text` is the store's error reply.

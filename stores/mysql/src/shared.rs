@@ -97,19 +97,19 @@ pub(crate) fn acquire(
     })
 }
 
-/// Removes the shares of the tokens `own`. The first `held_lock_attempt_count` of them may belong to a holder, the others to attempts. The
+/// Removes the shares of the tokens `own`. The first `holder_token_count` of them may belong to a holder, the others to attempts. The
 /// request `leaving` leaves the queue, and `next` joins it. Then the next waiters get the free shares.
 ///
 /// Returns the state of the lock, and whether the request held it.
 pub(crate) fn release(
     table: &mut Table<'_>,
     key: &[u8],
-    (own, held_lock_attempt_count): (&[Bytes], usize),
+    (own, holder_token_count): (&[Bytes], usize),
     leaving: &[u8],
     next: Option<(&[u8], Waiter)>,
 ) -> Result<(KeyRow, bool), StoreError> {
     let (name, leaving) = (Hex(key), Hex(leaving));
-    let held = &own[..held_lock_attempt_count.min(own.len())];
+    let held = &own[..holder_token_count.min(own.len())];
     let [own, held] = [own, held].map(|tokens| list(tokens.iter().map(|token| &**token)));
     let places = format!(
         "from tenure_holders where name = if(@shared, {name}, null) and token in ({own}, {leaving}) and (token <> {leaving} or until_us > @us)"

@@ -454,7 +454,7 @@ fn try_to_execute(
         }
         Action::Release {
             attempts,
-            held_lock_attempt_count,
+            holder_token_count,
             after_release,
         } => {
             let own = written(command, attempts);
@@ -462,7 +462,7 @@ fn try_to_execute(
                 table,
                 command,
                 &own,
-                held_lock_attempt_count,
+                holder_token_count,
                 after_release,
             )?)
         }
@@ -524,17 +524,17 @@ fn release(
     table: &mut Table<'_>,
     command: &Command<'_>,
     own: &[Bytes],
-    held_lock_attempt_count: usize,
+    holder_token_count: usize,
     after_release: AfterRelease<'_>,
 ) -> Result<Reply<'static>, StoreError> {
     let (key, tokens) = (command.key, &command.tokens);
     let placeholder = tokens.placeholder();
     let mut was_held = false;
     let state = match after_release {
-        AfterRelease::Delete => table.release(key, (own, held_lock_attempt_count), None)?,
+        AfterRelease::Delete => table.release(key, (own, holder_token_count), None)?,
         AfterRelease::KeepTaken(rest) => {
             let keep = (placeholder.as_bytes(), rest);
-            let state = table.release(key, (own, held_lock_attempt_count), Some(keep))?;
+            let state = table.release(key, (own, holder_token_count), Some(keep))?;
             // An earlier message has already replaced the token, but its reply was lost.
             was_held = state.is_held() && state.token.as_deref() == Some(placeholder.as_bytes());
             state
@@ -551,7 +551,7 @@ fn release(
             match command.sharing.is_shared() {
                 true => {
                     let (state, was_shared) =
-                        shared::release(table, key, (own, held_lock_attempt_count), leaving, next)?;
+                        shared::release(table, key, (own, holder_token_count), leaving, next)?;
                     was_held = was_shared;
                     state
                 }
@@ -570,7 +570,7 @@ fn release(
         .iter()
         .position(|token| Some(token) == state.token.as_ref());
     Ok(Reply::Released {
-        was_held: was_held || at.is_some_and(|at| at < held_lock_attempt_count),
+        was_held: was_held || at.is_some_and(|at| at < holder_token_count),
         force_release_note: state.note.map(|note| Cow::Owned(note.into())),
     })
 }

@@ -252,15 +252,15 @@ impl Table<'_> {
         Ok(column(rows).collect())
     }
 
-    /// Releases a key that has one of `tokens`. If the token is one of the first `held_lock_attempt_count`, it belongs to a holder. Then
+    /// Releases a key that has one of `tokens`. If the token is one of the first `holder_token_count`, it belongs to a holder. Then
     /// the key can keep a placeholder for some time, as `keep` says. Returns the state of the key before the release.
     pub(crate) fn release(
         &mut self,
         key: &[u8],
-        (tokens, held_lock_attempt_count): (&[Bytes], usize),
+        (tokens, holder_token_count): (&[Bytes], usize),
         keep: Option<(&[u8], Duration)>,
     ) -> Result<KeyRow, StoreError> {
-        let held = &tokens[..held_lock_attempt_count.min(tokens.len())];
+        let held = &tokens[..holder_token_count.min(tokens.len())];
         let set = match keep {
             Some((placeholder, rest)) if !held.is_empty() => {
                 let (held, placeholder) =

@@ -122,7 +122,7 @@ impl Postgres {
         for command in commands {
             if let Action::Release {
                 attempts,
-                held_lock_attempt_count,
+                holder_token_count,
                 after_release,
             } = command.action
             {
@@ -134,7 +134,7 @@ impl Postgres {
                     TokenToRelease {
                         key: command.key.to_vec(),
                         token: command.tokens.token(*attempt).as_bytes().to_vec(),
-                        is_hold: place < held_lock_attempt_count,
+                        is_hold: place < holder_token_count,
                         placeholder: command.tokens.placeholder().as_bytes().to_vec(),
                         rest,
                     }

@@ -234,7 +234,7 @@ impl Postgres {
             }
             Action::Release {
                 attempts,
-                held_lock_attempt_count,
+                holder_token_count,
                 after_release,
             } => {
                 Some(match after_release {
@@ -248,10 +248,7 @@ impl Postgres {
                             attempts,
                             next.as_ref(),
                         )?;
-                        released(
-                            place.is_some_and(|place| place < held_lock_attempt_count),
-                            note,
-                        )
+                        released(place.is_some_and(|place| place < holder_token_count), note)
                     }
                     AfterRelease::Delete | AfterRelease::KeepTaken(_) => {
                         let mut reply = self.release(&[command], timeout)?.pop();

@@ -84,12 +84,12 @@ impl Server {
             Some(KeyValue::Text(token)) => Some(token.clone()),
             _ => None,
         };
-        let held_lock_attempt_count = number(count).and_then(|count| usize::try_from(count).ok());
+        let holder_token_count = number(count).and_then(|count| usize::try_from(count).ok());
         let result = run.hand_over(
             current,
             entry,
             (next, waited_us),
-            (held_lock_attempt_count.unwrap_or(0), tokens),
+            (holder_token_count.unwrap_or(0), tokens),
         );
         let reply = result.unwrap_or_else(|reply| reply);
         self.fail_if_injected(reply)
@@ -226,7 +226,7 @@ impl<'a> ScriptRun<'a> {
         current: Option<Vec<u8>>,
         entry: &[u8],
         (next, waited_us): (&[u8], &[u8]),
-        (held_lock_attempt_count, tokens): (usize, &[Vec<u8>]),
+        (holder_token_count, tokens): (usize, &[Vec<u8>]),
     ) -> ScriptResult<ServerReply> {
         self.remove_expired_waiters()?;
         self.leave(entry)?;
@@ -241,7 +241,7 @@ impl<'a> ScriptRun<'a> {
                 self.remove_member(own)?;
             }
             for (at, token) in tokens.iter().enumerate() {
-                was_held |= self.remove_member(token)? && at < held_lock_attempt_count;
+                was_held |= self.remove_member(token)? && at < holder_token_count;
             }
         }
         if !next.is_empty() {
@@ -263,7 +263,7 @@ impl<'a> ScriptRun<'a> {
         }
         was_held |= tokens
             .iter()
-            .take(held_lock_attempt_count)
+            .take(holder_token_count)
             .any(|token| Some(token) == current.as_ref());
         Ok(ServerReply::Int(i64::from(was_held)))
     }

@@ -28,8 +28,8 @@ impl Server {
         let Some(at) = tokens.iter().position(|token| *token == current) else {
             return ServerReply::Int(0);
         };
-        let held_lock_attempt_count = number(count).unwrap_or(0);
-        if at as i64 >= held_lock_attempt_count {
+        let holder_token_count = number(count).unwrap_or(0);
+        if at as i64 >= holder_token_count {
             self.keys.remove(key);
             return self.fail_if_injected(ServerReply::Int(0));
         }

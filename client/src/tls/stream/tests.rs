@@ -340,7 +340,7 @@ fn read_returns_remaining_data_before_reporting_a_closed_connection() {
 }
 
 #[test]
-fn corrupted_tls_data_is_a_permanent_error() {
+fn read_returns_valid_data_before_reporting_corrupted_tls_data() {
     let (mut stream, mut peer, inner) = open(usize::MAX);
     peer.send_text(b"good");
     let good_length = inner.wire().to_client.len();

@@ -83,7 +83,7 @@ impl TestDriver {
 }
 
 #[test]
-fn holder_is_read_by_a_separate_command_on_older_servers() {
+fn client_reads_the_holders_token_separately_on_older_servers() {
     let (mut driver, _) = TestDriver::with_request(Wait::Now);
     driver.reply_with(&[Value::Error(b"ERR syntax error")]);
     driver.reply_with(&[Value::Null]);

@@ -190,7 +190,7 @@ fn s14_nothing_is_written_if_the_counter_or_fence_above_is_invalid() {
 }
 
 #[test]
-fn s14_fence_above_the_maximum_is_refused_before_any_command() {
+fn s14_too_large_floor_is_refused_without_sending_a_command() {
     let mut world = World::new(Server::redis());
     let request = crate::leases::LeaseRequest {
         name: b"a",
@@ -238,7 +238,7 @@ fn s14_adopted_attempt_gets_a_new_fence() {
 }
 
 #[test]
-fn s14_late_grant_keeps_its_fence_after_confirmation() {
+fn s14_fence_stays_the_same_when_a_late_grant_is_renewed() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(1_000)), Wait::Forever);

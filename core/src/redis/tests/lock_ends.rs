@@ -143,7 +143,7 @@ fn s13_names_with_special_bytes_get_distinct_keys() {
 }
 
 #[test]
-fn s8_release_that_arrives_after_the_lease_is_reported_as_expired() {
+fn s8_lock_is_reported_as_expired_if_its_release_arrives_too_late() {
     let mut world = World::new(Server::redis());
     let config = LeaseConfig::new(ms(3_000)).no_renew();
     let id = world.acquire_and_assert_held("a", config.build().unwrap());

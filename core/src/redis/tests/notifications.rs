@@ -209,7 +209,7 @@ fn s9_waiter_retries_when_the_key_expires_even_without_a_notification() {
 }
 
 #[test]
-fn s9_only_the_first_local_waiter_tries_when_the_lock_is_free() {
+fn s9_only_the_first_local_waiter_makes_an_attempt_when_the_lock_is_free() {
     let (mut world, first) = world_with_waiter();
     let others: Vec<_> = (0..50)
         .map(|_| world.acquire("a", timing(LEASE), Wait::Forever))
@@ -303,7 +303,7 @@ fn s9_waiter_makes_a_last_attempt_even_without_a_notification() {
 }
 
 #[test]
-fn missing_notifications_are_reported_once_and_replaced_by_polling() {
+fn client_reports_once_that_it_gets_no_notifications_and_then_polls() {
     for (server, reason) in [
         (
             Server {
@@ -709,7 +709,7 @@ fn denied_get_for_one_lock_does_not_affect_other_requests() {
 }
 
 #[test]
-fn lock_missing_on_a_replica_is_still_deleted_on_the_primary() {
+fn client_deletes_its_key_on_the_primary_even_if_a_replica_did_not_have_it() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id =
         world.acquire_and_assert_held("a", LeaseConfig::new(LEASE).no_renew().build().unwrap());

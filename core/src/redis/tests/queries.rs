@@ -68,7 +68,7 @@ fn force_release(world: &mut World) -> Option<LockInfo> {
 }
 
 #[test]
-fn reserved_permit_shows_the_label_of_its_waiter() {
+fn shared_lock_handed_over_to_a_waiter_shows_the_label_of_the_waiter() {
     let token = Token::with_kind(TokenKind::Reserved, "them", 7, &[9; 16], 0);
     let info = LockInfo::of(Some(&[token.as_bytes(), b" 3"].concat()));
     assert_eq!(info.label.as_deref(), Some("them"));

@@ -296,7 +296,7 @@ fn s16_connection_stays_open_while_the_server_waits_for_replicas() {
 }
 
 #[test]
-fn s16_temporary_replica_error_is_retried_and_a_permanent_one_fails_at_once() {
+fn s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
     for (text, expected) in [
         (
             "NOPERM User me has no permissions to run the 'wait' command",

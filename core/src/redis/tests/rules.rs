@@ -140,7 +140,7 @@ fn s2_client_reads_buffered_replies_before_giving_up_a_lock() {
 }
 
 #[test]
-fn s3_missing_or_replaced_key_is_left_unchanged() {
+fn s3_client_does_not_write_a_key_that_was_deleted_or_replaced() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut world = World::new(server);
         let (gone, changed) = (
@@ -221,7 +221,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
 }
 
 #[test]
-fn s4_renewing_an_expired_lock_cancels_the_unsent_renewal() {
+fn s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.write_limit = 0;

@@ -584,13 +584,7 @@ impl Server {
         current_token: Option<Vec<u8>>,
         argv: &[Vec<u8>],
     ) -> Vec<u8> {
-        let [
-            placeholder,
-            remaining_ms,
-            held_lock_attempt_count,
-            tokens @ ..,
-        ] = argv
-        else {
+        let [placeholder, remaining_ms, holder_token_count, tokens @ ..] = argv else {
             panic!("{argv:?}")
         };
         let parse_number = |text: &[u8]| {
@@ -607,7 +601,7 @@ impl Server {
         else {
             return integer_reply(0);
         };
-        if index as u64 >= parse_number(held_lock_attempt_count) {
+        if index as u64 >= parse_number(holder_token_count) {
             self.keys.remove(key);
             return integer_reply(0);
         }

@@ -177,7 +177,7 @@ impl Generator {
                 };
                 Action::Release {
                     attempts: &attempts,
-                    held_lock_attempt_count: self.below(attempts.len() + 1),
+                    holder_token_count: self.below(attempts.len() + 1),
                     after_release,
                 }
             }

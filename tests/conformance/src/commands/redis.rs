@@ -137,8 +137,7 @@ impl Redis {
         let answers = commands.iter().map(|command| self.send(command));
         let answers = answers.collect::<Result<Vec<RedisReply>, StoreError>>()?;
         if let Action::Release {
-            held_lock_attempt_count,
-            ..
+            holder_token_count, ..
         } = command.action
         {
             let mut released = answers.iter().map(|answer| *answer == RedisReply::Int(1));
@@ -146,7 +145,7 @@ impl Redis {
             return Ok(Reply::Released {
                 // A script that gets all tokens reports directly whether one of them held the lock.
                 was_held: at.is_some_and(|at| {
-                    exchange.op.fair || exchange.op.keep_taken || at < held_lock_attempt_count
+                    exchange.op.fair || exchange.op.keep_taken || at < holder_token_count
                 }),
                 force_release_note: self.force_release_note(command.key)?,
             });
