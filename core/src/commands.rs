@@ -71,7 +71,7 @@ pub enum CommandForm {
     ReadType,
     /// Two `GET` commands that check whether the lock is still held. The first reads the helper key that records a forced release. The
     /// second reads the lock's key.
-    ReadNoteAndToken,
+    CheckForLoss,
     /// `GET key`. Subscribes the holder of a lock to changes of its key.
     ReadAndSubscribe,
     /// `ZRANK key token`. Checks whether the request still holds a shared lock.
@@ -171,7 +171,7 @@ impl Capabilities {
             OpKind::Read { .. } if !op.may_be_lost && self.is_tracking() => {
                 Some(CommandForm::ReadAndSubscribe)
             }
-            OpKind::Read { .. } => Some(CommandForm::ReadNoteAndToken),
+            OpKind::Read { .. } => Some(CommandForm::CheckForLoss),
             OpKind::Acquire { .. } if op.fair || op.fenced => None,
             OpKind::Acquire { .. } if !self.supports_set_nx_get => Some(CommandForm::Set),
             OpKind::Adopt { .. } if op.fenced => None,
@@ -247,7 +247,7 @@ impl Capabilities {
             // The key is no longer a string, so the holder's token is gone. Read the key again, and check whether the lock was released by
             // force.
             (CommandForm::ReadAndSubscribe, ServerError::WrongType) => {
-                return ParsedReply::Resend(CommandForm::ReadNoteAndToken);
+                return ParsedReply::Resend(CommandForm::CheckForLoss);
             }
             // The key is not a string, so it cannot contain a token of this request. There is nothing to release.
             (CommandForm::Delex | CommandForm::Delifeq, ServerError::WrongType) => {
@@ -256,7 +256,7 @@ impl Capabilities {
             (
                 CommandForm::SetGet
                 | CommandForm::Set
-                | CommandForm::ReadNoteAndToken
+                | CommandForm::CheckForLoss
                 | CommandForm::ReadRank,
                 ServerError::WrongType,
             ) => {
@@ -266,10 +266,7 @@ impl Capabilities {
                 self.has_read_permission = false;
                 return refused_reply(KeyHolder::Unknown);
             }
-            (
-                CommandForm::ReadNoteAndToken | CommandForm::ReadAndSubscribe,
-                ServerError::NoPerm,
-            ) => {
+            (CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe, ServerError::NoPerm) => {
                 // The server sends no notifications to a user without permission to read.
                 self.tracking = Tracking::Off;
                 return server_failure(false);

@@ -558,7 +558,7 @@ impl World {
                 break;
             };
             let attempts_to_clear = match op.kind {
-                OpKind::Release => client.lease.attempts_on_server().as_slice().to_vec(),
+                OpKind::Release => client.lease.attempts_to_clean_up().as_slice().to_vec(),
                 _ => Vec::new(),
             };
             client.check_op(op.kind, &attempts_to_clear)?;

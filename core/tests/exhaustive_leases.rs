@@ -577,7 +577,7 @@ impl World {
             let attempts_to_clear = match op.kind {
                 OpKind::Release => {
                     let lease = leases.lease(op.id).ok_or("an operation of no lease")?;
-                    lease.attempts_on_server().as_slice().to_vec()
+                    lease.attempts_to_clean_up().as_slice().to_vec()
                 }
                 _ => Vec::new(),
             };

@@ -56,7 +56,7 @@ impl Exchange {
                     _ => on_command(&[set, key, new, ifeq, old, px, ms]),
                 }
             }
-            (CommandForm::ReadNoteAndToken | CommandForm::ReadForceReleaseNote(_), _) => {
+            (CommandForm::CheckForLoss | CommandForm::ReadForceReleaseNote(_), _) => {
                 let note_key = tokens
                     .names
                     .helper_key_parts(command.key, FORCE_RELEASE_SUFFIX);
@@ -105,9 +105,7 @@ impl Exchange {
             CommandForm::ReadTtl | CommandForm::ReadToken | CommandForm::ReadType => {
                 on_command(&["PTTL".into(), key])
             }
-            CommandForm::ReadNoteAndToken | CommandForm::ReadAndSubscribe => {
-                on_command(&[get, key])
-            }
+            CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe => on_command(&[get, key]),
             _ if self.subscribes => on_command(&[get, key]),
             _ => {}
         }

@@ -351,7 +351,7 @@ impl Exchange {
         }
         // This reply comes from the helper key that records a forced release, not from the lock's key.
         if matches!(form, CommandForm::ReadForceReleaseNote(_))
-            || form == CommandForm::ReadNoteAndToken && reply.remaining_replies == 1
+            || form == CommandForm::CheckForLoss && reply.remaining_replies == 1
         {
             let force_release_note = value.as_bytes().unwrap_or_default();
             leases.handle_reply_part(op.id, ReplyPart::ForceReleaseNote(force_release_note));
@@ -404,12 +404,10 @@ impl Exchange {
                 refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind)))
             }
             // The key no longer contains this request's token. Read the key again, and also check for a forced release.
-            (CommandForm::ReadAndSubscribe, _) => {
-                ParsedReply::Resend(CommandForm::ReadNoteAndToken)
-            }
+            (CommandForm::ReadAndSubscribe, _) => ParsedReply::Resend(CommandForm::CheckForLoss),
             // The key still contains this request's token, so subscribe to the key now. Subscribing before this check would be wasteful: if
             // the key were gone, the server would keep the subscription until somebody writes the key again.
-            (CommandForm::ReadNoteAndToken, Value::Bulk(token))
+            (CommandForm::CheckForLoss, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
                 match capabilities.is_tracking() {
@@ -446,7 +444,7 @@ impl Exchange {
                 CommandForm::SetGet
                 | CommandForm::Script(_)
                 | CommandForm::ReadToken
-                | CommandForm::ReadNoteAndToken,
+                | CommandForm::CheckForLoss,
                 Value::Bulk(token),
             ) => refused_reply(self.identify_holder(token, leases)),
             // If a script returns `false`, the reply is null in RESP2, and null or `false` in RESP3.
@@ -476,7 +474,7 @@ impl Exchange {
                     let lease = leases.lease(op.id)?;
                     Some(
                         usize::from(details.release_reply_count)
-                            < lease.attempts_on_server().held_lock_attempts().len(),
+                            < lease.attempts_to_clean_up().held_lock_attempts().len(),
                     )
                 };
                 // If a single script removes all tokens, the script itself reports whether the request held the lock.

@@ -25,7 +25,7 @@ impl Lease {
             } if self.was_written_by_this_holder(kind, seen_attempt) => {
                 // The key contains a token that this holder wrote. The write has succeeded, although the client never saw a confirmation.
                 self.confirmed_attempt = seen_attempt;
-                self.attempts_on_server.remove(seen_attempt);
+                self.attempts_to_clean_up.remove(seen_attempt);
                 Input::FoundOwnToken
             }
             Outcome::Refused {
@@ -53,7 +53,7 @@ impl Lease {
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
                 {
-                    self.attempts_on_server.push(seen_attempt);
+                    self.attempts_to_clean_up.push(seen_attempt);
                 }
                 if let OpKind::Acquire { .. } = kind {
                     self.remember_queue_place();
@@ -74,13 +74,13 @@ impl Lease {
                 self.handle_refused(KeyLoss::Gone, Some(now), false)
             }
             Outcome::StillHeld => {
-                self.attempts_on_server.remove(self.confirmed_attempt);
+                self.attempts_to_clean_up.remove(self.confirmed_attempt);
                 Input::FoundOwnToken
             }
             // If a release does not find the holder's token, the lock normally counts as lost. A repeated release is an exception, because
             // the first try may have removed the token.
             Outcome::Released { was_held }
-                if was_held || self.attempts_on_server.may_have_been_removed =>
+                if was_held || self.attempts_to_clean_up.may_have_been_removed =>
             {
                 Input::TokenRemoved
             }
@@ -136,7 +136,7 @@ impl Lease {
             // The check of `valid_until` excludes leases that have simply expired. For a shared lock, an expiry causes no notification.
             self.watch.notification = Some(Notification::Missed);
         }
-        self.attempts_on_server.may_be_in_queue = false;
+        self.attempts_to_clean_up.may_be_in_queue = false;
         let min_validity = match self.state {
             State::Confirming => validity / 4,
             _ => validity / 2,
@@ -184,13 +184,13 @@ impl Lease {
     fn handle_failure(&mut self, kind: OpKind, failure: Failure, maybe_executed: bool) -> bool {
         self.last_failure = Some(failure);
         match kind {
-            OpKind::Release => self.attempts_on_server.may_have_been_removed |= maybe_executed,
+            OpKind::Release => self.attempts_to_clean_up.may_have_been_removed |= maybe_executed,
             OpKind::Rotate { attempt, .. } if maybe_executed => {
-                self.attempts_on_server.push_unanswered_rotation(attempt);
+                self.attempts_to_clean_up.push_unanswered_rotation(attempt);
             }
             // The replicas have not confirmed the write, but the primary has executed it. So the old token is gone.
             OpKind::Adopt { old, .. } if failure.is_unconfirmed_write() => {
-                self.attempts_on_server.remove(old)
+                self.attempts_to_clean_up.remove(old)
             }
             _ => {}
         }
@@ -207,8 +207,8 @@ impl Lease {
     /// Remembers an attempt whose token may be on the server. Returns `false` if the request has too many such attempts and must fail.
     fn remember_attempt(&mut self, attempt: u32) -> bool {
         let can_continue =
-            !self.attempts_on_server.is_full() || self.attempts_on_server.contains(attempt);
-        self.attempts_on_server.push(attempt);
+            !self.attempts_to_clean_up.is_full() || self.attempts_to_clean_up.contains(attempt);
+        self.attempts_to_clean_up.push(attempt);
         if !can_continue {
             self.last_failure = Some(Failure::TooManyUnanswered);
         }
@@ -240,7 +240,7 @@ impl Lease {
         }
         if let CurrentOp::Taken(kind) = self.current_op {
             if let OpKind::Rotate { attempt, .. } = kind {
-                self.attempts_on_server.push_unanswered_rotation(attempt);
+                self.attempts_to_clean_up.push_unanswered_rotation(attempt);
             }
             let seq = self.seq;
             self.cancelled_op = Some(LeaseOp { seq, kind });
@@ -250,7 +250,7 @@ impl Lease {
 
     /// Starts a clean-up if a token may be left on the server. Otherwise, ends the lease.
     pub(super) fn clean_up_or_end(&mut self, now: Tick) {
-        if self.attempts_on_server.is_empty()
+        if self.attempts_to_clean_up.is_empty()
             || self.all_tokens_expire_at.is_some_and(|at| at <= now)
         {
             self.apply(Input::NoTokensLeft, now);
@@ -298,7 +298,7 @@ impl Lease {
                 self.next_action_at = Some(now + self.retry_delay());
             }
             Act::AttemptLater => self.schedule_attempt(now),
-            Act::RememberAttempt => self.attempts_on_server.push(self.attempt),
+            Act::RememberAttempt => self.attempts_to_clean_up.push(self.attempt),
             Act::ReportHeldByOther => {
                 let end = self.waiting().and_then(|wait| wait.holder.valid_until);
                 let remaining = end.map(|end| end.saturating_since(now));
@@ -310,10 +310,10 @@ impl Lease {
             Act::ReportClosed => self.end_with(LeaseEvent::Failed(Failure::Closed)),
             Act::ReportLost => self.report_loss(from, input, now),
             Act::RememberToken => {
-                self.attempts_on_server.push_confirmed(confirmed_attempt);
+                self.attempts_to_clean_up.push_confirmed(confirmed_attempt);
                 let limit = self.reply_timeout().min(self.timing().lease());
                 if let LeasePhase::Granted(hold) = &mut self.phase {
-                    hold.report_deadline = Some(now + limit);
+                    hold.reply_deadline = Some(now + limit);
                 }
             }
             Act::CleanUp => {
@@ -333,7 +333,7 @@ impl Lease {
                     None => LeaseEvent::Released { confirmed: false },
                 });
             }
-            Act::ReportAlreadyLost => {
+            Act::ReportLossBeforeRelease => {
                 // If the lease has already run out, report that the lock expired, not that it was deleted.
                 let valid_until = self.validity_end().unwrap_or(now);
                 let late_by = now.saturating_since(valid_until);

@@ -3,7 +3,7 @@
 /// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
 const MAX_UNANSWERED_ATTEMPTS: usize = 6;
 
-/// The capacity of `AttemptsOnServer`. It has room for two attempts beyond `MAX_UNANSWERED_ATTEMPTS`:
+/// The capacity of `AttemptsToCleanUp`. It has room for two attempts beyond `MAX_UNANSWERED_ATTEMPTS`:
 ///
 /// - the attempt that exceeds the limit and makes the request fail
 /// - an attempt whose token the client finds in the key later
@@ -14,7 +14,7 @@ const CAPACITY: usize = MAX_UNANSWERED_ATTEMPTS + 2;
 /// The list starts with the attempts that may have written the holder's current token. These are the last confirmed attempt, followed by
 /// any token rotations that got no reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AttemptsOnServer {
+pub struct AttemptsToCleanUp {
     attempts: [u32; CAPACITY],
     len: u8,
     holder_token_count: u8,
@@ -24,8 +24,8 @@ pub struct AttemptsOnServer {
     pub(super) may_have_been_removed: bool,
 }
 
-impl AttemptsOnServer {
-    /// Returns all attempts, starting with those in [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
+impl AttemptsToCleanUp {
+    /// Returns all attempts, starting with those in [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
     pub fn as_slice(&self) -> &[u32] {
         &self.attempts[..usize::from(self.len)]
     }
@@ -60,17 +60,17 @@ impl AttemptsOnServer {
     }
 
     /// Adds the last attempt that the server confirmed. It becomes the first entry of
-    /// [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
+    /// [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
     pub(super) fn push_confirmed(&mut self, attempt: u32) {
         self.insert(0, attempt);
     }
 
-    /// Adds a token rotation that got no reply. It becomes the last entry of [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
+    /// Adds a token rotation that got no reply. It becomes the last entry of [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
     pub(super) fn push_unanswered_rotation(&mut self, attempt: u32) {
         self.insert(usize::from(self.holder_token_count), attempt);
     }
 
-    /// Removes all attempts in [`held_lock_attempts`](AttemptsOnServer::held_lock_attempts).
+    /// Removes all attempts in [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
     pub(super) fn remove_held_lock_attempts(&mut self) {
         self.attempts
             .rotate_left(usize::from(self.holder_token_count));

@@ -31,7 +31,7 @@ impl Lease {
         let is_busy = self.current_op != CurrentOp::Idle
             || self.cancelled_op.is_some()
             || self.has_events()
-            || !self.attempts_on_server.is_empty();
+            || !self.attempts_to_clean_up.is_empty();
         let may_have_changed = self.watch.key_read != KeyRead::NotDue
             || self.may_be_lost()
             || hold.key_loss.is_some()

@@ -18,7 +18,7 @@ pub(super) struct Hold {
     pub(super) key_loss: Option<KeyLoss>,
     /// The deadline for reporting a release or a loss. If the server has not replied by this time, the lease reports the event without the
     /// reply.
-    pub(super) report_deadline: Option<Tick>,
+    pub(super) reply_deadline: Option<Tick>,
 }
 
 impl Hold {
@@ -27,7 +27,7 @@ impl Hold {
             validity_start,
             granted_at: Some(granted_at),
             key_loss: None,
-            report_deadline: None,
+            reply_deadline: None,
         }
     }
 }
@@ -50,7 +50,7 @@ impl Lease {
     pub(super) fn give_up_at(&self) -> Option<Tick> {
         let hold = self.hold()?;
         let give_up_at = hold.validity_start + self.timing().give_up_after();
-        Some(give_up_at.min(hold.report_deadline.unwrap_or(Tick::MAX)))
+        Some(give_up_at.min(hold.reply_deadline.unwrap_or(Tick::MAX)))
     }
 
     /// Reports the lock as lost if its validity has ended.
@@ -86,11 +86,11 @@ impl Lease {
     /// left, or if the lock was never granted.
     ///
     /// When the holder releases the lock, the store must keep the key taken for the returned time. This applies only if the key contains
-    /// [the holder's token](super::AttemptsOnServer::held_lock_attempts). If the key contains a token from a failed attempt, the store
+    /// [the holder's token](super::AttemptsToCleanUp::held_lock_attempts). If the key contains a token from a failed attempt, the store
     /// deletes it at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
-        (end > now && !self.attempts_on_server.held_lock_attempts().is_empty())
+        (end > now && !self.attempts_to_clean_up.held_lock_attempts().is_empty())
             .then(|| end.saturating_since(now))
     }
 
@@ -115,7 +115,7 @@ impl Lease {
             LeasePhase::Granted(hold) if is_valid && hold.key_loss.is_none() => {
                 hold.key_loss = Some(key_loss);
                 if self.state.is_held() {
-                    hold.report_deadline = Some(now + self.settings.timing.reply_timeout());
+                    hold.reply_deadline = Some(now + self.settings.timing.reply_timeout());
                     self.report(LeaseEvent::NoLongerHeld);
                 }
             }
@@ -164,7 +164,7 @@ impl Lease {
         let mut stop_by = now;
         if hold.key_loss.is_none() {
             stop_by = hold.validity_start + self.timing().validity();
-            self.attempts_on_server
+            self.attempts_to_clean_up
                 .push_confirmed(self.confirmed_attempt);
             // The client does not know who holds the lock now. Record a failure, because `last_failure == None` means "the server has told
             // us who holds the lock".
@@ -172,7 +172,7 @@ impl Lease {
         } else if !self.needs_check_after_reconnect() {
             // The holder's token is gone, so it needs no clean-up. A delayed renewal cannot bring it back, because the server will refuse
             // that renewal.
-            self.attempts_on_server.remove_held_lock_attempts();
+            self.attempts_to_clean_up.remove_held_lock_attempts();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));
     }

@@ -62,7 +62,7 @@ use crate::error::Failure;
 use crate::rng::Rng;
 use crate::time::{Deadline, DeadlineReason, Tick};
 
-pub use attempts::AttemptsOnServer;
+pub use attempts::AttemptsToCleanUp;
 #[cfg(feature = "alloc")]
 pub(crate) use compact::CompactHold;
 use hold::Hold;
@@ -122,7 +122,7 @@ pub struct Lease {
     attempt: u32,
     /// The number of the attempt whose token was last confirmed by the server.
     confirmed_attempt: u32,
-    attempts_on_server: AttemptsOnServer,
+    attempts_to_clean_up: AttemptsToCleanUp,
     rotation: Rotation,
     watch: Watch,
     /// The next event for the driver. While this field is set, new events are discarded, except the final one, which goes to `end_event`.
@@ -162,7 +162,7 @@ impl Lease {
             seq: 0,
             attempt: 0,
             confirmed_attempt: 0,
-            attempts_on_server: AttemptsOnServer::default(),
+            attempts_to_clean_up: AttemptsToCleanUp::default(),
             rotation: Rotation::Off,
             watch: Watch::default(),
             next_event: None,
@@ -207,7 +207,7 @@ impl Lease {
     /// A request can be in the store's queue even before its first attempt. The command that releases a fair lock also adds the next waiter
     /// of the same process to the queue.
     fn remember_queue_place(&mut self) {
-        self.attempts_on_server.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
+        self.attempts_to_clean_up.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
 
     // ---- getters ----
@@ -261,8 +261,8 @@ impl Lease {
     }
 
     /// Returns the attempts whose tokens may still be on the server. [`OpKind::Release`] deletes these tokens.
-    pub fn attempts_on_server(&self) -> &AttemptsOnServer {
-        &self.attempts_on_server
+    pub fn attempts_to_clean_up(&self) -> &AttemptsToCleanUp {
+        &self.attempts_to_clean_up
     }
 
     /// Returns the number of the newest attempt.
@@ -332,8 +332,8 @@ impl Lease {
                 .or_earlier(key_read_deadline()),
             State::Renewing => at(self.give_up_at(), DeadlineReason::GiveUp),
             State::Releasing => {
-                let report_deadline = self.hold().and_then(|hold| hold.report_deadline);
-                at(report_deadline, DeadlineReason::ReleaseReplyOverdue)
+                let reply_deadline = self.hold().and_then(|hold| hold.reply_deadline);
+                at(reply_deadline, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
             // After a loss, the lease waits until the guard is dropped. There is no deadline for this, unless the client is closing.
@@ -481,7 +481,7 @@ impl Lease {
         | OpKind::Adopt { attempt, .. }
         | OpKind::Rotate { attempt, .. } = kind
         {
-            self.attempts_on_server.remove(attempt);
+            self.attempts_to_clean_up.remove(attempt);
             if self.state == State::Ending {
                 self.clean_up_or_end(now);
             }

@@ -30,7 +30,11 @@ impl Lease {
     /// Returns the attempts whose tokens prove that this lease still holds the lock. The last confirmed attempt comes first. The token
     /// rotations that got no reply follow, from oldest to newest.
     pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
-        let unanswered_rotations = self.attempts_on_server.held_lock_attempts().iter().copied();
+        let unanswered_rotations = self
+            .attempts_to_clean_up
+            .held_lock_attempts()
+            .iter()
+            .copied();
         core::iter::once(self.confirmed_attempt)
             .chain(unanswered_rotations.filter(|attempt| *attempt != self.confirmed_attempt))
     }
@@ -68,7 +72,7 @@ impl Lease {
         self.state.is_held()
             && (is_written_by_this_rotation
                 || self
-                    .attempts_on_server
+                    .attempts_to_clean_up
                     .held_lock_attempts()
                     .contains(&seen_attempt))
     }
@@ -79,10 +83,10 @@ impl Lease {
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
-        // Do not rotate the token while `attempts_on_server` is full. If the reply were lost, there would be no room to record the new
+        // Do not rotate the token while `attempts_to_clean_up` is full. If the reply were lost, there would be no room to record the new
         // token, and the clean-up could not delete it.
         let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
-        match self.rotation == Rotation::On && !self.attempts_on_server.is_full() {
+        match self.rotation == Rotation::On && !self.attempts_to_clean_up.is_full() {
             true => OpKind::Rotate { attempt, old },
             false => OpKind::Renew { attempt: old },
         }
@@ -94,13 +98,13 @@ impl Lease {
             OpKind::Acquire { attempt } => self.confirmed_attempt = attempt,
             OpKind::Adopt { attempt, old } => {
                 self.confirmed_attempt = attempt;
-                self.attempts_on_server.remove(old);
+                self.attempts_to_clean_up.remove(old);
             }
             OpKind::Rotate { attempt, .. } => {
                 self.confirmed_attempt = attempt;
                 // Forget the earlier rotations that got no reply. They can no longer succeed, because the key no longer contains the old
                 // token.
-                self.attempts_on_server.remove_held_lock_attempts();
+                self.attempts_to_clean_up.remove_held_lock_attempts();
             }
             OpKind::Renew { .. } if self.rotation == Rotation::Paused => {
                 self.rotation = Rotation::On;

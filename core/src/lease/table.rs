@@ -157,7 +157,7 @@ pub enum Act {
     /// Reports that the server has not confirmed the release.
     ReportUnconfirmed,
     /// Reports that the lock was already lost when the holder released it.
-    ReportAlreadyLost,
+    ReportLossBeforeRelease,
     /// Reports that the holder has stopped renewing the lease.
     ReportAbandoned,
 }
@@ -237,7 +237,7 @@ pub const RULES: &[Rule] = rules! {
 
     // A lease that is ending.
     Releasing: TokenRemoved => ReportReleased, Done;
-    Releasing: TokenNotFound => ReportAlreadyLost, Done;
+    Releasing: TokenNotFound => ReportLossBeforeRelease, Done;
     Releasing: Failed FinalFailure => CleanUpLater, Releasing;
     Releasing: Unsent ReplyLost RetryDue => CleanUp, Releasing;
     Releasing: ReleaseReplyOverdue => ReportUnconfirmed, Ending;

@@ -52,7 +52,7 @@ pub enum OpKind {
         attempt: u32,
     },
     /// Deletes the key if it contains one of this lease's tokens. The store compares the key with each token, in the order given by
-    /// [`attempts_on_server`](super::Lease::attempts_on_server).
+    /// [`attempts_to_clean_up`](super::Lease::attempts_to_clean_up).
     Release,
 }
 
@@ -81,7 +81,7 @@ pub enum Outcome {
     /// The store has executed [`OpKind::Release`].
     Released {
         /// Whether the lock was still held at the time of the release. `true` if the key contained the token of one of the
-        /// [`AttemptsOnServer::held_lock_attempts`](super::AttemptsOnServer::held_lock_attempts).
+        /// [`AttemptsToCleanUp::held_lock_attempts`](super::AttemptsToCleanUp::held_lock_attempts).
         was_held: bool,
     },
     /// The store returned an error.

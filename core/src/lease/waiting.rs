@@ -204,7 +204,7 @@ impl Lease {
         let last_held_at = self.waiting().and_then(|wait| wait.last_held_at);
         let is_reply_overdue =
             last_held_at.is_some_and(|at| now > at + MAX_REPLY_TIME_AFTER_RELEASE);
-        if is_reply_overdue && self.attempts_on_server.contains(self.attempt) {
+        if is_reply_overdue && self.attempts_to_clean_up.contains(self.attempt) {
             // This process no longer holds the lock, and the server has not replied since. It is unknown whether the lock is taken, so
             // report an error instead of a timeout.
             self.last_failure.get_or_insert(Failure::NoReply);

@@ -79,7 +79,7 @@ impl Lease {
     /// Returns whether the client has reconnected and has not read the key since then. After a failover, the new primary may not have the
     /// holder's token.
     pub(super) fn needs_check_after_reconnect(&self) -> bool {
-        self.attempts_on_server.held_lock_attempts().first() == Some(&self.confirmed_attempt)
+        self.attempts_to_clean_up.held_lock_attempts().first() == Some(&self.confirmed_attempt)
     }
 
     /// Returns whether a notification has arrived since the last outcome.
@@ -178,7 +178,7 @@ impl Lease {
         self.watch.notification = None;
         let can_renew = self.timing().renew_every().is_some() && !self.exceeds_max_hold(now);
         if self.state.is_held() && !can_renew {
-            self.attempts_on_server
+            self.attempts_to_clean_up
                 .push_confirmed(self.confirmed_attempt);
             self.apply(Input::KeyChanged, now);
         } else {

@@ -47,10 +47,10 @@ impl LeaseTable {
             },
             OpKind::Read { attempt } => Action::Read { attempt },
             OpKind::Release => {
-                let attempts_on_server = slot.lease.attempts_on_server();
+                let attempts_to_clean_up = slot.lease.attempts_to_clean_up();
                 Action::Release {
-                    attempts: attempts_on_server.as_slice(),
-                    holder_token_count: attempts_on_server.held_lock_attempts().len(),
+                    attempts: attempts_to_clean_up.as_slice(),
+                    holder_token_count: attempts_to_clean_up.held_lock_attempts().len(),
                     after_release: self.after_release(slot, op),
                 }
             }
@@ -62,7 +62,7 @@ impl LeaseTable {
             fence,
             sharing: slot.sharing(),
             unanswered_attempts: match op.shared {
-                true => slot.lease.attempts_on_server().as_slice(),
+                true => slot.lease.attempts_to_clean_up().as_slice(),
                 false => &[],
             },
             action,

@@ -195,7 +195,7 @@ impl TestedLease {
             OpKind::Release => {
                 self.allows_only_cleanup = true;
                 self.released_attempts
-                    .extend(self.lease.attempts_on_server().as_slice());
+                    .extend(self.lease.attempts_to_clean_up().as_slice());
                 assert!(
                     !self.is_lost || self.guard_dropped,
                     "S4: cleared before the guard was gone"
@@ -264,7 +264,7 @@ impl TestedLease {
         if self.lease.state() != State::Lost {
             self.is_lost = false;
         }
-        assert!(self.lease.attempts_on_server().as_slice().len() <= 8);
+        assert!(self.lease.attempts_to_clean_up().as_slice().len() <= 8);
         if self.lease.state() == State::Done {
             assert!(
                 self.guard_dropped || self.request_failures + self.ended_lock_count == 1,

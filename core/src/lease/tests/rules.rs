@@ -109,12 +109,12 @@ fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
     let mut lease = ready_lease(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(false));
-    assert!(lease.attempts_on_server().is_empty());
+    assert!(lease.attempts_to_clean_up().is_empty());
     let second_op = next_op(&mut lease);
     lease.handle_outcome(START, second_op.seq, no_reply(true));
     let third_op = next_op(&mut lease);
     assert_eq!(third_op.kind, OpKind::Acquire { attempt: 3 });
-    assert_eq!(lease.attempts_on_server().as_slice(), [2]);
+    assert_eq!(lease.attempts_to_clean_up().as_slice(), [2]);
     // The key has the token of an earlier attempt. A new attempt replaces this token.
     lease.handle_outcome(
         START,
@@ -128,9 +128,9 @@ fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
     let adopt_op = next_op(&mut lease);
     assert_eq!(adopt_op.kind, OpKind::Adopt { attempt: 4, old: 2 });
     lease.handle_outcome(START + MS, adopt_op.seq, granted(START + MS));
-    assert!(lease.is_held_at(START + MS) && lease.attempts_on_server().is_empty());
+    assert!(lease.is_held_at(START + MS) && lease.attempts_to_clean_up().is_empty());
     lease.release(START + MS * 2);
-    assert_eq!(lease.attempts_on_server().as_slice(), [4]);
+    assert_eq!(lease.attempts_to_clean_up().as_slice(), [4]);
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn s5_request_adopts_the_lock_if_it_finds_its_own_token() {
         )))
     );
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
-    assert_eq!(lease.attempts_on_server().as_slice(), [1]);
+    assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
 }
 
 #[test]
@@ -178,7 +178,10 @@ fn s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
         lease.poll_event(),
         Some(LeaseEvent::Failed(Failure::TooManyUnanswered))
     );
-    assert_eq!(lease.attempts_on_server().as_slice(), [1, 2, 3, 4, 5, 6, 7]);
+    assert_eq!(
+        lease.attempts_to_clean_up().as_slice(),
+        [1, 2, 3, 4, 5, 6, 7]
+    );
 }
 
 #[test]
@@ -199,7 +202,10 @@ fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
         lease.poll_event(),
         Some(LeaseEvent::Failed(Failure::TooManyUnanswered))
     );
-    assert_eq!(lease.attempts_on_server().as_slice(), [1, 2, 3, 4, 5, 6, 7]);
+    assert_eq!(
+        lease.attempts_to_clean_up().as_slice(),
+        [1, 2, 3, 4, 5, 6, 7]
+    );
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
 }
 
@@ -217,7 +223,7 @@ fn s5_attempt_that_ends_with_a_script_error_is_cleaned_up() {
         },
     );
     assert_eq!(lease.poll_event(), Some(LeaseEvent::Failed(failure)));
-    assert_eq!(lease.attempts_on_server().as_slice(), [1]);
+    assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
     assert_eq!(lease.poll_op().unwrap().kind, OpKind::Release);
 }
 
@@ -244,7 +250,7 @@ fn s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
     assert_eq!(lease.poll_cancelled(), Some(second_op));
     lease.handle_unsent(START, second_op.kind);
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
-    assert_eq!(lease.attempts_on_server().as_slice(), [1]);
+    assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
 }
 
 #[test]
@@ -263,7 +269,7 @@ fn s6_dropping_a_request_between_attempts_starts_the_cleanup_at_once() {
     // The clean-up is sent at once, because the process may end right after the drop.
     lease.drop_guard(START);
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
-    assert_eq!(lease.attempts_on_server().as_slice(), [1]);
+    assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
 }
 
 #[test]

@@ -313,7 +313,7 @@ fn s7_number_of_unanswered_rotations_is_limited_during_a_long_outage() {
             .leases()
             .lease(id)
             .unwrap()
-            .attempts_on_server()
+            .attempts_to_clean_up()
             .as_slice();
         assert!(attempts.len() <= 6, "{attempts:?}");
         world.loses_replies = false;
