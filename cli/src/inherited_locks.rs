@@ -26,9 +26,9 @@ pub(crate) fn is_held_by_outer_run(name: &[u8], inspection: &Inspection) -> bool
         .any(Option::is_some)
 }
 
-/// Returns whether waiting for the lock would deadlock. An outer `tenure run`, which started this process, keeps its lock until this
-/// process ends. So waiting deadlocks if the outer runs alone reach the maximum number of holders. That maximum is `limit`, unless an outer
-/// run has set a lower limit.
+/// Returns whether waiting for the lock would deadlock. This process may be nested in one or more `tenure run` processes, which keep their
+/// locks until it ends. If those processes already use up the lock's maximum number of holders, the wait can never succeed. The maximum is
+/// `limit`, unless one of those processes has set a lower limit.
 pub(crate) fn would_deadlock_with_outer_run(
     name: &[u8],
     inspection: &Inspection,
@@ -43,8 +43,8 @@ pub(crate) fn would_deadlock_with_outer_run(
     count >= lowest_limit
 }
 
-/// Returns one item for each holder in `inspection`, in the same order. If the holder is an outer `tenure run`, which started this process,
-/// the item is the maximum number of holders that the outer run allows. For any other holder, the item is `None`.
+/// Returns one item for each holder in `inspection`, in the same order. A holder can be a `tenure run` that is an ancestor of this process.
+/// For such a holder, the item is the holder limit that it requested. For any other holder, the item is `None`.
 ///
 /// This function recognizes a holder by its label, the time of its request, and the name of the lock. The URL of the store is ignored,
 /// because one store can have many URLs.

@@ -63,7 +63,7 @@ fn run_subcommand() -> ProcessEnd {
             Subcommand::Man(args) => report_result(man::man(&args)),
         },
         Err(error) => {
-            // Ignore a failure to print: there is no other way to report it.
+            // If printing fails, there is nowhere to report that failure.
             let _ = error.print();
             if error.kind() == ErrorKind::DisplayHelp && StoreArgs::has_store_option(&arguments) {
                 let _ = print::print(&format!(

@@ -47,7 +47,7 @@ enum RunEvent {
     HolderFound(Inspection),
     /// Why the store cannot be reached, or why a renewal failed. `None` when the store works again.
     StoreProblem(Option<String>),
-    /// Why the store does not grant the lock although nobody holds it.
+    /// The lock is free, but the store does not grant it. The string is the reason.
     NotGranted(String),
     /// The lock with this name was lost.
     Lost(OsString, Lost),
@@ -62,14 +62,14 @@ enum RunEvent {
 struct CleanupResult {
     /// The results of the releases that finished in time, by lock name.
     released: BTreeMap<OsString, Result<Released, Error>>,
-    /// The first signal that asked `tenure` to exit during the cleanup.
+    /// The first termination signal that `tenure` received while it waited in `run_cleanup`.
     signal: Option<i32>,
-    /// Whether the cleanup finished in time.
+    /// Whether the closure passed to `run_cleanup` finished before the timeout.
     is_finished: bool,
 }
 
 impl CleanupResult {
-    /// Returns the signal that made `tenure` stop waiting for the cleanup, if any.
+    /// Returns the signal, if any, that made `tenure` stop waiting before the thread of `run_cleanup` had finished.
     fn interrupted_by(&self) -> Option<i32> {
         self.signal.filter(|_| !self.is_finished)
     }
@@ -91,8 +91,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for closing a client that has no locks and no pending requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The shorter timeout that [`run_cleanup`] uses if `tenure` receives a signal. The timeout is not zero, because `tenure` still needs time
-/// to release its locks.
+/// If a signal asks `tenure` to exit during [`run_cleanup`], that function waits at most this long in total. The timeout is not zero,
+/// because `tenure` still needs time to release its locks.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &RunArgs) -> ProcessEnd {

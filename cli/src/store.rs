@@ -149,8 +149,8 @@ fn is_in_memory(config: &Config) -> bool {
     config.endpoint().is_none() && config.file().is_none() && config.database().is_none()
 }
 
-/// Fails if too few file descriptors are available for the client, the guard process and the command. Without this check, `tenure` could
-/// fail while it already holds the lock.
+/// Fails if `tenure` has too few file descriptors left to open the store and start its child processes. Without this check, `tenure` could
+/// run out of file descriptors after it has acquired the lock.
 fn check_open_file_limit() -> Result<(), ExitError> {
     const REQUIRED_OPEN_FILES: usize = 9;
     let open_files: io::Result<Vec<File>> = (0..REQUIRED_OPEN_FILES)

@@ -4,9 +4,9 @@
 //! Reads never block and are protected by the client's mutex, so they are safe on any thread. This module only decides which thread sleeps
 //! until the socket has data.
 //!
-//! Normally, the driver waits on the socket. If no command is in flight, a caller can get a read permit, which allows it to wait on the
-//! socket for its next reply. As soon as a second command is in flight, the client cancels the permit and the driver reads again. Otherwise
-//! the second caller would depend on the first caller's thread, which might not be running when the reply arrives.
+//! Normally, the driver waits on the socket. If no command is in flight, a caller can get permission to wait on the socket for its next
+//! reply (a *read permit*). As soon as a second command is in flight, the client cancels the permit, and the driver resumes reading. If the
+//! first caller kept its permit, the second caller would depend on a thread that might not be running when the reply arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +19,15 @@ use crate::lock_state::LockState;
 ///
 /// A caller's thread uses a `BlockingReader` as follows:
 ///
-/// - Before the request, the thread calls [`acquire_permit`](BlockingReader::acquire_permit) to get a read permit.
+/// - Before it sends a request, the thread calls [`acquire_permit`](BlockingReader::acquire_permit). The returned permit allows the thread
+///   to read the reply from the socket itself.
 /// - The thread polls the future of the request once. Then it calls [`may_continue`](BlockingReader::may_continue).
 /// - If `may_continue` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls
 ///   the future again. It repeats this step until `read_available` returns `false`.
 /// - To stop waiting while the permit is still valid, the thread calls [`return_permit`](BlockingReader::return_permit).
 ///
-/// The streams of the runtime must implement [`try_read`](crate::runtime::Stream::try_read). The driver's thread can call
-/// [`pause_reading`](BlockingReader::pause_reading) before it sleeps.
+/// To use this type, a runtime must implement [`try_read`](crate::runtime::Stream::try_read) for its streams. Before the driver's thread
+/// sleeps, it can call [`pause_reading`](BlockingReader::pause_reading) to find out whether it needs to watch the socket.
 #[derive(Clone)]
 pub struct BlockingReader {
     pub(crate) shared: Arc<dyn SharedReader>,
@@ -46,25 +47,27 @@ pub struct ReusableBuffers {
 }
 
 impl BlockingReader {
-    /// Returns a read permit for the command that the calling thread is about to send. Returns `None` if a command is in flight or another
-    /// thread has a permit.
+    /// Returns a `ReadPermit`, which allows the calling thread to read the reply to its next command directly from the socket. Returns
+    /// `None` if a command is already in flight, or if another thread has a permit.
     ///
-    /// The caller reads the reply itself, so sending the command does not wake the driver. This method never blocks.
+    /// A permit allows the calling thread to read the reply from the socket itself. The client therefore does not wake the driver when it
+    /// sends the command. This method never blocks.
     ///
-    /// In a forked process, this method can still return a permit, although every request fails there. The only valid use of such a permit
-    /// is to pass it to [`return_permit`](BlockingReader::return_permit).
+    /// In a forked process, every request fails, but this method can still return a `ReadPermit`. Do not use it to read from the socket.
+    /// Pass it only to [`return_permit`](BlockingReader::return_permit).
     pub fn acquire_permit(&self) -> Option<ReadPermit> {
         self.shared.acquire_permit()
     }
 
-    /// Returns whether the caller should now wait on the socket. Call this after the first poll of the request. If the request sent no
-    /// command, or if other commands are in flight, the result is `false` and the permit is no longer valid.
+    /// Returns whether the calling thread should now wait on the socket for its reply, in place of the driver. Call this after polling the
+    /// request's future for the first time. Returns `false` if the request sent no command, or if other commands are in flight. In that
+    /// case, `permit` no longer allows the thread to read from the socket.
     pub fn may_continue(&self, permit: ReadPermit) -> bool {
         self.shared.may_continue(permit)
     }
 
     /// Reads and processes the data that has arrived, without waiting. Unlocks the client's mutex before it calls any wakers. Returns
-    /// whether the caller should keep waiting on the socket. If the result is `false`, the permit is no longer valid.
+    /// whether the caller should keep waiting on the socket. After a result of `false`, `permit` no longer allows the caller to wait there.
     pub fn read_available(
         &self,
         permit: ReadPermit,
@@ -73,15 +76,15 @@ impl BlockingReader {
         self.shared.read_available(permit, reusable_buffers)
     }
 
-    /// Gives back a permit. Call this when the thread stops waiting on the socket.
+    /// Gives up the calling thread's permission to wait on the socket in place of the driver. Call this when the thread stops waiting.
     pub fn return_permit(&self, permit: ReadPermit) {
         self.shared.return_permit(permit);
     }
 
     /// Returns `true` if the driver's thread can sleep without watching the socket. Call this on the driver's thread before each sleep.
     ///
-    /// If the driver must read a reply during such a sleep, the client wakes it. While no command is in flight, the driver must sleep only
-    /// briefly and then check the socket again.
+    /// While the driver is not watching the socket, the client wakes the driver whenever it needs to read a reply. If no command is in
+    /// flight, the driver must keep its sleep short and then check the socket again.
     pub fn pause_reading(&self) -> bool {
         !self.uses_second_connection.load(Ordering::Acquire) && self.shared.pause_reading()
     }
@@ -98,13 +101,13 @@ pub(crate) trait SharedReader: Send + Sync {
     fn pause_reading(&self) -> bool;
 }
 
-/// Decides whether the driver or a caller waits on the socket. Several methods take `in_flight`: the number of commands without a reply, or
-/// `None` if there is no connection.
+/// Decides which thread waits for data on the socket: the driver's or a caller's. The `in_flight` argument of the methods is the number of
+/// commands that still await a reply, or `None` if there is no connection.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderSelector {
-    /// The permit of the caller that waits on the socket.
+    /// Identifies the caller that is currently allowed to wait on the socket in place of the driver.
     permit: Option<ReadPermit>,
-    /// How many permits have been issued.
+    /// A counter that gives each `ReadPermit` a unique number.
     permits_issued: u64,
     /// Whether a permit was issued since the driver last called `pause_reading`.
     was_permit_issued: bool,
@@ -123,8 +126,9 @@ impl ReaderSelector {
         self.permit
     }
 
-    /// Returns whether the thread that has `permit` should keep waiting on the socket. This requires exactly one command in flight. With
-    /// several commands, the next reply may belong to another thread. With no command, there is no reply to wait for.
+    /// Returns whether a caller's thread should keep waiting on the socket in place of the driver. The thread may wait only while its
+    /// `permit` is valid and exactly one command is in flight. With several commands, the next reply may belong to another thread. With no
+    /// command, there is no reply to wait for.
     pub(crate) fn may_continue(&mut self, permit: ReadPermit, in_flight: Option<usize>) -> bool {
         if in_flight != Some(1) {
             self.return_permit(permit);
@@ -136,17 +140,17 @@ impl ReaderSelector {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Makes the current read permit invalid, so that its caller stops waiting on the socket. Call this after the driver has read from the
-    /// socket, because the driver may have read that caller's reply.
+    /// Cancels a caller's permission to wait on the socket for its reply. Call this after the driver has read from the socket, because the
+    /// driver may have read that reply already.
     pub(crate) fn invalidate_permit(&mut self) {
         self.permit = None;
     }
 
-    /// Returns whether the driver can stop watching the socket, and stores the answer in `is_paused`. The driver pauses while a caller has
-    /// a read permit, and briefly afterwards.
+    /// Returns whether the driver can stop watching the socket, and stores the answer in `is_paused`. A caller with a `ReadPermit` watches
+    /// the socket itself. The driver pauses during that time, and briefly afterwards.
     ///
-    /// `has_refused_waiters` says that a request is waiting for a taken lock. Such a request needs notifications from the server, so the
-    /// pause then ends together with the permit.
+    /// `has_refused_waiters` is `true` if a request is waiting for a lock that is taken. Such a request needs notifications from the
+    /// server, so the driver pauses only while a caller is watching the socket.
     pub(crate) fn pause_reading(
         &mut self,
         in_flight: Option<usize>,
@@ -161,8 +165,8 @@ impl ReaderSelector {
         self.is_paused
     }
 
-    /// Makes the read permit invalid if more than one command is in flight, because the next reply may then be for another request. The
-    /// client calls this whenever it may have sent a command.
+    /// Cancels a caller's permission to wait on the socket if more than one command is in flight. The next reply could belong to another
+    /// caller. The client calls this method whenever it may have sent a command.
     pub(crate) fn handle_sent(&mut self, in_flight: impl FnOnce() -> Option<usize>) {
         if self.permit.is_some() && in_flight().is_none_or(|count| count > 1) {
             self.permit = None;
@@ -187,7 +191,6 @@ impl ReaderSelector {
 mod tests {
     use super::*;
 
-    /// Returns a permit. Panics if no permit is available.
     fn acquire_permit(reader_selector: &mut ReaderSelector) -> ReadPermit {
         reader_selector
             .acquire_permit(Some(0))
@@ -246,9 +249,10 @@ mod tests {
         reader_selector.handle_sent(|| Some(1));
         reader_selector.handle_sent(|| Some(2));
         assert!(reader_selector.needs_driver(|| Some(2), false));
-        // The driver has read the reply for the slow caller. The driver must keep reading, because a second caller still waits for a reply.
+        // The driver has read the first caller's reply. It must keep reading, because the second caller is still waiting for a reply.
         assert!(!reader_selector.pause_reading(Some(1), false));
-        // The slow caller returns its old permit after another caller got a new one. The new permit must stay valid.
+        // A permit lets a caller read from the socket. The slow caller returns its outdated permit after another caller has got a new one.
+        // The new permit must stay valid.
         let next_permit = acquire_permit(&mut reader_selector);
         reader_selector.return_permit(slow_permit);
         assert!(!reader_selector.may_continue(slow_permit, Some(1)));
@@ -260,7 +264,7 @@ mod tests {
         let mut reader_selector = ReaderSelector::default();
         let slow_permit = acquire_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
-        // The driver reads the slow caller's reply and immediately sends the next command, possibly for another caller.
+        // The caller is slow, so the driver reads the reply for it. The driver then sends the next command, possibly for another caller.
         reader_selector.invalidate_permit();
         reader_selector.handle_sent(|| Some(1));
         assert!(!reader_selector.pause_reading(Some(1), false));
@@ -291,15 +295,15 @@ mod tests {
     fn s9_driver_keeps_reading_while_a_waiter_needs_notifications() {
         let mut reader_selector = ReaderSelector::default();
         let permit = acquire_permit(&mut reader_selector);
-        // The caller that waits on the socket also receives notifications.
+        // The driver can pause while a caller reads from the socket, because that caller also reads the server's notifications.
         assert!(reader_selector.pause_reading(Some(1), true));
         assert!(!reader_selector.needs_driver(|| Some(1), true));
-        // When the caller stops reading, the driver must take over. Otherwise no thread would receive notifications.
+        // When the caller stops reading from the socket, the driver must resume reading. Otherwise no thread would receive notifications.
         assert!(!reader_selector.may_continue(permit, Some(0)));
         assert!(reader_selector.needs_driver(|| Some(0), true));
         assert!(!reader_selector.needs_driver(|| Some(0), false));
         assert!(!reader_selector.pause_reading(Some(0), true));
-        // While a waiter needs notifications, the driver must keep reading between two requests.
+        // A waiter needs notifications, so the driver must read from the socket even in the short gap between two requests.
         let permit = acquire_permit(&mut reader_selector);
         assert!(!reader_selector.may_continue(permit, Some(0)));
         assert!(!reader_selector.pause_reading(Some(0), true));

@@ -30,7 +30,7 @@ impl fmt::Display for ClockStep {
     }
 }
 
-/// The client never reports a clock jump of this size or less. No lease has a smaller safety margin.
+/// The client ignores clock jumps up to this size. They are harmless, because every lease has a safety margin of at least this size.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
 /// The offset by which the store's clock is ahead of the client's clock, in microseconds. Each comparison updates the offset, so slow drift
@@ -42,7 +42,8 @@ impl ClockComparison {
     /// Returns a [`ClockStep`] if the offset between the store's clock and the client's clock has changed by more than `margin`. The caller
     /// takes three readings in a row: the client's clock (`before`), the store's clock, and the client's clock again (`after`).
     ///
-    /// Calling `margin` is slow, because it visits every lock. The call is skipped if the offset has changed by [`MIN_MARGIN`] or less.
+    /// The closure `margin` is slow, because it visits every lock. So this method calls it only if the offset between the two clocks has
+    /// changed by more than [`MIN_MARGIN`].
     pub(crate) fn compare(
         &mut self,
         (before, store_us, after): (Tick, u64, Tick),

@@ -233,7 +233,7 @@ impl Config {
 
     /// Sets the maximum delay between two attempts to connect. Default: 1 s.
     ///
-    /// While the client holds locks, it may reconnect sooner, so that it can renew them before they expire.
+    /// While the client holds locks, it may use a shorter delay, so that it can renew the locks before they expire.
     pub fn max_reconnect_delay(mut self, delay: Duration) -> Config {
         self.redis.max_reconnect_delay = delay;
         self
@@ -248,8 +248,8 @@ impl Config {
         self
     }
 
-    /// Sets how long a waiting request waits for a notification before it tries again to acquire the lock. The request polls in this way
-    /// because notifications can get lost. Default: 10 s.
+    /// Sets how long a request waits for a notification before it tries again to acquire the lock. These retries are needed because
+    /// notifications can get lost. Default: 10 s.
     ///
     /// [`Duration::MAX`] disables polling. A waiting request still tries again when the holder's lease ends.
     pub fn max_poll_interval(mut self, interval: Duration) -> Config {
@@ -289,8 +289,8 @@ impl Config {
 
     /// Makes the client refuse servers that may evict locks, or whose eviction policy cannot be read.
     ///
-    /// If the server is refused, every request fails with [`Error::Misconfigured`], which says what to change. Without this setting, the
-    /// client uses the server anyway, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
+    /// If the client refuses the server, every request fails with [`Error::Misconfigured`]. The error message says what to change. Without
+    /// `strict_server`, the client accepts such a server, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
     ///
     /// The client reads the eviction policy with `INFO memory` each time it connects, before it requests a lock. If eviction is enabled
     /// later, the client refuses the server at the next reconnect. The client can then no longer renew its locks, and loses them.

@@ -22,8 +22,8 @@ use tenure_core::names::{FENCE_SUFFIX, Names};
 
 /// The name of the HTTP header that carries the fence, as decimal digits: `Fence: 1796000000000000`.
 ///
-/// No standard defines such a header. A service should refuse a write if it has already seen a higher fence. It should then reply with 409
-/// Conflict or 412 Precondition Failed.
+/// There is no standard HTTP header for fencing tokens. If a service has already seen a higher fence than the one in the header, it should
+/// refuse the write with 409 Conflict or 412 Precondition Failed.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -76,8 +76,8 @@ pub struct FencedWrite {
 pub enum WriteResult {
     /// The value was written.
     Done,
-    /// Nothing was written. Either the writer no longer holds the lock, or the lock's fence counter has expired. The counter expires after
-    /// one day.
+    /// Nothing was written. Either the writer no longer holds the lock, or the server no longer remembers the lock's latest fence. The
+    /// server keeps that fence for one day.
     NotHeld,
     /// Nothing was written, because a later holder has already written.
     Outdated,
@@ -85,7 +85,7 @@ pub enum WriteResult {
 
 /// The source code of the script. Two checks detect that the lock has a new holder:
 ///
-/// - If the new holder uses fencing, the fence counter no longer equals the writer's fence.
+/// - If the new holder uses fencing, the lock's latest fence on the server differs from the fence that was passed to the script.
 /// - If the new holder does not use fencing, the lock's token no longer starts with `tn1:f:`.
 const WRITE_SCRIPT: &str = "\
 local v=redis.call('GET',KEYS[1]) \

@@ -115,7 +115,8 @@ pub struct Removed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoreInfo {
-    /// The names and values that the server reports, both escaped. The available facts depend on the server and its version:
+    /// The facts that the server reports about itself. Each entry is a name and a value. Special characters are escaped in both strings.
+    /// The available facts depend on the server and its version:
     ///
     /// - Redis and Valkey: the lines of `INFO` for the sections `server`, `memory`, `persistence` and `replication`
     /// - an SQLite file: `sqlite_version`, `journal_mode`, `free_bytes` and others

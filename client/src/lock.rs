@@ -237,12 +237,13 @@ impl Held {
     /// If no renewal is confirmed in time, the client reports the loss before the lease expires. Other clients cannot acquire the lock
     /// until the lease has expired, so the work has [time to stop](Held::stop_window).
     ///
-    /// If the key is deleted or replaced on the server, the work has no time to stop, because another client could already hold the lock.
-    /// How soon the client detects such a loss depends on the server:
+    /// If the key is deleted or replaced on the server, there is no grace period for stopping the work: another client could already hold
+    /// the lock. How soon this client detects such a loss depends on the server:
     ///
     /// - If the server sends notifications: within two round trips, plus up to 100 ms if the lock was just granted or renewed.
-    /// - If the server sends no notifications: at the next renewal.
-    /// - If a command of this client makes the server evict the key to free memory: at the next renewal.
+    /// - If the server sends no notifications: the client detects the loss at the next renewal.
+    /// - If the server evicts the key to free memory for one of this client's own commands: the client detects the loss at the next
+    ///   renewal.
     pub fn lost(&self) -> WaitLost {
         WaitLost {
             lock_state: Arc::clone(&self.lock_state),
@@ -285,7 +286,7 @@ struct RenewalWakerGuard<'a> {
 
 impl Drop for RenewalWakerGuard<'_> {
     fn drop(&mut self) {
-        // Skip this in a forked process: if the mutex of `lock_state` was locked during the fork, it stays locked forever.
+        // Do not call `unwatch` in a forked process. It needs a mutex, and a mutex that was locked during the fork stays locked forever.
         if self.watcher_id.is_some() && self.held.store.forked_error().is_none() {
             self.held.lock_state.unwatch(self.watcher_id);
         }
@@ -395,8 +396,8 @@ mod tests {
 
     use super::*;
 
-    /// A writer that forks the process while the mutex of a `LockState` is locked. This works because `LockState` holds its mutex while it
-    /// writes its `Debug` output.
+    /// A writer that forks the process when it receives the `Debug` output of a `LockState`. `LockState` holds its mutex while it writes
+    /// that output, so the mutex is locked during the fork.
     struct ForkingWriter(Option<WaitLost>);
 
     impl Write for ForkingWriter {

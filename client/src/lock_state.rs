@@ -13,7 +13,7 @@ use crate::error::{Error, Lost};
 use crate::observer::{LockDetails, ObservedLock};
 use crate::watchers::{self, WaitReason, Watchers};
 
-/// The value of `id` before the request is in the lease table.
+/// The value that `LockState::id` has until the lease table assigns an id to the request.
 const NO_ID: u64 = u64::MAX;
 /// The value of `fence` for a lock without a fencing token.
 const NO_FENCE: u64 = 0;
@@ -37,7 +37,7 @@ struct MutableLockState {
     phase: LockPhase,
     /// Wakes the caller that is waiting for the result of `acquire` or `release`.
     caller_waker: Option<Waker>,
-    /// The time at which the lock was acquired. Until the lock is acquired, the time at which the request started.
+    /// The time at which the request started. Once the lock is acquired, this changes to the time of the acquisition.
     began_at: Tick,
     /// Fields that most locks do not need. They are allocated on first use, to save memory.
     extras: Option<Box<LockExtras>>,
@@ -152,7 +152,7 @@ impl LockState {
         }
     }
 
-    /// Records the lease ID when the store accepts the request. `now` becomes the start time of the request.
+    /// Records the ID that the `LeaseTable` has assigned to this request. Also records `now` as the start time of the request.
     pub fn set_id(&self, id: LeaseId, now: Tick) {
         self.inner().began_at = now;
         self.id.store(id.to_bits(), Ordering::Release);
@@ -226,7 +226,7 @@ impl LockState {
             }
             EventKind::Lost { lost, by } => {
                 self.valid_until.store(NOT_HELD, Ordering::Release);
-                // In the phase `Held`, the caller still has the guard. The store must keep this `LockState` until that guard is dropped.
+                // If the phase is `Held`, the caller still has the guard. The client must keep this `LockState` until the guard is dropped.
                 let has_ended = !matches!(inner.phase, LockPhase::Held);
                 inner.phase = LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())));
                 wakers.extend(inner.caller_waker.take());
@@ -333,7 +333,8 @@ impl LockState {
                     stop_by: until,
                 }))
             }
-            // The key was deleted or replaced on the server. Report `Gone` until the `Lost` event arrives with the exact cause.
+            // The key was deleted or replaced on the server. The exact cause arrives later, in the `Lost` event. Until then, report
+            // `Cause::Gone`.
             (LockPhase::Held, None) => Err(Error::Lost(Lost {
                 cause: Cause::Gone,
                 by: None,

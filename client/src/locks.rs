@@ -187,7 +187,8 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// See [`inspect`](Locks::inspect). The timeout applies to each page of names, not to the whole query.
+    /// Returns the same errors as [`inspect`](Locks::inspect). The client reads the names in pages, and the timeout applies to each page,
+    /// not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
         List(QueryFuture::new(
             &self.store,
@@ -201,8 +202,8 @@ impl Locks {
     /// client could already hold the lock. It learns of the loss soon if the server sends notifications, and otherwise at its next renewal.
     /// The holder then gets a [`Lost`](crate::Lost) that contains [`Cause::Forced`](crate::Cause::Forced) and the label of this client.
     ///
-    /// This method removes the lock's key even if the key was not written by Tenure. Dropping the future cancels the release only if the
-    /// client has not started to send the command.
+    /// This method removes the lock's key even if a program other than Tenure wrote it. Dropping the future cancels the release, unless the
+    /// client has already started to send the command.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -272,7 +273,8 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// See [`inspect`](Locks::inspect). A fact that the server refuses to report does not cause an error.
+    /// Returns the same errors as [`inspect`](Locks::inspect). If the server refuses to report some of the information, the query still
+    /// succeeds.
     pub fn store_info(&self) -> GetStoreInfo {
         GetStoreInfo(QueryFuture::new(&self.store, OwnedQuery::StoreInfo))
     }
@@ -327,8 +329,8 @@ impl Locks {
         let Close(mut closing) = self.close();
         std::future::poll_fn(move |cx| {
             loop {
-                // When the driver ends, `timeout` fires even if its time has not come. So poll `timeout` first and `closing` second. In the
-                // opposite order, a successful close could be reported as a timeout.
+                // Poll `timeout` before `closing`, because `timeout` also fires when the driver ends. In the opposite order, the driver
+                // could end between the two polls, and a successful close would be reported as a timeout.
                 let timed_out = timeout.poll(cx);
                 if let Poll::Ready(all_released) = closing.poll_closed(cx) {
                     return Poll::Ready(all_released);
@@ -336,8 +338,8 @@ impl Locks {
                 if Arc::ptr_eq(&timeout.registration.store, &closing.store) {
                     return timed_out.map(|()| false);
                 }
-                // The main store has closed, so its timer has stopped. The store for locks with replicas is still closing, so move the
-                // timeout to that store.
+                // The main connection has closed, so its driver no longer runs the timer. Locks that wait for replicas use a second
+                // connection, which is still closing. Register the timeout with the driver of that connection.
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
         })

@@ -59,14 +59,14 @@ pub(crate) trait Machine: Send + 'static {
     fn needs_driver(&self) -> bool {
         false
     }
-    /// Returns how many replies the caller must read before it can close the connection without losing commands. Returns `None` if the
-    /// caller need not wait, or if it cannot read because only the driver can.
+    /// Returns how many replies the caller must read before it can close the connection without losing commands. Returns `None` if closing
+    /// is already safe, or if only the driver can read from this connection.
     fn replies_needed_before_close(&self) -> Option<usize> {
         None
     }
     /// Closes the connection. The driver calls this when all requests and locks have ended.
     fn shut_down(&mut self);
-    /// Returns the runner for blocking jobs, or `None` for Redis and for the in-memory store.
+    /// Returns the runner that makes blocking calls to a file or a database. Returns `None` for Redis and for the in-memory store.
     fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
         None
     }
@@ -75,10 +75,11 @@ pub(crate) trait Machine: Send + 'static {
 /// Executes jobs without holding the client's mutex. A job is a blocking call to an engine, such as a database. The state machine processes
 /// the results later.
 pub(crate) trait JobRunner: Send + Sync {
-    /// Starts a thread that executes the jobs and wakes the driver, unless such a thread is already running.
+    /// Starts the worker thread, unless it is already running. The worker makes the queued calls to the store, and wakes the driver when
+    /// results are ready.
     fn spawn_worker(self: Arc<Self>);
-    /// Executes the next job on the caller's thread, and returns whether a job was executed. If another thread is executing a job and
-    /// `wait` is `false`, returns `false` instead of blocking.
+    /// Executes the next queued call to the store on the current thread. Returns whether a call was executed. If another thread is using
+    /// the store, this method blocks if `wait` is `true`, and otherwise returns `false` at once.
     fn run_one_job(&self, wait: bool) -> bool;
 }
 

@@ -159,8 +159,8 @@ pub enum Event<'a> {
     /// The client can detect a risk only if it has permission to read the server's settings. With
     /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server that can evict locks.
     Risk(&'a Risk),
-    /// The clock of the store has jumped, by more than the [safety margin](crate::LockOptions::margin) of a held lock. The client then
-    /// renews all its locks immediately.
+    /// The store's clock has jumped by more than the [safety margin](crate::LockOptions::margin) of one of the client's locks. In response,
+    /// the client renews all its locks immediately.
     ///
     /// This event occurs only for leases in a file or a database.
     ClockStepped(&'a ClockStep),

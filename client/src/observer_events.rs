@@ -23,7 +23,7 @@ pub(crate) enum ObserverEvent {
         delay: Duration,
         interval: Duration,
     },
-    /// A request that failed before the client added it to the lease table.
+    /// A request failed before the client could start it.
     Failed(Arc<LockState>, Error),
     /// A guard was dropped. Contains how long the lock was held.
     Dropped(Arc<LockState>, Duration),
@@ -113,7 +113,7 @@ fn deliver_lease_event(
             let error = &fault.clone().into();
             deliver(Event::RenewalFailed { lock, error });
         }
-        // Observers need neither event. They learn of a renewal from `ObserverEvent::Renewed`, and of a loss from `EventKind::Lost`.
+        // Ignore these two events. `ObserverEvent::Renewed` already tells observers about renewals, and `EventKind::Lost` about losses.
         EventKind::Renewed { .. } | EventKind::NoLongerHeld => {}
         EventKind::Lost { lost, by } => {
             let lost = &Lost::new(*lost, by.clone());

@@ -123,8 +123,8 @@ impl LockOptions {
 
     /// Sets how long the client waits for a confirmed renewal before it reports the lock as lost. Default: two thirds of the lease.
     ///
-    /// When the lock is reported as lost, your work still has time to stop. The work must stop one [safety margin](LockOptions::margin)
-    /// before the lease ends.
+    /// When the lock is reported as lost, your work still has time to stop. The deadline is the end of the lease minus the
+    /// [safety margin](LockOptions::margin), which allows for clock drift.
     pub const fn give_up_after(mut self, after: Duration) -> LockOptions {
         self.lease = self.lease.give_up_after(after);
         self
@@ -132,8 +132,8 @@ impl LockOptions {
 
     /// Sets how long the client waits for the reply to a renewal before it reconnects.
     ///
-    /// The default and the maximum depend on the difference between [`give_up_after`](LockOptions::give_up_after) and
-    /// [`renew_every`](LockOptions::renew_every). Default: a fifth of the difference, at most 5 s. Maximum: a third of the difference.
+    /// The time available for a renewal is [`give_up_after`](LockOptions::give_up_after) minus [`renew_every`](LockOptions::renew_every).
+    /// `limit` can be at most a third of that time. The default is a fifth of that time, but no more than 5 s.
     ///
     /// If [`Config::reply_timeout`](crate::Config::reply_timeout) (5 s by default) is shorter than `limit`, the client uses the shorter
     /// timeout.
@@ -163,8 +163,8 @@ impl LockOptions {
     /// After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`.
     /// Waiters get the lock when the minimum hold time has passed.
     ///
-    /// The minimum hold time also applies when you drop a [`Lock`](crate::Lock) that was lost because its renewals failed, provided that
-    /// its key still exists.
+    /// If a lock is lost because its renewals failed, its key may still exist in the store. If the key still exists when you drop the
+    /// [`Lock`](crate::Lock), the minimum hold time applies as usual.
     ///
     /// The minimum hold time does not apply if the process dies or calls [`Lock::abandon`](crate::Lock::abandon). In these two cases, the
     /// lock becomes free when its lease expires.
@@ -234,8 +234,9 @@ impl LockOptions {
     /// Makes the server grant the lock in the order of the requests, across all processes.
     ///
     /// A released lock goes directly to the request that has waited longest, so no later request can take it.
-    /// [`try_acquire`](crate::Request::try_acquire) gets the lock only if no request waits for it. All requests for the same lock should
-    /// use this option. Requests without this option can overtake waiting requests, as `docs/safety.md` describes.
+    /// [`try_acquire`](crate::Request::try_acquire) gets the lock only if no other request is waiting. Use this option for all requests
+    /// for the same lock. A non-fair request can bypass the queue when the lock expires, or when a non-fair holder releases the lock.
+    /// `docs/safety.md` lists the other exceptions to the order.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -278,7 +279,7 @@ impl LockOptions {
     /// For example, with `max_waiters(1)`, one request holds the lock, a second request waits, and all further requests are refused.
     ///
     /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the clients that wait
-    /// for the lock, but leaves out a client that also holds it.
+    /// for the lock. It does not count a client that holds the lock exclusively, even if other requests of that client are waiting.
     ///
     /// Every waiting request with the option `fair` counts towards the limit, but only requests that set `max_waiters` can be refused. If a
     /// process dies while it waits, it counts until its [`waiter_lease`](LockOptions::waiter_lease) ends.
@@ -433,7 +434,7 @@ impl LockOptions {
 
     /// Writes a new token with every renewal, to detect a second copy of this process.
     ///
-    /// A second copy exists, for example, if a virtual machine is restored from a snapshot while the original still runs. When one copy
+    /// For example, restoring a snapshot of a virtual machine that is still running creates a second copy of the process. When one copy
     /// renews the lock, the token of the other copy becomes invalid. The other copy learns at its next renewal that the lock was
     /// [replaced](crate::Cause::Replaced). **Until then, both copies hold the lock.** `docs/safety.md` lists the cases that this option
     /// does not detect.

@@ -29,8 +29,8 @@ impl OwnerProcess {
         }
     }
 
-    /// Returns whether the calling process is the owner. Returns `false` in a process that was forked after
-    /// [`current`](OwnerProcess::current) was called.
+    /// Returns `true` in the process that created this value with [`current`](OwnerProcess::current). Returns `false` in a forked child
+    /// that has inherited the value.
     pub fn is_current(&self) -> bool {
         // `detected_fork` resets the detector, so it would return `true` only once. Call it on a clone to keep the original unchanged.
         !self.fork_detector.clone().detected_fork()

@@ -151,8 +151,8 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
 
     /// Processes the result of a read. Returns the current time, and whether the connection is still open.
     ///
-    /// This method reads the clock after the data has arrived. With an earlier clock reading, a late reply could appear to be on time and
-    /// extend an expired lease.
+    /// This method reads the clock after the data has arrived. If it used an older timestamp, a late reply could appear to be on time.
+    /// The client would then extend a lease that has already expired.
     #[inline(always)]
     fn handle_read(&mut self, read: io::Result<usize>) -> (Tick, bool) {
         let now = self.runtime.now();
@@ -171,7 +171,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
         }
     }
 
-    /// Reports a TLS error from a read as a failure to connect, so that the caller sees the TLS error message.
+    /// If a read has failed with a TLS error, reports a failure to connect, so that the caller sees the TLS error message.
     ///
     /// In TLS 1.3, the client finishes its handshake before the server checks the client's certificate. If the server rejects the
     /// certificate, the client only finds out when it reads.
@@ -227,7 +227,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
                     }
                 }
                 Output::Idle => {
-                    // The stream may still have unsent data in its own buffer, which only the driver can flush.
+                    // The stream may have buffered some data without sending it. Only the driver can flush the stream.
                     self.has_unsent_data =
                         matches!(&self.transport, Transport::Open(stream) if !stream.is_flushed());
                     return None;
@@ -372,7 +372,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
             return None;
         };
         let unanswered = self.redis.unanswered_count();
-        // If only one command is in flight, closing is safe: the server still executes that command.
+        // If only one command is in flight, there is no need to wait for its reply. The server executes it even if the connection closes.
         let must_wait = self.has_unsent_data || unanswered > 1;
         (must_wait && stream.reads_without_runtime()).then_some(unanswered)
     }

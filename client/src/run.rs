@@ -12,8 +12,8 @@ use crate::locks::{Request, Timeout};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
 ///
-/// The value equals `CLOCK_CHECK_INTERVAL`, so the driver's timer is usually already set to fire early enough. With a shorter timeout,
-/// `run` would often have to reset that timer.
+/// While a lock is held, the driver's timer fires at least once per second (`CLOCK_CHECK_INTERVAL`). So the timer usually needs no change
+/// for a timeout of one second. With a shorter timeout, `run` would often have to reset the timer.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`Request::run`]. Each variant says what happened to the work.
@@ -67,7 +67,8 @@ impl Request {
     /// `async move` block owns such a value. For example, if the block uses only `job.id`, Rust moves only that field into the block.
     /// `job.transaction` stays outside, and is dropped after the lock is released, which is too late.
     ///
-    /// `Ok` means that the lock was held until the work had finished. `run` then waits up to 1 s for the server to confirm the release.
+    /// `Ok` means that the lock was held until the work finished. Before `run` returns, it releases the lock and waits up to 1 s for the
+    /// server to confirm the release.
     ///
     /// ```
     /// # use tenure_client as tenure;

@@ -76,8 +76,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns a runtime for the client's second connection. Only locks with [replicas](crate::LockOptions::replicas) use that connection.
     /// Default: `None`, which means that the client uses `self` for both connections.
     ///
-    /// Implement this method if each instance of your runtime can handle only one connection and one timer. The same driver polls both
-    /// connections.
+    /// Implement this method if each instance of your runtime can handle only one connection and one timer. Even with two instances, a
+    /// single driver polls both of the client's connections.
     fn for_second_connection(&self) -> Option<Self>
     where
         Self: Sized,
@@ -157,8 +157,8 @@ pub trait Stream: Send + 'static {
     /// A stream with its own buffer, such as a TLS stream, returns `false` until that buffer is empty. The driver then calls
     /// [`poll_write_ready`](Stream::poll_write_ready).
     ///
-    /// Also return `false` while your stream has saved an error for the next read to return. This makes the driver read, and so find the
-    /// error.
+    /// If your stream stores an error and reports it on the next read, return `false` until that read. The driver then reads from the
+    /// stream and gets the error.
     fn is_flushed(&self) -> bool {
         true
     }

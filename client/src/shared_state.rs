@@ -80,13 +80,14 @@ fn fill_random<R: Runtime>(runtime: &R, bytes: &mut [u8]) -> Result<(), Error> {
     })
 }
 
-/// The maximum number of jobs that a caller's thread executes in a row. Without a limit, a caller that already has its result could stay
-/// busy with the jobs of other callers.
+/// The maximum number of jobs (blocking calls to the store) that a caller's thread executes in a row. Without a limit, a caller that
+/// already has its result could stay busy with the jobs of other callers.
 const CALLER_MAX_JOBS: u32 = 8;
-/// The time limit for executing jobs on a caller's thread. The thread starts no further job after this time.
+/// How long a caller's thread keeps executing queued calls to the store. After this time, the thread starts no further call.
 const CALLER_MAX_JOB_TIME: Duration = Duration::from_millis(100);
 
-/// How long a task can wait on the socket for its own reply before the driver resumes reading.
+/// A task can read the reply to its request directly from the socket, in place of the driver. If the task has not read the reply after this
+/// time, the driver takes over the reading again.
 ///
 /// Keep this below 100 ms. The driver must run 100 ms after a lock is granted, to subscribe to changes of the lock's key.
 const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
@@ -113,14 +114,14 @@ pub(crate) struct Shared<M, R> {
 /// The part of the shared state that is behind the mutex.
 struct ClientState<M> {
     machine: M,
-    /// The state of each lock, at the index of its lease in the lease table.
+    /// The state of each lock. A lock has the same index here as in the `LeaseTable`.
     locks: Vec<Option<Arc<LockState>>>,
     /// The queries that have no reply yet.
     queries: BTreeMap<QueryId, Arc<PendingQuery>>,
     /// Locks that have ended. To avoid a deadlock, drop them only after the client's mutex is unlocked.
     ///
-    /// A `LockState` contains wakers, and dropping a waker can drop its task. If that task owns a `Lock`, `Lock::drop` needs the client's
-    /// mutex.
+    /// Dropping a `LockState` drops its wakers, and dropping a waker can drop a whole task. If that task owns a `Lock`, `Lock::drop` runs
+    /// and tries to lock the client's mutex.
     ended_locks: Vec<Arc<LockState>>,
     /// The waker of the driver's task.
     driver_waker: Option<Waker>,
@@ -134,15 +135,15 @@ struct ClientState<M> {
     is_driver_reading: bool,
     /// The waker of the task that is reading its own reply from the connection, if there is one.
     reader_task_waker: Option<Waker>,
-    /// When the last request was sent. Reset to `None` when the driver runs.
+    /// The time at which a caller last sent a request. The driver resets this field to `None` each time it runs.
     last_request_at: Option<Tick>,
     reader_selector: ReaderSelector,
     /// The time to which the driver's timer is set.
     timer_deadline: Tick,
     /// The earliest time at which a caller needs the driver to run.
     ///
-    /// The driver sets its timer to this time even if the caller has released its lock in the meantime. The timer is then already early
-    /// enough for the next short-lived locks, so they do not have to wake the driver.
+    /// The driver sets its timer to this time even if the caller has already released its lock. Locks that are acquired soon afterwards
+    /// usually have later deadlines. Their callers therefore do not have to wake the driver to set the timer.
     requested_wake_time: Tick,
     /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
     connect_result: Option<Result<(), Error>>,
@@ -181,8 +182,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         self.apply_change(false, change)
     }
 
-    /// Like `change_state`, but allows batching: if other commands are in flight, the driver sends the new commands later. Use this only if
-    /// the caller awaits the reply.
+    /// Runs `change` on the locked state, like `change_state`. If other commands are in flight, this method may leave the new commands for
+    /// the driver to send later in a batch. Use this method only if the caller awaits the reply.
     fn request<T>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
@@ -197,11 +198,12 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     ) -> T {
         let mut wakers = Vec::new();
         let mut state = self.lock();
-        // Read the clock before `change` creates a command. The client must not start counting a lease later than the server does.
+        // Read the clock before `change` creates a command. If the client started the lease later than the server, it could consider an
+        // expired lock valid.
         let now = self.runtime.now_for_sending();
         let result = change(&mut state, now, &mut wakers);
-        // Do not batch if the lease table has an event, such as the result of a request that failed immediately. The event must be
-        // delivered before a new request reuses the failed request's slot in the table.
+        // Flush at once if the lease table has an undelivered event, for example because a request failed immediately. `flush` must
+        // deliver the event before a new request reuses the failed request's slot in the table.
         let should_batch = allow_batching
             && state.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && state.can_batch_requests()
@@ -225,10 +227,11 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         result
     }
 
-    /// Executes the queued jobs, or starts a worker thread for them. If this thread is allowed to block, it executes a few jobs itself,
-    /// including jobs of other callers.
+    /// Executes the queued jobs (blocking calls to the store), or starts a worker thread for them. If the current thread is allowed to
+    /// block, it executes a few jobs itself, including jobs that other callers have queued.
     ///
-    /// If the driver has ended, this thread executes all jobs, because nobody would process the results of a worker thread.
+    /// If the driver has ended, this thread executes all queued calls to the store itself. A worker thread cannot be used, because it needs
+    /// the driver to process its results.
     #[inline(always)] // Most stores have no jobs.
     fn run_jobs(&self, driver_ended: bool) {
         let Some(job_runner) = &self.job_runner else {
@@ -242,16 +245,16 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     /// Called after a guard is dropped. Tries to complete the release on this thread, because the process could exit right after the drop.
     ///
-    /// Executes up to [`CALLER_MAX_JOBS`] jobs. If another thread is executing a job, waits for that job too. Does nothing if this thread
-    /// is not allowed to block.
+    /// Executes up to [`CALLER_MAX_JOBS`] queued calls to the store. If another thread is in the middle of a call, waits for that call to
+    /// finish. Does nothing if the current thread is not allowed to block.
     fn run_jobs_after_guard_drop(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
             self.run_jobs_on_this_thread(job_runner, true, false);
         }
     }
 
-    /// Executes jobs on this thread. Unless `all` is set, stops after [`CALLER_MAX_JOBS`] jobs or [`CALLER_MAX_JOB_TIME`]. If `wait` is
-    /// set, also waits for a job that another thread is executing.
+    /// Executes the queued calls to the file or database on this thread. If `all` is `false`, stops after [`CALLER_MAX_JOBS`] calls or
+    /// after [`CALLER_MAX_JOB_TIME`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
     fn run_jobs_on_this_thread(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
         let until = self.runtime.now() + CALLER_MAX_JOB_TIME;
         let mut executed = 0;
@@ -289,7 +292,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             return false;
         };
         state.is_driver_reading = false;
-        // The driver takes over reading at this time, even if the task still has no reply.
+        // At `driver_reads_at`, the driver resumes reading from the socket, even if the calling task is still waiting for its reply.
         let driver_reads_at = last_request_at + CALLER_MAX_READ_TIME;
         if driver_reads_at < state.timer_deadline {
             state.requested_wake_time = state.requested_wake_time.min(driver_reads_at);
@@ -327,7 +330,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     /// Sends as many commands as the socket accepts.
     ///
-    /// Random bytes for new tokens are generated just before sending, so that two clones of a virtual machine get different bytes.
+    /// If a renewal needs a new token, this method generates the token's random bytes just before sending. Bytes generated earlier could be
+    /// copied with a snapshot of the virtual machine, and both copies would then create the same token.
     fn flush(&self, state: &mut ClientState<M>, now: Tick, wakers: &mut Vec<Waker>) {
         state.spare_secrets.clear();
         if state.machine.needs_random() {
@@ -385,7 +389,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         }
     }
 
-    /// Calls the wakers and the observers. The state must be unlocked.
+    /// Calls the wakers and the observers. The caller must not hold the client's mutex.
     fn notify(&self, wakers: &mut Vec<Waker>) {
         wakers.drain(..).for_each(Waker::wake);
         if self.is_observed() {
@@ -526,7 +530,7 @@ impl<M: Machine> ClientState<M> {
             has_ended,
         } = lock_state.handle_event(&event.kind, now, wakers);
         if let Some((until, validity, interval)) = renewal_times {
-            // The time since the client sent the previous successful renewal, or since it acquired the lock if this is the first renewal.
+            // How much of the previous validity period has passed. That period began with the grant or with the previous renewal.
             let elapsed = validity.saturating_sub(until.saturating_since(now));
             let late_by = now.saturating_since(until);
             self.observer_events.push_back(ObserverEvent::Renewed {
@@ -655,8 +659,8 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
     }
 
     fn acquire_permit(&self) -> Option<ReadPermit> {
-        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is not idle,
-        // so the caller gets no permit.
+        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, return `None`: the
+        // caller may read from the socket itself only while the client is idle.
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

@@ -40,8 +40,8 @@ pub trait Store: Send + Sync + 'static {
     /// Lets a waiting future read its reply directly from the connection, without the driver. `is_awaited` returns whether the future is
     /// still waiting for the reply.
     ///
-    /// Returns `true` if the future is now waiting on the socket. The future is then woken when data arrives, and must call this method
-    /// again. Otherwise returns `false`, and the future gets its result from the [`LockState`].
+    /// Returns whether the calling future is now waiting on the socket. If `true`, the future is woken when data arrives, and must call
+    /// this method again. If `false`, the future gets its result from the [`LockState`].
     ///
     /// # Errors
     /// Returns [`Error::Forked`] in a forked process. The caller must then not use the [`LockState`], because locking its mutex could block

@@ -1,6 +1,6 @@
 //! Operating system services that every runtime needs: a clock that includes time spent suspended, random bytes, and socket helpers.
 //!
-//! Implementations of a runtime use this module, which may change before version 1.0.
+//! This module is for code that implements the `Runtime` trait. Its API may change before version 1.0.
 
 use std::fmt;
 use std::io;
@@ -55,7 +55,7 @@ impl RunningClock for Instant {
 }
 
 impl Clock {
-    /// Creates a clock that starts now and uses the clock of the standard library.
+    /// Creates a clock that is based on `std::time::Instant`. The clock starts counting now.
     pub fn new() -> Clock {
         Clock::with_clocks(Instant::now(), measure_suspensions())
     }
@@ -98,7 +98,7 @@ impl<R: RunningClock> Clock<R> {
 
     /// Returns the current time, including all suspensions.
     pub fn now(&self) -> Tick {
-        // Call `suspended` after `elapsed`, so that the result includes a suspension of the machine between the two calls.
+        // Call `elapsed` first and `suspended` second. If the computer sleeps between the two calls, the result then includes that time.
         let elapsed = micros(self.running.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
@@ -112,8 +112,8 @@ impl<R: RunningClock> Clock<R> {
         self.to_monotonic_tick(elapsed + suspension)
     }
 
-    /// Returns the current time, but includes only the suspensions that [`now`](Clock::now) has already detected. This method is faster
-    /// than `now`, and is meant for [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
+    /// Returns the current time, without checking whether the computer was suspended since the last call to [`now`](Clock::now). This
+    /// method is faster than `now`. Use it to implement [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
     pub fn now_for_sending(&self) -> Tick {
         let elapsed = micros(self.running.elapsed());
         self.to_monotonic_tick(elapsed + self.detected_suspension.load(Ordering::Relaxed))
@@ -128,8 +128,8 @@ impl<R: RunningClock> Clock<R> {
         Tick::from_micros(now.max(latest))
     }
 
-    /// Converts `tick` to a time on the runtime's clock. A timer that is set to the result can fire before `tick`. It fires late only if
-    /// the machine is suspended between now and `tick`.
+    /// Converts `tick` to a time on the runtime's clock. If you set a timer to the returned time, the timer can fire before `tick`. It
+    /// fires after `tick` only if the computer is suspended in the meantime.
     pub fn running_time_at(&self, tick: Tick) -> Duration {
         let suspension = self.detected_suspension.load(Ordering::Relaxed);
         Duration::from_micros(tick.as_micros().saturating_sub(suspension))
@@ -174,7 +174,7 @@ pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
 /// SIGPIPE, which could terminate the program.
 ///
 /// # Errors
-/// Returns the error of the system, or `WouldBlock` if the socket accepts nothing now.
+/// Returns `WouldBlock` if the socket is not ready for writing. Any other error from the operating system is returned unchanged.
 pub fn send<'s>(socket: impl Into<SockRef<'s>>, bytes: &[u8]) -> io::Result<usize> {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     const NO_SIGNAL: i32 = rustix::net::SendFlags::NOSIGNAL.bits() as i32;
@@ -254,8 +254,8 @@ mod tests {
             time_suspended_between(start, clocks(1_010, 1_050, 1_060)),
             Duration::from_secs(40)
         );
-        // The machine was suspended for hours before `start`. After `start`, the monotonic clock is slowed down, and falls 10 s behind the
-        // raw clock.
+        // The machine was suspended for hours before `start`, which must not affect the result. After `start`, `Monotonic` runs slow and
+        // falls 10 s behind `MonotonicRaw`. These 10 s count as suspended time.
         let start = clocks(1_000, 9_000, 1_000);
         assert_eq!(
             time_suspended_between(start, clocks(1_090, 9_090, 1_100)),

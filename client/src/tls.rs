@@ -128,7 +128,7 @@ impl Connector {
     /// resumption is disabled, so every connection verifies the server's certificate.
     ///
     /// # Errors
-    /// Returns an error if the connection or the handshake fails, or if a file has become unusable since the client was created.
+    /// Returns an error if the connection or the handshake fails, or if a certificate file or key file can no longer be loaded.
     pub(crate) async fn connect<S: Stream>(
         self: Arc<Self>,
         dial: impl Future<Output = io::Result<S>>,

@@ -26,7 +26,7 @@ use std::fmt;
 #[derive(Clone, PartialEq, Eq)]
 pub struct OwnerToken(Box<str>);
 
-/// The maximum length of a token in bytes. A token consists of a marker, a time, a label, a secret and a number.
+/// The maximum length of a token in bytes.
 const MAX_TOKEN_LENGTH: usize = 256;
 
 impl OwnerToken {

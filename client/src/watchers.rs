@@ -9,7 +9,8 @@ use tenure_core::time::Tick;
 pub(crate) enum WaitReason {
     /// A renewal succeeds or fails, or the lock is no longer held.
     Renewal,
-    /// For a lock: the lock is lost. For a client: the first attempt to connect has a result, or the client shuts down.
+    /// On a lock, the future waits until the lock is lost. On a client, it waits until the first connection attempt succeeds or fails, or
+    /// until the client shuts down.
     End,
     /// The given time is reached, or the client shuts down.
     Time(Tick),

@@ -18,7 +18,7 @@
 //! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. Trying `DELEX` or
 //! `DELIFEQ` first would be risky: the server might refuse the command, and the process might exit before it retries with the script.
 //!
-//! If a lease requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write.
+//! If a lock requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write.
 //!
 //! If the Redis user has no read permission, the client omits `GET` from its commands. Without `GET`, the client cannot report who holds a
 //! lock, or tell whether a key was deleted or overwritten.
@@ -65,7 +65,7 @@ pub enum CommandForm {
     Script(ScriptForm),
     /// `GET key` and `PTTL key`. Sent after a refused attempt whose reply did not contain the holder's token.
     ReadToken,
-    /// `PTTL key`. Sent after a refused attempt whose reply contained the holder's token.
+    /// `PTTL key`. Sent when an attempt has found the lock taken, and the reply has already shown the holder's token.
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
     ReadType,
@@ -194,7 +194,7 @@ impl Capabilities {
 
     /// Handles an error reply and remembers what the server does not support.
     ///
-    /// Pass `true` for `maybe_executed` if the operation is a release with several commands, and one of them has released the lock.
+    /// A release can consist of several commands. If one of them failed but another one released the lock, set `maybe_executed` to `true`.
     pub(crate) fn handle_error(
         &mut self,
         form: CommandForm,
@@ -213,8 +213,8 @@ impl Capabilities {
             }
             (CommandForm::SetGet, ServerError::NoPerm) => self.has_read_permission = false,
             (CommandForm::Set, ServerError::NoPerm) => {
-                // The client sends a plain `SET` when it assumes that the user has no read permission. The server has denied this `SET`
-                // too, so the missing permission is for writing. Assume again that the user can read.
+                // If the server denies `SET` with `GET`, the client guesses that the user may not read, and sends a plain `SET`. The server
+                // has denied the plain `SET`, so the user may not write. That explains both errors, so undo the guess.
                 self.has_read_permission = true;
                 return server_failure(false);
             }
@@ -286,8 +286,8 @@ impl CommandForm {
         )
     }
 
-    /// Returns the result to report if these commands get no reply. Only follow-up reads have such a result, because they just add details,
-    /// such as the TTL, to a known outcome. Returns `None` for all other commands.
+    /// Returns the result to report if these commands get no reply. Some commands only read details, such as the TTL, after the outcome of
+    /// the operation is known. For those commands, the result is that outcome without the details. Returns `None` for all other commands.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadForceReleaseNote(KeyLoss::Gone) if kind == OpKind::Release => {

@@ -49,7 +49,7 @@ pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 /// - At 6 s, a renewal is due, and the outage begins.
 /// - At 16 s, the outage ends. The client is still waiting for a connection attempt that it started just before.
 /// - By 18.8 s, that attempt has timed out. The client connects again and renews the lease.
-/// - The renewal comes in time, because the client does not give up until 20 s.
+/// - The client keeps the lock, because the renewal succeeds before `give_up_after` (20 s) has passed.
 ///
 /// ```
 /// use core::time::Duration;
@@ -201,8 +201,8 @@ impl LeaseConfig {
             validity: micros(validity),
             renew_every: self.renew.then_some(renew_every).map_or(u64::MAX, micros),
             give_up_after: micros(give_up_after),
-            // A `u32` of microseconds limits this timeout to 71 minutes. That rarely matters, because renewals are also subject to the
-            // client's general reply timeout, which is 5 s by default.
+            // The timeout is stored in microseconds as a `u32`, so it is capped at 71 minutes. The cap rarely matters, because the
+            // client-wide reply timeout (5 s by default) also applies to renewals.
             reply_timeout: u32::try_from(micros(reply_timeout).max(1)).unwrap_or(u32::MAX),
             min_hold_ms: micros(self.min_hold).div_ceil(1000) as u32,
             max_hold: self.max_hold.map_or(u64::MAX, micros),
@@ -383,7 +383,8 @@ impl Wait {
 pub enum ConfigError {
     /// The lease is shorter than 20 ms or longer than 30 days.
     Lease(Duration),
-    /// The margin is out of range. It must be at least 1 ms, and shorter than the lease.
+    /// The safety margin is out of range. The client subtracts this margin from the lease, so it must be shorter than the lease. It must
+    /// also be at least 1 ms.
     Margin {
         /// The requested margin.
         margin: Duration,
@@ -396,7 +397,7 @@ pub enum ConfigError {
         renew_every: Duration,
         /// The time from sending the last confirmed renewal until the lock counts as lost.
         give_up_after: Duration,
-        /// The lease minus the margin.
+        /// The length of the lease minus the safety margin for clock drift.
         validity: Duration,
     },
     /// The reply timeout is zero, or longer than a third of `give_up_after - renew_every`. This limit leaves time for one renewal and two
@@ -428,7 +429,8 @@ pub enum ConfigError {
     },
     /// The number that was passed to `fence_above` is too large: no fencing token can exceed it.
     FenceAbove(u64),
-    /// The waiter lease of a fair lock is shorter than 100 ms or longer than 30 days.
+    /// `waiter_lease` is shorter than 100 ms or longer than 30 days. This option sets how long a waiter keeps its place in the queue of a
+    /// fair lock after each attempt.
     WaiterLease(Duration),
     /// `max_waiters` is zero, so the request could never wait. Use a single attempt instead.
     MaxWaiters,

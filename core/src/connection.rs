@@ -542,8 +542,8 @@ fn incoming_reply<T>(
     }))
 }
 
-/// If `bytes` begins with a string of more than `limit` bytes, returns the length of that frame. Returns 0 for any other frame, and for a
-/// string that is too long for a server to store.
+/// If `bytes` begins with a string of more than `limit` bytes, returns the length of the string's frame. Otherwise returns 0. Also returns
+/// 0 if the string is longer than `MAX_STRING_LENGTH`, the most that a server stores by default.
 fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
     let Some(after_type) = bytes.strip_prefix(b"$") else {
         return 0;

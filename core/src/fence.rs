@@ -31,8 +31,8 @@
 
 /// One day in microseconds.
 ///
-/// Fences are Unix timestamps in microseconds. The store keeps a lock's counter until the last fence is one day old. [`new_fence`] refuses
-/// a `counter` or a `floor` that is more than one day ahead of the clock.
+/// Fences are Unix timestamps in microseconds. The store remembers a lock's last fence until that fence is one day old. [`new_fence`] fails
+/// if the last fence, or the lower bound that the caller requests, is more than one day ahead of the clock.
 pub const DAY: u64 = 86_400_000_000;
 
 /// The highest fence. JSON and Lua use 64-bit floating-point numbers, which represent all integers up to this value exactly.
@@ -42,7 +42,8 @@ pub const MAX_FENCE: u64 = (1 << 53) - 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FenceFault {
-    /// The `floor` that was passed to [`new_fence`] is more than a day ahead of the store's clock.
+    /// The caller asked for a fence above a value that is too high. Fences are based on timestamps, and this value (the `floor` argument of
+    /// [`new_fence`]) is more than a day ahead of the store's clock.
     FenceAboveTooHigh,
     /// The last fence of this lock is more than a day ahead of the store's clock.
     CounterTooHigh,
@@ -69,7 +70,8 @@ pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, F
     Ok(now_us.max(counter.max(floor) + 1))
 }
 
-/// Returns when the store can delete a counter that contains `fence`. The result is Unix time in milliseconds, by the store's clock.
+/// Returns the expiry time of a lock's fence counter, given the counter's value `fence`. The result is Unix time in milliseconds, on the
+/// store's clock.
 ///
 /// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. The result does not depend on the current
 /// time, so setting the clock back cannot make the counter expire too early.
@@ -116,7 +118,7 @@ mod tests {
         let fence = new_fence(now, None, 0).unwrap();
         let deleted_at = counter_expiry_ms(fence) * 1_000;
         assert!(new_fence(deleted_at, None, 0).unwrap() > fence);
-        // If the clock is set back by an hour, the counter is still kept long enough.
+        // Even if the clock is set back by an hour, the fence counter must not expire before the clock has caught up.
         assert!(
             counter_expiry_ms(new_fence(now - 3_600_000_000, Some(fence), 0).unwrap())
                 > now / 1_000

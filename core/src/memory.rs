@@ -9,8 +9,7 @@ use crate::record::{Bytes, KeyInfo, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
-/// The minimum number of records for a sweep, which deletes all unneeded records. Above this minimum, a sweep runs whenever the number of
-/// records has doubled.
+/// The store deletes its unneeded records whenever the number of records has doubled, but only if it has at least this many records.
 const MIN_RECORDS_FOR_SWEEP: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.
@@ -237,7 +236,7 @@ mod tests {
         let (op, reply) = process.execute_next(now);
         process.leases.handle_reply(now, &op, now, reply);
         assert_eq!(process.holder_count(now), 1);
-        // The next attempt of the waiter is created, but cancelled before it is sent.
+        // The waiter prepares its next attempt to acquire the lock. Cancel the waiter before that attempt is sent.
         process.leases.poll_op(now).expect("it is its turn");
         process.leases.cancel(now, waiter);
         while let Some(op) = process.leases.poll_cancelled() {

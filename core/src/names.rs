@@ -6,7 +6,8 @@
 //! Helper keys store additional data, such as the lock's queue. The name of a helper key contains the lock's key in braces, so that Redis
 //! Cluster puts both keys into the same hash slot.
 //!
-//! A token has the form `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. A value of any other form belongs to another program.
+//! A token has the form `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`, where `SECRET` is the random part. If the key of a lock contains a value of
+//! any other form, another program wrote that value.
 //!
 //! ```
 //! use tenure_core::names::{Names, Token};
@@ -148,8 +149,10 @@ impl Names {
         Ok(key)
     }
 
-    /// Returns whether a key is a helper key. `after_prefix` is the key without the prefix. This check is needed only with
-    /// [`plain_keys`](Names::plain_keys). Without that option, only helper keys contain braces.
+    /// Returns whether a key is a helper key, which stores additional data for a lock. `after_prefix` is the key without the prefix.
+    ///
+    /// This check is needed only with [`plain_keys`](Names::plain_keys). Without that option, braces in lock names are escaped, so the key
+    /// of a lock never looks like a helper key.
     fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
         HELPER_SUFFIXES.iter().any(|suffix| {

@@ -174,8 +174,10 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// Creates an empty table. A query fails if it has no result after `timeout`. The timeout of a list query restarts after each page.
-    /// Once the query has lost its connection, its timeout no longer restarts.
+    /// Creates an empty table of queries. A query fails if it has no result after `timeout`.
+    ///
+    /// A list query gets a new `timeout` after each page. If a list query has to start over because the connection was lost, further pages
+    /// do not extend its deadline.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -287,8 +289,8 @@ impl Queries {
         }
     }
 
-    /// Handles everything that a [`QueryStep::Read`] found for the next key: its tokens, its last fence and its TTL. If the lock is held
-    /// but `info.remaining` is `None`, the TTL is `default_ttl`.
+    /// Handles the result of a [`QueryStep::Read`] for one key: the key's tokens, last fence and TTL. Call this for each key in order. If
+    /// the lock is held but `info.remaining` is `None`, this method uses `default_ttl` as the TTL.
     pub fn handle_key_info(&mut self, now: Tick, id: QueryId, info: &KeyInfo, default_ttl: Ttl) {
         self.record_holders(id, info.tokens.iter().map(|token| &**token));
         if let Some(pending) = self.pending.get_mut(&id) {
@@ -316,8 +318,8 @@ impl Queries {
         }
     }
 
-    /// Handles the holders of a shared lock on Redis, including those whose leases have expired. Each entry of `holders` is a token and its
-    /// expiry time in milliseconds.
+    /// Stores the list of holders that Redis has returned for a shared lock. Each entry is a token and its expiry time in milliseconds. The
+    /// list may include holders whose leases have expired.
     pub(crate) fn handle_shared_holders(&mut self, id: QueryId, holders: Vec<(Vec<u8>, u64)>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.shared_holders = holders;
@@ -345,8 +347,8 @@ impl Queries {
         self.record_holders(id, live.map(|(token, _)| &token[..]));
     }
 
-    /// Handles the last fence of the current key. `counter` is the fence as decimal digits, or `None` if there is no fence. Call this after
-    /// [`handle_token`](Queries::handle_token).
+    /// Records the last fencing token that the store issued for the key that the query is reading. `counter` is that number as decimal
+    /// digits, or `None` if the store has none. Call this after [`handle_token`](Queries::handle_token).
     pub fn handle_last_fence(&mut self, id: QueryId, counter: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.last_fence = counter.and_then(decimal::parse);
@@ -508,7 +510,8 @@ impl Queries {
         if let Some(list_result) = list.take_if_complete() {
             return self.finish(id, Ok(Answer::Listed(list_result)));
         }
-        // Extend the deadline after each step, but only until the first restart. A query that keeps restarting must time out.
+        // Extend the deadline after each step, unless a lost connection has forced the query to start over. A query that keeps starting
+        // over must eventually time out.
         if list.restart_count == 0 {
             self.deadlines.remove(&(pending.deadline, id));
             pending.deadline = pending.deadline.max(now + self.timeout);

@@ -1,7 +1,7 @@
 //! The data that a store keeps for one lock, and how each command changes this data. This is the reference implementation for all stores.
 //!
 //! The simplest store loads a [`Record`], executes a command on it and saves it again, all in one transaction. Other stores implement the
-//! same logic in scripts or database statements. Randomized tests check that they behave like this module.
+//! same logic in scripts or database statements. Randomized tests check that these stores behave like this module.
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
@@ -18,8 +18,8 @@ use crate::store::{
 };
 use crate::time::micros;
 
-/// A forced release leaves a note, whose TTL is the time that the lock had left. That TTL is clamped to this range, in microseconds: one
-/// minute to 30 days.
+/// The store remembers who released a lock by force. It keeps this information for the remaining time of the lease, clamped to this range:
+/// one minute to 30 days, in microseconds.
 const NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
 /// The maximum number of waiters that one command moves from the queue to the holders of a shared lock.
@@ -51,14 +51,15 @@ pub struct HolderEntry {
     pub token: Bytes,
     /// The time at which the lease ends. `u64::MAX` if another program wrote the token without an expiry time.
     pub until: u64,
-    /// The maximum number of simultaneous holders that this holder allows.
+    /// How many clients may hold the lock at the same time. Each holder sets this limit in its own request.
     pub sharing: Sharing,
 }
 
 /// A waiter in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueEntry {
-    /// The token that identifies the waiter. When the waiter's turn comes, the store adds this token to the holders to reserve the lock.
+    /// The token that identifies the waiter. When the waiter's turn comes, the store records this token as a holder. This keeps the lock
+    /// taken until the waiter claims it.
     pub token: Bytes,
     /// The time at which the waiter joined the queue. The waiter with the earliest time gets the lock first.
     pub joined_at: u64,
@@ -66,7 +67,7 @@ pub struct QueueEntry {
     pub until: u64,
     /// How long the lock stays reserved for the waiter when its turn comes.
     pub lease: Duration,
-    /// The maximum number of simultaneous holders that this waiter allows.
+    /// How many clients can hold the lock at the same time, as specified in this waiter's request.
     pub sharing: Sharing,
 }
 
@@ -123,9 +124,10 @@ impl Record {
         }
     }
 
-    /// Releases the lock by force: removes all holders, or only the holder of `expected_token` if it is set. Records `released_by`, the
-    /// label of the calling client, in the force-release note. Returns the token of the first removed holder, or `None` if nothing was
-    /// removed.
+    /// Releases the lock by force, and records who released it. `released_by` is the label of the calling client.
+    ///
+    /// If `expected_token` is set, removes only the holder with that token. Otherwise removes all holders. Returns the token of the first
+    /// removed holder, or `None` if nothing was removed.
     pub fn force_release(
         &mut self,
         now: u64,
@@ -158,7 +160,7 @@ impl Record {
         Some(first.token.clone())
     }
 
-    /// Whether the lock is held, or reserved for a waiter.
+    /// Returns whether the lock is held. A lock also counts as held while the store keeps it for the waiter whose turn has come.
     pub fn is_held(&self, now: u64) -> bool {
         self.current_holders(now).next().is_some()
     }
@@ -202,8 +204,9 @@ impl Record {
         Reply::Granted { fence }
     }
 
-    /// Tries to acquire a fair lock. The request succeeds if the lock is reserved for it, or if there is room for another holder and no
-    /// waiter is ahead of it. Otherwise a request that wants to wait joins the queue, unless the queue is full.
+    /// Tries to acquire a fair lock. The request succeeds if its turn has come and the store is keeping the lock for it. It also succeeds
+    /// if the lock has room for another holder and no waiter is ahead in the queue. Otherwise, a request that wants to wait joins the
+    /// queue, unless the queue is full.
     fn acquire_fair(
         &mut self,
         now: u64,
@@ -269,8 +272,8 @@ impl Record {
         Reply::Refused(state)
     }
 
-    /// Adds a holder to a shared lock. If a place was reserved for this holder, `reserved_index` is the index of the reservation in
-    /// `holders`.
+    /// Adds a holder to a shared lock. When a waiter's turn comes, the store adds a temporary entry to `holders` to keep a place free for
+    /// that waiter. If the new holder has such an entry, `reserved_index` is its index, and this method removes it.
     fn grant_shared(
         &mut self,
         now: u64,
@@ -320,7 +323,8 @@ impl Record {
                 let is_placeholder = |holder: &HolderEntry| {
                     holder.until > now && *holder.token == *placeholder.as_bytes()
                 };
-                // A placeholder already exists if the client is retrying a release whose reply was lost.
+                // The placeholder token keeps the lock taken until the minimum hold time ends. It already exists if the client is retrying
+                // a release whose reply was lost.
                 let had_placeholder = self.holders.iter().any(is_placeholder);
                 self.holders.retain(|holder| !has_own_token(holder));
                 if was_held {
@@ -339,7 +343,8 @@ impl Record {
                 let waiter_token = tokens.waiter_token();
                 self.leave_queue(waiter_token.as_bytes());
                 self.holders.retain(|holder| !has_own_token(holder));
-                // The lock may have been reserved for this request while it was waiting. Remove that reservation too.
+                // When a waiter's turn comes, the store adds its `waiter_token` to `holders` to keep a place free for it. If this request
+                // has such an entry, remove that entry too.
                 let previous_holder_count = self.holders.len();
                 let is_reserved = |holder: &HolderEntry| {
                     holder.until > now && *holder.token == *waiter_token.as_bytes()
@@ -375,13 +380,13 @@ impl Record {
         self.holders = vec![HolderEntry {
             token: waiter.token,
             until: now + micros(waiter.lease),
-            // Reserve the lock exclusively, even if the waiter wants a shared lock. Other clients can share the lock only after the waiter
-            // has acquired it.
+            // This entry keeps all other clients out until the waiter acquires the lock with its next attempt. So the entry is exclusive,
+            // even if the waiter wants a shared lock.
             sharing: Sharing::Exclusive,
         }];
     }
 
-    /// Moves waiters from the front of the queue to the holders of a shared lock, as long as there is room.
+    /// Turns the waiters at the front of the queue into holders of a shared lock, as long as the lock has room for more holders.
     fn admit_waiters(&mut self, now: u64) {
         for _ in 0..MAX_ADMITTED_WAITERS {
             let next_waiter = self
@@ -429,7 +434,8 @@ impl Record {
     /// Returns the state to report when the request's token is not among the holders.
     fn state_if_token_is_missing(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
-            // Do not report the other holders of a shared lock. The client would wrongly conclude that one of them has replaced its token.
+            // Do not report the other holders of a shared lock. Otherwise, the client would wrongly conclude that another holder has
+            // overwritten the client's token.
             true => KeyState {
                 force_release_note: self.unexpired_note(now),
                 ..KeyState::new(KeyHolder::Nobody)
@@ -438,8 +444,8 @@ impl Record {
         }
     }
 
-    /// Returns the state of the lock. If `own_index` is set, it is the position of the request's own entry in `holders`. That entry is then
-    /// reported as the holder, even if its lease has expired.
+    /// Returns the state of the lock. If the calling request has an entry in `holders`, pass the index of that entry as `own_index`. The
+    /// result then shows that entry as the holder, even if the entry has expired.
     fn state(&self, now: u64, own_index: Option<usize>) -> KeyState<'static> {
         let entry = match own_index {
             Some(own_index) => self.holders.get(own_index),
@@ -452,7 +458,8 @@ impl Record {
             }
             Some(entry) => KeyHolder::Token(Cow::Owned(entry.token.to_vec())),
         };
-        // Report the remaining time only for an exclusive lock. In a shared lock, another holder's lease may end sooner.
+        // Report the remaining time only for an exclusive lock. A shared lock has several holders, and the lease of `entry` may not be the
+        // first to end.
         let exclusive_holder = entry.filter(|entry| !entry.sharing.is_shared());
         let expiring_holder = exclusive_holder.filter(|entry| entry.until < u64::MAX);
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));

@@ -363,7 +363,8 @@ impl RedisClient {
 
     // ---- output ----
 
-    /// Returns what to do next. The [module](self) describes the order of the calls.
+    /// Returns what the driver must do next. Call this repeatedly, until it returns `Output::Idle` or the transport accepts no more bytes.
+    /// The [module documentation](self) shows the driver's whole loop.
     #[inline(always)] // Lets the compiler merge these branches with the caller's `match`, which avoids copying the `Output`.
     pub fn poll_output(&mut self, now: Tick) -> Output<'_> {
         while let Some(op) = self.leases.poll_cancelled() {

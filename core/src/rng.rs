@@ -15,7 +15,8 @@ use crate::time::micros;
 
 /// A SplitMix64 generator with eight bytes of state. The same seed always produces the same sequence.
 ///
-/// Its numbers are random enough for the delays between retries. Tokens do not use this generator: the caller supplies their random bytes.
+/// This generator is random enough for the delays between retries. It is not used for tokens. The random bytes of a token come from the
+/// caller.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 

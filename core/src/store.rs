@@ -58,14 +58,14 @@ pub struct Command<'a> {
     pub fence: Option<u64>,
     /// How many clients can hold the lock at the same time.
     pub sharing: Sharing,
-    /// The earlier attempts of this request that got no reply. Before it grants a shared lock, the store removes their tokens, so that the
-    /// request is not counted as several holders. Empty for an exclusive lock.
+    /// The earlier attempts of this request that got no reply. The store removes the tokens of these attempts before it grants a shared
+    /// lock. Otherwise, one request could count as several holders. The list is empty for an exclusive lock.
     pub unanswered_attempts: &'a [u32],
     /// What to do with the key.
     pub action: Action<'a>,
 }
 
-/// What a store does with a key.
+/// The action that a command asks the store to perform on a lock's key.
 #[derive(Clone, Copy, Debug)]
 pub enum Action<'a> {
     /// Writes the token of this attempt if the key is free.
@@ -83,18 +83,19 @@ pub enum Action<'a> {
         /// The attempt number of the new token.
         new_attempt: u32,
     },
-    /// Reads the key. The request still holds the lock if the key contains the token that `attempt` wrote.
+    /// Reads the key to check whether the lock is still held. The lock is held if the key contains the token written by `attempt`.
     Read {
         /// The attempt.
         attempt: u32,
     },
-    /// Releases the lock if the key has the token of one of these attempts.
+    /// Releases the lock if the key contains the token of an attempt that is listed in `attempts`.
     Release {
-        /// The attempts whose tokens the store has to remove. The list starts with the attempts that may have written the holder's current
-        /// token. It ends with unanswered attempts that may have left another token behind.
+        /// The numbers of the attempts whose tokens the store must remove. Each attempt to acquire or renew a lock can write a different
+        /// token. The attempts that may have written the holder's current token come first. The remaining attempts got no reply, so they
+        /// may have left a token in the key too.
         attempts: &'a [u32],
-        /// The number of entries at the start of `attempts` whose tokens prove that the request holds the lock. The store sets `was_held`
-        /// in [`Reply::Released`] only if it finds one of these tokens.
+        /// The first `holder_token_count` entries of `attempts` may have written the holder's current token. The store sets `was_held` in
+        /// [`Reply::Released`] only if it finds the token of one of these entries.
         holder_token_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -106,15 +107,16 @@ pub enum Action<'a> {
 pub enum AfterRelease<'a> {
     /// Deletes the key.
     Delete,
-    /// Keeps the key taken for this duration, by replacing the holder's token with [`TokenFactory::placeholder`]. If the key contains only
-    /// a leftover token from an unanswered attempt, the store deletes the key instead.
+    /// Keeps other clients from acquiring the lock for this duration. The store replaces the holder's token with a dummy token
+    /// ([`TokenFactory::placeholder`]). If the token in the key was left behind by an attempt that got no reply, the store deletes the key.
     KeepTaken(Duration),
     /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. If this request is still in the queue, the store
     /// removes it first.
     HandOver {
         /// How long the releasing request keeps its place in the queue after an attempt: its [`Waiter::lease`].
         waiter_lease: Duration,
-        /// The next waiter for this lock in the same process. It joins the store's queue, or keeps its place if it is already queued.
+        /// The next request in the releasing process that waits for this lock. The store adds this request to the lock's queue. If the
+        /// request is already in the queue, it keeps its place.
         next_request: Option<(TokenFactory<'a>, Waiter)>,
     },
 }
@@ -146,7 +148,7 @@ pub struct TokenFactory<'a> {
     pub(crate) names: &'a Names,
     pub(crate) requested_at_ms: u64,
     pub(crate) secret: &'a [u8; 16],
-    /// The secrets of the tokens that were written by token rotations, each with its attempt number.
+    /// With token rotation, each renewal writes a new token. Each entry is the attempt number and the random part of one such token.
     pub(crate) rotated_secrets: &'a [(u32, [u8; 16])],
     /// The number of the newest attempt.
     pub(crate) newest_attempt: u32,
@@ -167,8 +169,8 @@ pub enum Reply<'a> {
     QueueFull(KeyState<'a>),
     /// The release is complete: the key now contains none of the tokens listed in the command.
     Released {
-        /// Whether the request still held the lock when the store executed the release. A token that an unanswered attempt has left behind
-        /// does not count as holding the lock.
+        /// Whether the request still held the lock when the store executed the release. This is `false` if the key only contained the token
+        /// of an attempt whose reply never arrived.
         was_held: bool,
         /// A note that says which client released the lock by force. [`KeyState::force_release_note`] describes the format.
         force_release_note: Option<Cow<'a, [u8]>>,
@@ -212,8 +214,8 @@ pub enum KeyHolder<'a> {
     Nobody,
     /// The key has this token.
     Token(Cow<'a, [u8]>),
-    /// The key has a token whose bytes the store does not need to report. With `Some(attempt)`, this request wrote the token in that
-    /// attempt. With `None`, another holder wrote it, and the store has already reported it as [`ReplyPart::KeyHolder`].
+    /// The key has a token that the client already knows. `Some(attempt)` means that this request wrote the token in that attempt. `None`
+    /// means that the token belongs to another holder, and that the store has already reported it in a [`ReplyPart::KeyHolder`].
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SeveralRequests,
@@ -221,7 +223,7 @@ pub enum KeyHolder<'a> {
     Unknown,
 }
 
-/// A part of a [`Reply`] that the store reports before the rest has arrived.
+/// One part of a [`Reply`]. A store can report such a part early, while it still waits for the rest of the reply from the server.
 #[derive(Clone, Copy, Debug)]
 pub enum ReplyPart<'a> {
     /// The key has this token.
@@ -233,8 +235,8 @@ pub enum ReplyPart<'a> {
 }
 
 impl<'a> TokenFactory<'a> {
-    /// Creates the tokens for a request with the given secret. Use this only to test a store. Outside tests, the lease table creates the
-    /// tokens.
+    /// Creates a factory for the tokens of one request. `secret` is the random part of these tokens. Use this function only to test a
+    /// store. Outside tests, the lease table creates the factory.
     pub const fn new(
         names: &'a Names,
         secret: &'a [u8; 16],
@@ -314,7 +316,7 @@ impl From<FenceFault> for Reply<'_> {
     }
 }
 
-// The `Debug` output omits the secret.
+// The `Debug` output omits the random bytes of the tokens, which must stay secret.
 impl core::fmt::Debug for TokenFactory<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.debug_struct("TokenFactory")
@@ -333,7 +335,7 @@ pub struct OwnedCommand {
     fence: Option<u64>,
     sharing: Sharing,
     unanswered_attempts: Box<[u32]>,
-    /// The action, with its references left empty. The data that they pointed to is in the fields `attempts` and `next_request`.
+    /// A copy of the command's action, without the data that the action borrowed. The fields `attempts` and `next_request` own that data.
     action: Action<'static>,
     attempts: Box<[u32]>,
     next_request: Option<(OwnedTokenFactory, Waiter)>,
@@ -458,7 +460,7 @@ impl OwnedTokenFactory {
     }
 }
 
-// The `Debug` output omits the secret.
+// The `Debug` output omits the random part of the tokens, which must stay secret.
 impl core::fmt::Debug for OwnedTokenFactory {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.debug_struct("OwnedTokenFactory")

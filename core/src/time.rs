@@ -92,9 +92,9 @@ pub(crate) const fn micros(span: Duration) -> u64 {
 
 /// The time at which the driver has to call `handle_timeout`, and the reason.
 ///
-/// The lease table returns `Now` while it has operations or events for the driver. Once the driver has taken them all, the deadline is
-/// either `Never` or in the future. If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never reported as
-/// held.
+/// `LeaseTable::deadline` returns `Now` while operations or events are waiting for the driver. Once the driver has taken them all, the
+/// deadline is either `Never` or in the future. If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never
+/// reported as held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deadline {
     /// Operations or events are waiting. The driver must take them before it goes to sleep.
@@ -154,7 +154,7 @@ pub enum DeadlineReason {
     ReleaseReplyOverdue,
     /// The client tries again to remove leftover tokens from the server.
     CleanUpRetry,
-    /// All tokens of the request have expired on the server, so there is nothing left to clean up.
+    /// Every token that the request may have left on the server has expired, so the client no longer needs to delete any.
     CleanUpUnneeded,
     /// A reply is overdue, so the client closes the connection.
     ReplyOverdue,

@@ -315,7 +315,7 @@ mod tests {
             check_clock(&info, query_start_and_end).status
         };
         assert_eq!(status(5_000, (at(4_000), at(6_000))), CheckStatus::Ok);
-        // The query is slow, and the server's time lies between its start and its end. So there is no evidence that the clocks differ.
+        // This query runs from 4 s to 60 s on the local clock. The server's time (5 s) is within that range, so the clocks may agree.
         assert_eq!(status(5_000, (at(4_000), at(60_000))), CheckStatus::Ok);
         assert_eq!(status(7_100, (at(4_000), at(6_000))), CheckStatus::Warn);
         assert_eq!(status(2_900, (at(4_000), at(6_000))), CheckStatus::Warn);

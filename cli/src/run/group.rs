@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, getpgid, getpid, kill_process, kill_process_g
 pub(super) enum Group {
     /// The whole process group: the guard process (its leader), the command, and the processes that the command has started.
     Whole(Pid),
-    /// Only the command, because `--foreground` is set.
+    /// With `--foreground`, `tenure` sends signals only to the command.
     CommandOnly,
 }
 

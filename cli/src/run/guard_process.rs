@@ -137,7 +137,8 @@ fn run_guard() {
     let _ = kill_current_process_group(Signal::KILL);
 }
 
-/// The command, which the guard process kills even if the command has left the group.
+/// A handle to the process of the user's command. If `tenure` dies, this handle is used to kill the command, even if the command has left
+/// its process group.
 ///
 /// On Linux, this type stores a pidfd instead of a process ID, because the system can reuse a process ID for another process.
 #[cfg(target_os = "linux")]

@@ -56,7 +56,7 @@ impl Messages {
 
     pub(super) fn flush(&self) {
         if let Some(writer) = &self.writer {
-            // Ignore a failure to write to standard error: there is no other way to report it.
+            // If writing to standard error fails, there is nowhere to report the failure, so ignore it.
             let _ = writer.flush(FLUSH_TIMEOUT);
         }
     }

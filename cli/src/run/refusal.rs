@@ -149,7 +149,7 @@ pub(super) fn report_nested_run(
     refused_result(args)
 }
 
-/// Returns the holder of the lock, or `Some(None)` if the lock is free.
+/// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and `Some(None)` if it is free.
 ///
 /// Returns `None` if the store reports an error or does not reply within [`INSPECT_TIMEOUT`]. The timeout is short, because `tenure` cannot
 /// react to signals while it waits here.

@@ -85,9 +85,9 @@ const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
 /// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
 /// killed process never runs its own code again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that killed processes may need to exit on a busy machine. After a lock is lost, the command must end within the stop window, so
-/// `tenure` sends KILL at least this long before that window ends. If the window is shorter than 4 s, `tenure` reserves a quarter of the
-/// window instead.
+/// The time that killed processes may need to exit on a busy machine. After a lock is lost, the command must end before another client can
+/// acquire the lock. `tenure` sends KILL at least this long before that deadline. If the deadline is less than 4 s away, `tenure` allows
+/// only a quarter of the remaining time for the processes to exit.
 const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
 
 impl Supervisor<'_> {
@@ -172,8 +172,8 @@ impl Supervisor<'_> {
             }
         }
         let command = command::spawn(self, store, command_group)?;
-        // The guard process needs the command's process ID to kill a command that is outside the guard's process group, for example with
-        // --foreground. If `tenure` is killed before it has sent the ID, such a command keeps running.
+        // The guard process kills the command if `tenure` dies. If the command runs in another process group, as with --foreground, the
+        // guard process needs the command's process ID. Such a command keeps running if `tenure` is killed before it has sent the ID.
         let _ = guard_process.watch_process(command);
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
@@ -383,8 +383,8 @@ impl RunningCommand<'_> {
                         let grace = self.supervisor.args.grace;
                         self.terminate(match self.group.have_all_ended() {
                             Some(_) => grace,
-                            // Without /proc, `tenure` cannot check whether the other processes have exited. It always waits for the whole
-                            // grace period, so shorten that period.
+                            // Without /proc, `tenure` cannot check whether the rest of the group has exited, so it has to wait for the
+                            // whole grace period. Limit the grace period to keep this wait short.
                             None => grace.min(MAX_GRACE_WITHOUT_PROCFS),
                         });
                     }
@@ -403,7 +403,7 @@ impl RunningCommand<'_> {
     /// Decides how `tenure` itself ends. Normally, it uses the command's exit status or signal (`ending`). There are two exceptions:
     ///
     /// - If the command was ended from the keyboard (Ctrl-C), `tenure` also sends the signal to its own process group.
-    /// - If the command ignored INT and was then killed, `tenure` terminates itself with INT instead of KILL.
+    /// - If the command survived an INT from `tenure`, and `tenure` later ended it with KILL, `tenure` terminates itself with INT.
     fn choose_how_to_exit(&self, ending: ProcessEnd) -> ProcessEnd {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
@@ -568,7 +568,7 @@ impl RunningCommand<'_> {
     }
 
     /// Suspends the command before `tenure` suspends itself, because a suspended `tenure` cannot renew the lock. The guard process keeps
-    /// running.
+    /// running, so that it can still kill the command if `tenure` dies.
     fn suspend_command(&mut self) {
         self.is_suspended = true;
         self.send_signal(Signal::STOP);

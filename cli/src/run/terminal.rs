@@ -53,7 +53,7 @@ impl Terminal {
         tcgetpgrp(&self.device).is_ok_and(|group| group == getpgrp())
     }
 
-    /// Moves `tenure` back to the foreground, if it has moved the command there before.
+    /// Moves `tenure` back to the foreground of the terminal. Does nothing unless `tenure` has given the terminal to the command.
     pub(super) fn take_back(&mut self) {
         if !self.is_given_to_command {
             return;

@@ -35,8 +35,8 @@ pub(super) enum WaitResult {
 
 /// The delay before `tenure` prints the message "waiting for NAME".
 const MESSAGE_DELAY: Duration = Duration::from_millis(50);
-/// The suffix for the name of a test lock. If a request keeps waiting although its lock is free, `tenure` tries to acquire `NAME:probe` to
-/// see which error the store returns.
+/// The suffix for the name of a test lock. If a request keeps waiting although its lock is free, the store may be refusing all writes.
+/// `tenure` then tries to acquire `NAME:probe`, to get the store's error message.
 const TEST_LOCK_SUFFIX: &[u8] = b":probe";
 /// The lease of the test lock.
 const TEST_LOCK_LEASE: Duration = Duration::from_secs(5);
@@ -203,7 +203,7 @@ fn send_request(
             WaitLimit::For(_) => request.acquire().map(Attempt::Acquired),
             WaitLimit::Forever => loop {
                 match request.clone().acquire() {
-                    // Even without a time limit, a request fails if too many of its attempts get no reply. Start a new request.
+                    // A request fails if too many attempts get no reply, even if it has no time limit. Keep waiting with a new request.
                     Err(error @ Error::Unavailable(_)) => {
                         let _ = sender.send(RunEvent::StoreProblem(Some(error.to_string())));
                         thread::sleep(RETRY_DELAY);
@@ -234,7 +234,7 @@ fn start_polling_holder(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free, but its name is too long to append the suffix for a test lock.
+                        // The lock is free. Skip the write test below, because the name would be too long with `TEST_LOCK_SUFFIX`.
                         None if name.len() + TEST_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }

@@ -1,4 +1,5 @@
-//! Connects a lease table to an engine. Commands go from the table to the engine, and replies go back.
+//! The client for stores that implement `Engine`, such as files and databases. It passes commands from the `LeaseTable` to the store, and
+//! passes the replies back.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -27,7 +28,8 @@ use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::store::EndAction;
 
-/// The minimum timeout of a job, even if its caller has less time left. With a shorter timeout, a healthy store might not reply in time.
+/// As a request nears its deadline, the client shortens the timeout of its calls to the store, but never below this value. With a shorter
+/// timeout, a healthy store might not reply in time.
 const MIN_JOB_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before the first attempt to open the store again. The delay doubles after each failure, up to the maximum reconnect delay.
 const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
@@ -61,7 +63,7 @@ pub fn open_with<R: Runtime, E: Engine>(
     )
 }
 
-/// The leases of a client, and the job queue of its engine.
+/// The state of a client of a file or a database: its locks, its requests and its queued calls to the store.
 pub(super) struct EngineClient<E: Engine> {
     leases: LeaseTable,
     queries: Queries,
@@ -74,12 +76,13 @@ pub(super) struct EngineClient<E: Engine> {
     unreported_events: VecDeque<MachineEvent>,
     /// The latest result of [`Engine::polling_settings`].
     polling_settings: PollingSettings,
-    /// The requests that found their lock taken and are now waiting. They all try again whenever another client changes any key. This set
-    /// stays empty if the store can report exactly which keys have changed.
+    /// The requests that are waiting because their lock was taken. The client uses this set only if the store cannot report exactly which
+    /// keys have changed. Whenever another client changes any key, all these requests try again.
     refused_waiters: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
     last_checked_at: Option<Tick>,
-    /// The shortest `give_up_after` setting of the locks that were granted since the client last held no lock.
+    /// The shortest `give_up_after` setting among the granted locks. The value is reset when the client acquires a lock while it holds no
+    /// other lock.
     shortest_give_up_after: Duration,
     clock_comparison: ClockComparison,
     /// Whether the locks belong to a database session.
@@ -121,15 +124,15 @@ impl<E: Engine> EngineClient<E> {
         }
     }
 
-    /// Queues jobs for all operations and queries that are due, and withdraws jobs that are no longer needed.
+    /// Queues a call to the store (a `Job`) for each operation and query that is due. Removes queued calls that are no longer needed.
     fn queue_jobs(&mut self, now: Tick) {
         match self.connection {
             EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
                 self.connection = EngineState::Opening;
-                // A blocking caller may run this job on its own thread, so limit the timeout to the time that the caller has left.
+                // A blocking caller may open the store on its own thread, so limit the timeout to the time until the caller's deadline.
                 let due = self.leases.earliest_caller_deadline().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
-                // Opening the store can hang. Time out early enough to try again before a held lock is lost.
+                // Opening the store can hang. Keep the timeout short, so that the client can try again before its locks are lost.
                 let time_left = time_left.min(self.leases.max_connect_time(now));
                 let timeout = self
                     .settings
@@ -152,7 +155,7 @@ impl<E: Engine> EngineClient<E> {
                 self.jobs.push(job, self.op_timeout(&op, now));
             }
         }
-        // After a failure, queries wait until the store is open again.
+        // If the connection to the store has failed, hold back the queries until the client has reconnected.
         while self.connection == EngineState::Open || self.failures == 0 {
             let Some(id) = self.queries.poll_step() else {
                 break;
@@ -170,7 +173,8 @@ impl<E: Engine> EngineClient<E> {
     /// Returns the timeout for an operation.
     fn op_timeout(&self, op: &Op, now: Tick) -> Duration {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
-            // A blocking caller may run this job on its own thread, so limit the timeout to the time that the caller has left.
+            // This call to the store may block the caller's own thread. Limit the timeout to how long the caller can still wait for the
+            // lock.
             Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
@@ -180,7 +184,7 @@ impl<E: Engine> EngineClient<E> {
         timeout.min(self.job_timeout())
     }
 
-    /// Returns the longest time that any job may take. Jobs run one at a time, so a job that hangs delays all renewals.
+    /// Returns the longest time that any call to the store may take. These calls run one at a time, so one that hangs delays all renewals.
     fn job_timeout(&self) -> Duration {
         let timeout = match self.leases.holds_any_lock() {
             true => (self.shortest_give_up_after / 3).max(SHORT_LEASE_JOB_TIMEOUT),
@@ -189,7 +193,7 @@ impl<E: Engine> EngineClient<E> {
         timeout.min(self.settings.reply_timeout)
     }
 
-    /// Withdraws the jobs of cancelled operations. Jobs that have already started are not affected.
+    /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
     fn withdraw_cancelled(&mut self, now: Tick) {
         while let Some(op) = self.leases.poll_cancelled() {
             let is_cancelled = |job: &Job<E>| matches!(job, Job::Execute(queued, _) if queued.id == op.id && queued.seq == op.seq);
@@ -201,8 +205,8 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
     fn next_change_check_at(&self) -> Option<Tick> {
-        // A store that sets `checks_while_idle` releases its expired locks in `Engine::changes`. The client must call that method even if
-        // notifications are disabled.
+        // If `checks_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
+        // `Engine::changes` even if notifications are disabled.
         let is_enabled = self.settings.notifications || self.polling_settings.checks_while_idle;
         let can_check = is_enabled && self.connection == EngineState::Open;
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
@@ -219,7 +223,7 @@ impl<E: Engine> EngineClient<E> {
         Some(last_checked_at + interval)
     }
 
-    /// Processes the result of a job.
+    /// Processes the result of a call to the store.
     fn handle_finished(&mut self, now: Tick, job: FinishedJob) {
         let FinishedJob {
             result,
@@ -315,8 +319,8 @@ impl<E: Engine> EngineClient<E> {
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let text = ReplyPart::ErrorText(error.text.as_bytes());
         self.leases.handle_reply_part(op.id, text);
-        // If the connection broke during a release, report `Reply::Unanswered`. The lease table then retries the release right after the
-        // reconnect. After `Reply::Failed`, it would retry only after a delay.
+        // If the connection broke during a release, report `Reply::Unanswered`, so that the release is retried as soon as the client has
+        // reconnected. Reporting `Reply::Failed` would delay the retry.
         let needs_reconnect = op.kind == OpKind::Release && error.fault == StoreFault::Io;
         let reply = match error.maybe_executed || needs_reconnect {
             true => Reply::Unanswered {
@@ -335,16 +339,16 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
         match error.fault {
-            // The store is open, but temporarily unusable. Tell the lease table that the connection is down, so that it stops retrying a
-            // release once the lock has expired.
+            // The store is open, but temporarily unusable. Treat this like a lost connection. The client then retries a failed release only
+            // until the lock has expired.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
             _ => self.reopen(now, error, EngineState::Open),
         }
     }
 
-    /// Marks the store as closed after an error, and schedules the next attempt to open it. Does nothing if `self.connection` no longer
-    /// equals `state_at_error`.
+    /// Marks the store as closed after an error, and schedules the next attempt to open it. `state_at_error` is the state of the connection
+    /// when the error occurred. If the connection is now in a different state, the error is out of date, and this method does nothing.
     fn reopen(&mut self, now: Tick, error: StoreError, state_at_error: EngineState) {
         if self.connection != state_at_error {
             return;
@@ -370,8 +374,8 @@ impl<E: Engine> EngineClient<E> {
                 Job::Open | Job::CheckChanges => {}
             }
         }
-        // For each lock, this call sets the time after which the client stops retrying a release. Make the call even after a failed attempt
-        // to open the store, because a renewal that was queued during that attempt has cleared the time.
+        // This call sets each lock's deadline for retrying a release. The call is needed even if the store failed to open. The client may
+        // have queued a renewal while it tried to open the store, and queuing a renewal clears the deadline.
         self.leases.handle_connection_down(now);
         let failure = Failure::Connection(fault);
         self.queries.handle_connection_failed(failure, text);
@@ -403,13 +407,13 @@ fn first_unsupported_session_option(request: &LeaseRequest<'_>) -> Option<&'stat
     options.find_map(|(name, is_set)| is_set.then_some(name))
 }
 
-/// Withdraws the job of a query. Returns `false` if the job has already started.
+/// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
 fn withdraw_query<E: Engine>(jobs: &JobQueue<E>, id: QueryId) -> bool {
     let is_job_of_query = |job: &Job<E>| matches!(job, Job::Query(queued, _) if *queued == id);
     !jobs.withdraw(is_job_of_query).is_empty()
 }
 
-/// Creates the job for the next step of a query. The job calls the engine, and returns a function that processes the result.
+/// Creates a closure that executes the next step of a query on the store. The closure returns a callback, which processes the result.
 fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJob<E>> {
     Some(match queries.step(id)? {
         QueryStep::Read { keys } => {
@@ -452,7 +456,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                     engine.force_release(&key, &released_by, expected_token.as_deref(), timeout)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
-                        // This client may have been the holder or a waiter, so tell the lease table that the key has changed.
+                        // A request of this client may hold the released lock or wait for it. Tell that request that the key has changed.
                         leases.handle_changed(now, &key);
                     }
                     queries

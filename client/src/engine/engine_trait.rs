@@ -9,7 +9,7 @@ use tenure_core::store::{Command, Reply};
 
 pub use tenure_core::record::{Bytes, KeyInfo};
 
-/// Stores the keys of locks.
+/// A blocking interface to a store that keeps locks, such as a database.
 ///
 /// All clients of a store must use the same clock. The store reads this clock each time it executes a command. When a lease has expired,
 /// another client can acquire the lock. Until another client does so, the holder can still renew its lease. This lets a holder keep its
@@ -23,7 +23,7 @@ pub trait Engine: Send + 'static {
     /// old connection or file before it opens a new one.
     ///
     /// # Errors
-    /// Returns why the store cannot be opened. The text of the error should tell the user what to do.
+    /// Returns an error if the store cannot be opened. The error message should tell the user what to do.
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError>;
 
     /// Returns the maximum number of commands that the client passes to one call of [`execute`](Engine::execute). Default: 1.
@@ -53,7 +53,8 @@ pub trait Engine: Send + 'static {
     /// Returns an error if the store cannot be read.
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError>;
 
-    /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, removes the token only if it matches.
+    /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, the store removes a holder's token
+    /// only if that token equals `expected_token`.
     ///
     /// The store must also save a note with the text `{released_by}.{token}`. The note tells the former holder who released its lock. When
     /// the former holder sends another command for this key, return the note in
@@ -82,8 +83,8 @@ pub trait Engine: Send + 'static {
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
     /// that nothing has changed. Default: always `None`.
     ///
-    /// The result must include the key of every lock that was released by force. It can omit other changed keys if
-    /// [`PollingSettings::reports_all_keys`] is `false`.
+    /// The returned list must always include the key of every lock that was released by force. If [`PollingSettings::reports_all_keys`] is
+    /// `true`, the list must also include every other key that has changed.
     ///
     /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
     /// [`polling_settings`](Engine::polling_settings) sets the time between two calls.
@@ -119,7 +120,7 @@ pub trait Engine: Send + 'static {
     }
 }
 
-/// How often a client calls [`Engine::changes`], and whether its result lists every changed key.
+/// Tells the client how often to call [`Engine::changes`], and whether that method reports every changed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PollingSettings {
     /// The delay between two calls of [`Engine::changes`] while a request waits. The [`ChangeNotifier`] can cause additional calls.
@@ -131,7 +132,8 @@ pub struct PollingSettings {
     /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. If `interval_while_waiting` is longer,
     /// the client uses that value. Default: 500 ms.
     ///
-    /// Unless the store uses its [`ChangeNotifier`], a holder may notice a forced release only after this delay.
+    /// A holder can take this long to notice that its lock was released by force. To make the holder notice sooner, the store can call the
+    /// [`ChangeNotifier`].
     pub interval_while_held: Duration,
     /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Use this if your implementation of
     /// `changes` also releases expired locks. Default: `false`.

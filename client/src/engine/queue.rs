@@ -1,6 +1,7 @@
-//! The job queue of an engine. A worker thread executes the jobs. A blocking caller can also execute jobs while it waits for its reply.
+//! A queue of jobs. A job is a blocking call to a store, such as a database. A worker thread executes the jobs. A thread that uses the
+//! blocking API can also execute jobs while it waits for its reply.
 //!
-//! Jobs run one at a time, in the order in which they were queued. This keeps the commands of each lease in order.
+//! The calls to the store run one at a time, in the order in which they were queued. This keeps the commands for each lock in order.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,14 +23,15 @@ use crate::machine::JobRunner;
 use crate::process::OwnerProcess;
 use crate::watchers;
 
-/// While the client holds a short lease, it reduces the job timeout, but never below this value. A higher value would let a hanging job
-/// delay renewals for longer. With a lower value, a wait for a row lock could be mistaken for a broken connection.
+/// While the client holds a lock with a short lease, it reduces the timeout of each call to the store, but never below this value. A higher
+/// value would let a hanging call delay renewals for longer. With a lower value, the client could mistake a wait for a row lock for a
+/// broken connection.
 pub(super) const SHORT_LEASE_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
-/// A job for the engine.
+/// A blocking call to the store, such as a file or a database.
 pub(super) enum Job<E> {
     Open,
     /// Check whether other clients have changed anything.
@@ -38,7 +40,7 @@ pub(super) enum Job<E> {
     Query(QueryId, QueryJob<E>),
 }
 
-/// One step of a query.
+/// A function that executes one step of a query, such as reading some keys. Its arguments are the store and a timeout.
 pub(super) type QueryJob<E> =
     Box<dyn FnOnce(&mut E, Duration) -> Result<QueryResultHandler, StoreError> + Send>;
 /// A callback that passes the result of a query step to [`Queries`]. After a forced release, it also notifies the lease table.
@@ -46,10 +48,10 @@ pub(super) type QueryResultHandler = Box<dyn FnOnce(Tick, &mut Queries, &mut Lea
 
 /// A lease operation, and the command that performs it.
 type OpWithCommand = (Op, Box<OwnedCommand>);
-/// A lease operation, and the engine's reply to it.
+/// A lease operation, and the store's reply to it.
 type OpWithReply = (Op, Result<Reply<'static>, StoreError>);
 
-/// The result of a job.
+/// The result of a call to the store. There is one variant for each variant of `Job`.
 pub(super) enum JobResult {
     Opened(Result<(), StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
@@ -57,33 +59,34 @@ pub(super) enum JobResult {
     Queried(QueryId, Result<QueryResultHandler, StoreError>),
 }
 
-/// The result of a job, with the clock readings from its start.
+/// The result of a call to the store, and the clock readings that were taken just before the call.
 pub(super) struct FinishedJob {
     pub(super) result: JobResult,
-    /// Three clock readings from just before the job, in this order: the runtime's clock, the store's clock, the runtime's clock again.
+    /// Three clock readings, taken just before the call to the store. In order: the runtime's clock, the store's clock, and the runtime's
+    /// clock again.
     pub(super) clock_readings: (Tick, u64, Tick),
-    /// The value of [`Engine::polling_settings`] after the job.
+    /// How often to check the store for changes, as returned by [`Engine::polling_settings`] after the call to the store.
     pub(super) polling_settings: PollingSettings,
 }
 
-/// An engine with its queue of jobs.
+/// A store that implements `Engine`, and the queue of blocking calls (jobs) to that store.
 pub(super) struct JobQueue<E> {
     /// `None` after the client has ended.
     engine: Mutex<Option<E>>,
     state: Arc<Mutex<QueueState<E>>>,
     /// Whether the store has reported a change since the last call of [`Engine::changes`].
     was_notified: Arc<AtomicBool>,
-    /// Wakes the worker when there is a job, or when the queue is stopped.
+    /// Wakes the worker thread when a call to the store is waiting in the queue, or when the queue is stopped.
     worker_condvar: Condvar,
     names: Names,
     clock: ClockFn,
     owner_process: OwnerProcess,
 }
 
-/// Jobs in the order of execution, each with its timeout.
+/// Calls to the store, in the order in which they will run. Each call has its own timeout.
 type Jobs<E> = VecDeque<(Job<E>, Duration)>;
 
-/// The state of the queue. A thread locks this state only for a short time, and never while the engine executes a job.
+/// The state of the queue. A thread locks this state only for a short time, and never keeps it locked during a call to the store.
 struct QueueState<E> {
     jobs: Jobs<E>,
     finished: VecDeque<FinishedJob>,
@@ -122,7 +125,7 @@ impl<E: Engine> JobQueue<E> {
         lock(&self.state).jobs.push_back((job, timeout));
     }
 
-    /// Removes and returns the jobs for which `matches` returns `true`. This does not affect jobs that have already started.
+    /// Removes and returns the queued calls to the store for which `matches` returns `true`. Calls that have started are not affected.
     pub(super) fn withdraw(&self, matches: impl Fn(&Job<E>) -> bool) -> Jobs<E> {
         let mut state = lock(&self.state);
         let jobs = std::mem::take(&mut state.jobs).into_iter();
@@ -135,14 +138,14 @@ impl<E: Engine> JobQueue<E> {
         lock(&self.state).finished.pop_front()
     }
 
-    /// Registers the driver's task, which is woken when the next job ends.
+    /// Stores the driver's waker. The queue wakes the driver when the next call to the store has finished.
     pub(super) fn register_driver_waker(&self, cx: &mut Context<'_>) {
         let old_waker = watchers::replace_waker(&mut lock(&self.state).driver_waker, cx);
         drop(old_waker);
     }
 
-    /// Stops the queue: the remaining jobs still run, and then the engine is dropped. Does nothing in a forked process, because the jobs
-    /// could release the locks of the parent process.
+    /// Stops the queue. The queued calls to the store still run, and then the queue drops its `Engine`. Does nothing in a forked process,
+    /// because those calls could release the locks of the parent process.
     pub(super) fn stop(&self) {
         if !self.owner_process.is_current() {
             return;
@@ -158,13 +161,13 @@ impl<E: Engine> JobQueue<E> {
         }
     }
 
-    /// Executes the remaining jobs, then drops the engine.
+    /// Executes the calls to the store that are still queued, then drops the store's `Engine`.
     fn finish_and_drop_engine(&self) {
         while self.run_one_job(true) {}
         drop(lock(&self.engine).take());
     }
 
-    /// Executes jobs on the worker thread until the queue is stopped.
+    /// The main loop of the worker thread. Executes the queued calls to the store until the queue is stopped.
     fn run_worker(&self) {
         loop {
             while let Some(driver_waker) = self.run_next_job(true) {
@@ -181,10 +184,10 @@ impl<E: Engine> JobQueue<E> {
         }
     }
 
-    /// Executes the next job, or several commands in one batch. If another thread is using the engine and `wait` is `false`, returns `None`
-    /// instead of blocking.
+    /// Executes the next queued call to the store, or several queued commands in one batch. If another thread is using the store and `wait`
+    /// is `false`, returns `None` instead of blocking.
     ///
-    /// Returns `None` if no job was executed. Otherwise returns the driver's waker, if one is registered.
+    /// Returns `None` if it did not call the store. Otherwise returns `Some` with the driver's waker, or `Some(None)` if there is no waker.
     fn run_next_job(&self, wait: bool) -> Option<Option<Waker>> {
         let mut engine = match self.engine.try_lock() {
             Ok(engine) => engine,
@@ -193,8 +196,8 @@ impl<E: Engine> JobQueue<E> {
         };
         let engine = engine.as_mut()?;
         let (job, timeout) = lock(&self.state).jobs.pop_front()?;
-        // Read the clocks before the job runs, because the client counts the lease from this time. If it counted from a later time, it
-        // could still use the lock after the lock has expired in the store.
+        // Read the clocks before calling the store, because the client counts the lease from this reading. With a later reading, the client
+        // might keep using a lock that has already expired in the store.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match job {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),
@@ -221,8 +224,8 @@ impl<E: Engine> JobQueue<E> {
         Some(state.driver_waker.clone())
     }
 
-    /// Moves commands from the front of the queue into the batch `commands`, until the batch has `max_commands` entries. Stops early if the
-    /// next job is not a command, or if its timeout is shorter than `timeout`.
+    /// Moves commands from the front of the queue into the batch `commands`, until the batch has `max_commands` entries. Stops early at a
+    /// queue entry that is not a command, or at a command whose timeout is shorter than `timeout`.
     fn fill_batch(
         &self,
         commands: &mut Vec<OpWithCommand>,
@@ -275,7 +278,7 @@ impl<E: Engine> JobRunner for JobQueue<E> {
         let queue = Arc::clone(&self);
         let thread_builder = thread::Builder::new().name("tenure-store".to_owned());
         if thread_builder.spawn(move || queue.run_worker()).is_err() {
-            // The worker thread could not be started, so execute the jobs on the current thread.
+            // The worker thread could not be started, so make the queued calls to the store on the current thread.
             lock(&self.state).has_worker = false;
             let driver_waker = std::iter::from_fn(|| self.run_next_job(true)).last();
             driver_waker.flatten().into_iter().for_each(Waker::wake);
@@ -289,7 +292,8 @@ impl<E: Engine> JobRunner for JobQueue<E> {
 
 impl<E> Drop for JobQueue<E> {
     fn drop(&mut self) {
-        // In a forked process, leak the engine. Dropping it could close a connection that the parent process still uses.
+        // In a forked process, leak `self.engine`. It may own a database connection that the parent process still uses, and dropping it
+        // could close that connection.
         if !self.owner_process.is_current() {
             let engine = self.engine.get_mut();
             let engine = engine.unwrap_or_else(PoisonError::into_inner);
@@ -299,7 +303,7 @@ impl<E> Drop for JobQueue<E> {
 }
 
 /// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckChanges`] and wakes the
-/// driver. The driver makes sure that the job is executed.
+/// driver. The driver then makes sure that the client asks the store what has changed.
 fn create_change_notifier<E: Engine>(
     state: &Arc<Mutex<QueueState<E>>>,
     was_notified: &Arc<AtomicBool>,
@@ -318,13 +322,14 @@ fn create_change_notifier<E: Engine>(
     })
 }
 
-/// Calls the engine, and converts a panic to an error. The error does not contain the panic message, because Rust has already printed it.
+/// Runs a call to the store, and returns an error if the call panics. The error does not contain the panic message, because Rust has
+/// already printed that message.
 fn catch_panic<T>(call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
     catch_unwind(AssertUnwindSafe(call))
         .unwrap_or_else(|_| Err(engine_bug_error("it has panicked")))
 }
 
-/// Creates the error for an engine that panicked or returned too few replies. It is unknown whether the job was executed.
+/// Creates the error for a call to the store that panicked or returned too few replies. The call may still have taken effect.
 fn engine_bug_error(what: &str) -> StoreError {
     let text = format!("{what}, which is a bug of the store");
     StoreError {
@@ -346,7 +351,7 @@ mod tests {
     use super::super::engine_trait::KeyInfo;
     use super::*;
 
-    /// An engine that simulates a slow store: `inspect` advances the test's clock by one second.
+    /// Simulates a slow store: each call to `inspect` advances the test's clock by one second.
     struct SlowEngine(Arc<AtomicU64>);
 
     impl Engine for SlowEngine {

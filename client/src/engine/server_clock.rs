@@ -22,7 +22,7 @@ pub struct ServerClock {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ClockOffset {
     estimate: i64,
-    /// The lowest and the highest possible offset. `None` before the first reply.
+    /// The lower and upper bound of the offset between the two clocks. `None` until the server's first reply arrives.
     bounds: Option<(i64, i64)>,
 }
 

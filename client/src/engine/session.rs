@@ -9,17 +9,16 @@ use super::engine_trait::{Bytes, ChangeNotifier, StoreError};
 
 /// A database session that can lock and unlock names.
 ///
-/// A session can stay alive after an error. The engine calls [`has_ended`](Session::has_ended) to check whether the session is still
-/// usable.
+/// An error does not always end the session. Tenure calls [`has_ended`](Session::has_ended) to check whether the session is still usable.
 pub trait Session: Send + 'static {
     /// Identifies a lock on the server.
     type Name: Clone + Eq + Hash + Send;
 
-    /// How often the engine checks that the session is alive while locks are held. Default: 500 ms. If your implementation cannot call the
-    /// [`ChangeNotifier`] when the connection closes, set a shorter interval to detect lost locks sooner.
+    /// While the client holds locks, it checks at this interval that the session is still alive. Default: 500 ms. If your implementation
+    /// cannot call the [`ChangeNotifier`] when the connection closes, set a shorter interval to detect lost locks sooner.
     const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-    /// Opens a session. The engine calls this only when no session is open.
+    /// Opens a session. Tenure calls this only when no session is open.
     ///
     /// # Errors
     /// Returns an error if the session cannot be opened. The error message should tell the user what to do.
@@ -31,7 +30,7 @@ pub trait Session: Send + 'static {
     /// Returns whether the session is known to have ended. Does not contact the server.
     fn has_ended(&self) -> bool;
 
-    /// Converts a key to the name that the server uses for the lock. The engine calls this only after it has opened a session.
+    /// Converts a key to the name that the server uses for the lock. Tenure calls this only after it has opened a session.
     fn name(&self, key: &[u8]) -> Self::Name;
 
     /// Sets how long the session can be idle before the server ends it. The new limit takes effect with the next statement. `None` removes
@@ -57,8 +56,8 @@ pub trait Session: Send + 'static {
     /// Returns which session has locked each of these names.
     ///
     /// # Errors
-    /// Returns an error if the server did not reply. If the session has ended, this method must fail even if `names` is empty. The engine
-    /// makes such calls to check that the session is alive.
+    /// Returns an error if the server did not reply. If the session has ended, this method must fail even if `names` is empty. The client
+    /// calls this method with no names to check that the session is alive.
     fn owners(&mut self, names: &[Self::Name], timeout: Duration)
     -> Result<Vec<Owner>, StoreError>;
 
@@ -81,7 +80,7 @@ pub trait Session: Send + 'static {
 /// The session that has locked a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// No session. The name is free.
+    /// No database session holds a lock with this name.
     Nobody,
     /// The session of this client.
     ThisSession,

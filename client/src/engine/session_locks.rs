@@ -17,8 +17,9 @@ use super::session::{Owner, Session};
 const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 /// How long a key stays in `awaited_keys` after its last refused attempt.
 ///
-/// The engine is not told when a request stops waiting, so the entries of `awaited_keys` must expire. When an entry expires, the engine
-/// reports its key as changed. A request that is still waiting then tries again. If the lock is still taken, that attempt adds a new entry.
+/// The client does not tell `SessionLocks` when a request stops waiting, so the entries of `awaited_keys` must expire. When an entry
+/// expires, `SessionLocks` reports that key as changed. A request that is still waiting then tries again. If the lock is still taken, that
+/// attempt adds a new entry.
 const AWAITED_KEY_LIFETIME: Duration = Duration::from_secs(5);
 /// How long [`Engine::changes`] keeps returning the keys of lost locks after a session has ended. The client checks each returned key,
 /// finds that the lock is lost, and notifies the holder.
@@ -27,10 +28,10 @@ const LOSS_REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// An [`Engine`] whose locks belong to one [`Session`].
 ///
 /// On a database server, session locks are reentrant: a session can acquire a lock that it already holds. Two requests of the same client
-/// could then hold the lock at the same time. To prevent this, the engine records each locked name with its token, and never locks a name
-/// twice.
+/// could then hold the lock at the same time. To prevent this, `SessionLocks` records each locked name with its token, and never locks a
+/// name twice.
 ///
-/// When the session ends, all its locks are lost. The engine does not reacquire them automatically.
+/// When the database session ends, all its locks are lost. `SessionLocks` does not reacquire them automatically.
 #[derive(Debug)]
 pub struct SessionLocks<S: Session> {
     session: S,
@@ -40,8 +41,8 @@ pub struct SessionLocks<S: Session> {
     locked: HashMap<S::Name, LockedName>,
     /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
-    /// The keys whose locks were lost when the session ended. [`Engine::changes`] keeps returning each key until the client has checked it,
-    /// or until the time `loss_report_deadline` is reached.
+    /// The keys whose locks were lost when the session ended. [`Engine::changes`] keeps reporting each key until a reply has told the
+    /// client about the loss, but not after `loss_report_deadline`.
     lost_keys: HashSet<Bytes>,
     loss_report_deadline: Tick,
     change_notifier: ChangeNotifier,
@@ -53,8 +54,8 @@ struct LockedName {
     key: Bytes,
     token: Bytes,
     lease: Duration,
-    /// The end of the lease, after which the engine unlocks the name. While the server has not confirmed the lock, this time is in the
-    /// past, so the lock counts as expired.
+    /// The end of the lease. After this time, the client unlocks the name on the server. Until the server confirms the lock, `held_until`
+    /// is in the past, so the lock counts as expired.
     held_until: Tick,
 }
 
@@ -81,7 +82,7 @@ impl StatementKind {
 }
 
 impl<S: Session> SessionLocks<S> {
-    /// Creates an engine for a session that is not open yet.
+    /// Creates a lock store that holds its locks in the database session `session`. The client opens the session later.
     pub fn new(session: S) -> SessionLocks<S> {
         SessionLocks {
             session,
@@ -134,8 +135,8 @@ impl<S: Session> SessionLocks<S> {
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns whether the attempt with this number has locked the name, or may have locked it. Compares the attempt's token with the token
-    /// in `self.locked`, and does not ask the server.
+    /// Returns whether attempt number `attempt` may have acquired the lock `name`. This is the case if `self.locked` contains the token of
+    /// that attempt for `name`. This method does not ask the server.
     fn may_be_locked_by_attempt(
         &self,
         (name, command): &CommandWithLockName<'_, S::Name>,
@@ -146,7 +147,7 @@ impl<S: Session> SessionLocks<S> {
         locked.is_some_and(|locked| *locked.token == *token.as_bytes())
     }
 
-    /// Returns the reply to a command if the engine knows the reply without asking the server.
+    /// Answers a command from local state. Returns `None` if the command has to go to the server.
     fn reply_from_local_state(
         &self,
         named_command: &CommandWithLockName<'_, S::Name>,
@@ -187,8 +188,8 @@ impl<S: Session> SessionLocks<S> {
         }
         let (now, had_no_locks) = (self.session.now(), self.locked.is_empty());
         for (name, command) in named_commands {
-            // Record the name first, so that the engine unlocks it later even if the server's reply is lost. The entry starts as expired
-            // (`held_until: now`), and is extended when the server confirms the lock.
+            // Record the name before locking it, so that the client unlocks it later even if the server's reply is lost. The entry counts
+            // as expired (`held_until: now`) until the server confirms the lock.
             let locked = LockedName {
                 key: command.key.into(),
                 token: new_token(command),
@@ -231,8 +232,8 @@ impl<S: Session> SessionLocks<S> {
         granted.into_iter().map(reply).map(Ok).collect()
     }
 
-    /// Locks the names that are free. If this fails because the session has ended, and no locks were lost with it (`had_no_locks`), opens a
-    /// new session and tries again.
+    /// Locks the names that are free. If the session has ended, this method opens a new session and tries again. It does so only if the
+    /// old session held no locks (`had_no_locks`).
     fn lock(
         &mut self,
         names: &[S::Name],
@@ -368,8 +369,8 @@ impl<S: Session> SessionLocks<S> {
 
     /// Returns the reason why the session is closed, or `None` if it is open.
     ///
-    /// The client must learn which locks it has lost before it opens a new session. While a loss is still unreported, the returned error
-    /// has the fault `Busy`, which makes the client wait instead of reconnecting.
+    /// The client should not open a new session until it knows which locks ended with the old one. So this method returns a `Busy` error
+    /// until all lost locks are reported or `loss_report_deadline` has passed. On `Busy`, the client waits instead of reconnecting.
     fn session_error(&self) -> Option<StoreError> {
         let error = self.session_error.clone()?;
         let are_losses_reported =
@@ -386,15 +387,15 @@ impl<S: Session> SessionLocks<S> {
     /// Sets the session's idle timeout to the longest lease among its locks. If the client freezes, the server ends the idle session, so
     /// the locks become free soon after their leases end.
     ///
-    /// The idle timeout never cuts a lease short. The lease starts when the client sends a statement, and the server's idle timer starts
-    /// only after that statement has arrived.
+    /// The idle timeout never closes the session before a lease has ended. A lease starts when the client sends a statement. The server's
+    /// idle timer starts later, after that statement has arrived.
     fn set_idle_timeout(&mut self) {
         let longest_lease = self.locked.values().map(|locked| locked.lease).max();
         self.session.set_idle_timeout(longest_lease);
     }
 
-    /// Unlocks the names whose leases have ended. Returns the keys that waiting requests should try again: each key in `awaited_keys` whose
-    /// lock is now free, or whose last attempt is older than [`AWAITED_KEY_LIFETIME`].
+    /// Releases the locks whose leases have ended. Returns the keys that waiting requests should try to acquire again. A key is returned if
+    /// its lock is now free, or if its entry in `awaited_keys` is older than [`AWAITED_KEY_LIFETIME`].
     fn check_changes(&mut self, timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -481,8 +482,8 @@ impl<S: Session> Engine for SessionLocks<S> {
             }
         }
         if self.session_error.is_some() {
-            // If the client has just tried to renew or release a lost lock, the reply tells it about the loss. Remove the key from
-            // `lost_keys`, so that the loss is not reported twice.
+            // The reply to a renewal or release already reports that the lock is lost. Remove the keys of these commands from `lost_keys`,
+            // so that no loss is reported twice.
             let is_acquire =
                 |command: &Command<'_>| matches!(command.action, Action::Acquire { .. });
             let renewals_and_releases = commands.iter().filter(|command| !is_acquire(command));

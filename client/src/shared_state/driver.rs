@@ -47,7 +47,7 @@ pub struct Driver {
     /// The driver of the main connection.
     main_driver: Pin<Box<dyn Future<Output = ()> + Send>>,
     has_main_driver_ended: bool,
-    /// The driver of the separate connection for locks with replicas.
+    /// The driver of the second connection. The client uses that connection only for locks that replicas must confirm.
     second_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// The waker with which `second_driver` was last polled.
     second_driver_waker: Option<Waker>,
@@ -82,7 +82,8 @@ impl Future for Driver {
         if !self.has_main_driver_ended {
             self.has_main_driver_ended = self.main_driver.as_mut().poll(cx).is_ready();
         }
-        // Most clients never use the second connection. While it is unused, poll its driver only when the waker changes, and at shutdown.
+        // The second connection is only for locks that wait for replicas, so most clients never use it. While it is unused, poll
+        // `second_driver` only to register a new waker or to shut it down.
         let is_used = &self.blocking_reader.uses_second_connection;
         let last_waker = self.second_driver_waker.as_ref();
         let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));

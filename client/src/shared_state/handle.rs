@@ -20,7 +20,7 @@ use crate::store::{EndAction, PendingQuery, Store};
 use crate::token::OwnerToken;
 use crate::watchers::WaitReason;
 
-/// The maximum number of random secrets that one system call generates.
+/// Each request needs a secret: the random part of its tokens. One system call generates at most this many secrets.
 const MAX_SECRETS_PER_SYSCALL: usize = 16;
 
 /// The [`Store`] implementation that [`Locks`](crate::Locks) and its guards use. Dropping the handle closes the client and ends the driver.
@@ -62,7 +62,8 @@ impl<M: Machine, R: Runtime> Handle<M, R> {
         })
     }
 
-    /// Returns the random secret for a request's token. For a batch of requests, generates several secrets at once to save system calls.
+    /// Returns the random bytes for a request's token. To save system calls, this method generates the bytes for several requests of a
+    /// batch at once.
     fn new_secret(&self, state: &mut ClientState<M>) -> Result<[u8; 16], Error> {
         if let Some(secret) = state.spare_secrets.pop() {
             return Ok(secret);
@@ -152,8 +153,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
             return Ok(());
         };
         let is_observed = self.shared.is_observed();
-        // The caller of `release` awaits the reply, so the driver can send that command later. In all other cases, such as a dropped guard,
-        // send the command now, because the process could exit before the driver runs.
+        // A caller of `release` waits for the reply, so it is safe to let the driver send the release command later. In all other cases,
+        // such as a dropped guard, send the command now, because the process could exit before the driver runs.
         let allow_batching = end_action == EndAction::Release;
         self.shared
             .apply_change(allow_batching, |state, now, wakers| {
@@ -163,8 +164,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                     false => None,
                 };
                 let ended = lock_state.begin_release(wakers);
-                // If the lock is already lost, `release` returns an error without waiting for the server. Treat the call like a dropped
-                // guard, so that the client removes the key in the background.
+                // If the lock is already lost, `release` returns an error without waiting for the server. Continue as if the caller had
+                // dropped the guard, so that the client removes the key in the background.
                 let end_action = match end_action {
                     EndAction::Release if ended == PhaseBeforeRelease::Lost => EndAction::Drop,
                     end_action => end_action,
@@ -189,8 +190,8 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                         });
                 }
                 state.machine.end(now, id, end_action);
-                // Remove the `LockState` if the caller needs no more events: the guard or future was dropped, or the loss was already
-                // reported.
+                // Remove the `LockState` if the caller needs no more events. This is the case if the caller has dropped the guard or
+                // future, or was already told that the lock is lost.
                 if was_dropped || ended == PhaseBeforeRelease::Lost {
                     let slot = state.locks.get_mut(id.index());
                     slot.and_then(|slot| slot.take_if(|present| Arc::ptr_eq(present, lock_state)));

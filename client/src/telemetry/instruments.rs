@@ -7,7 +7,7 @@ use tenure_core::lease::Cause;
 use super::outcome;
 use crate::observer::{Event, ObservedLock};
 
-/// The instruments of a metrics library.
+/// Records values in the counters, gauges and histograms of a metrics library.
 pub(super) trait Instruments {
     /// Adds a value to a gauge or a counter, or records a duration in seconds.
     fn write(&self, metric: Metric, value: f64, labels: impl Iterator<Item = Label>);

@@ -22,7 +22,7 @@ impl Exchange {
     /// Calls `on_command` with the arguments of each command. Send the commands in the order of these calls. Pass the arguments to
     /// [`encode`](crate::resp::encode), or convert them for another client library.
     ///
-    /// Returns the number of commands. The server sends one reply to each command.
+    /// Returns the number of commands that were passed to `on_command`. Expect the same number of replies from the server.
     pub fn commands(&self, command: &Command<'_>, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {
         let mut count = 0;
         let mut on_command = |args: &[Arg<'_>]| {

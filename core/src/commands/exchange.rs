@@ -70,7 +70,7 @@ pub struct Exchange {
     pub replicas: Option<Replicas>,
 }
 
-/// The replies received so far for an exchange that consists of several commands.
+/// Collects the server's replies when one operation needs several Redis commands.
 #[derive(Clone, Debug, Default)]
 pub struct PartialReply {
     /// The result of the operation, and the time at which the operation was sent. `None` if the result is not known yet. Replies to
@@ -79,7 +79,7 @@ pub struct PartialReply {
     details: ReplyDetails,
 }
 
-/// What the client remembers from the earlier replies of an exchange, apart from the result.
+/// One operation can consist of several commands. This type collects details from their replies. The result is stored separately.
 #[derive(Clone, Copy, Debug, Default)]
 struct ReplyDetails {
     /// The number of release commands that the server has answered so far.
@@ -87,16 +87,16 @@ struct ReplyDetails {
     /// Whether the request still held the lock when it was released.
     was_held: bool,
     error: Option<ServerError>,
-    /// Whether `CLIENT CACHING YES` failed. In that case, the read that follows it does not subscribe to the key.
+    /// Whether `CLIENT CACHING YES` failed. If so, the next read does not subscribe the client to changes of the key.
     subscription_failed: bool,
-    /// Whether the `GET` after a write has subscribed to changes of the key.
+    /// Whether the client has subscribed to changes of the key. It subscribes with the `GET` that follows the write.
     is_subscribed: bool,
     /// Whether the key changed between the write and the `GET` that follows it.
     key_has_changed: bool,
 }
 
 impl Exchange {
-    /// Creates the exchange for `op`, choosing commands that this server supports.
+    /// Chooses the Redis commands that execute `op`. Uses only commands that this server supports.
     pub fn new(capabilities: &Capabilities, op: Op) -> Exchange {
         Exchange::with_form(capabilities, op, capabilities.form(&op))
     }
@@ -108,8 +108,8 @@ impl Exchange {
             subscribes: false,
             replicas: None,
         };
-        // A waiter subscribes to the key during its attempt. A holder loses its subscription whenever it writes the key, so it subscribes
-        // with a separate read after each grant or renewal.
+        // In Redis, a client subscribes to changes of a key by reading the key. A waiter does this when it tries to acquire the lock.
+        // Writing the key ends the subscription, so a holder subscribes with a separate read after each grant or renewal.
         let is_waiting_request = op.waits && (exchange.joins_queue() || form.reads_ttl());
         exchange.subscribes = capabilities.is_tracking()
             && (is_waiting_request || form == CommandForm::ReadAndSubscribe);
@@ -123,9 +123,10 @@ impl Exchange {
             + u8::from(self.replicas.is_some())
     }
 
-    /// Handles a reply to the exchange in `reply.tag`. If the operation needs more commands, returns the exchange that you must send next.
+    /// Handles the reply to one command of a lock operation. `reply.tag` is the `Exchange` that the command belongs to. If the operation
+    /// needs more commands, this function returns a new `Exchange`, whose commands you must send next.
     ///
-    /// `partial` stores the earlier replies to the same exchange. Use one [`PartialReply`] for each connection.
+    /// An `Exchange` can consist of several commands, and `partial` collects their replies. Use one [`PartialReply`] for each connection.
     #[must_use = "the operation is not complete before the returned exchange was sent"]
     #[inline(always)]
     pub fn handle_reply(
@@ -136,7 +137,7 @@ impl Exchange {
         partial: &mut PartialReply,
     ) -> Option<Exchange> {
         let exchange = &reply.tag;
-        // Fast path: most exchanges consist of one successful command, so there are no replies to combine.
+        // Fast path: most operations need only one command, which succeeds, so there are no replies to combine.
         if exchange.extra_reply_count() == 0 {
             if let Some(grant) = exchange.parse_grant(&reply.value, leases, capabilities) {
                 exchange.subscribe_later(leases, capabilities);
@@ -161,11 +162,11 @@ impl Exchange {
         ))
     }
 
-    /// Ends an exchange whose connection was lost before all replies arrived. Pass `false` for `maybe_executed` only if no byte of the
-    /// exchange was sent.
+    /// Ends the operation because the connection was lost before all replies arrived. Pass `false` for `maybe_executed` only if no byte of
+    /// the commands in this `Exchange` was sent.
     ///
-    /// Call this once for each unanswered exchange. Start with the oldest exchange, because the replies in `partial` belong to it.
-    /// Afterwards, call [`LeaseTable::handle_connection_down`].
+    /// Call this once for each `Exchange` that is still waiting for a reply. Start with the oldest one, because the replies in `partial`
+    /// belong to it. After the last one, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
         now: Tick,
@@ -178,7 +179,8 @@ impl Exchange {
         let earlier_reply = core::mem::take(partial)
             .parsed_reply
             .filter(|(parsed_reply, _)| {
-                // Ignore a grant that still needs confirmation by replicas, because the reply to `WAIT` will never arrive.
+                // If the lock requires replicas, a `Granted` reply counts only after `WAIT` has confirmed the write. The reply to `WAIT`
+                // will never arrive now, so ignore the `Granted` reply.
                 let is_granted = matches!(
                     parsed_reply,
                     ParsedReply::Reply(store::Reply::Granted { .. })
@@ -188,7 +190,7 @@ impl Exchange {
         let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
             // The result of the operation is known. Only replies to additional commands are missing.
             Some((ParsedReply::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
-            // An earlier reply showed that the operation was not executed and needs different commands.
+            // An earlier reply showed that the server did not execute the operation. The client was going to retry with other commands.
             Some((ParsedReply::Resend(form), sent_at)) => {
                 (form.fallback_reply(op.kind), false, sent_at)
             }
@@ -204,7 +206,7 @@ impl Exchange {
         leases.handle_reply(now, &op, sent_at, fallback_reply.unwrap_or(unanswered));
     }
 
-    /// Whether this exchange writes a token or a TTL if it succeeds. Always `false` for a release.
+    /// Returns whether the command writes a token or a TTL when it succeeds. Always `false` for a release.
     fn writes(&self) -> bool {
         let is_write = matches!(
             self.form,
@@ -233,7 +235,8 @@ impl Exchange {
         })
     }
 
-    /// Handles a reply. Returns which commands to send next, or `None` if the operation is complete or more replies follow.
+    /// Handles a reply, and returns the commands to send next. Returns `None` if the operation is complete, or is still waiting for more
+    /// replies.
     #[inline(never)] // Inlining would slow down the fast path in `handle_reply`.
     fn next_form(
         &self,
@@ -245,7 +248,7 @@ impl Exchange {
     ) -> Option<CommandForm> {
         let (op, value) = (self.op, &reply.value);
         let confirmation_replies = u8::from(self.replicas.is_some());
-        // This is the reply to `CLIENT CACHING YES`. Only one read command and an optional `WAIT` come after it.
+        // Recognize the reply to `CLIENT CACHING YES` by its position: that command is followed by exactly one read and an optional `WAIT`.
         if self.subscribes && reply.remaining_replies == 1 + confirmation_replies {
             match value.error().map(ServerError::of) {
                 None => {}
@@ -258,7 +261,8 @@ impl Exchange {
         let reads_ttl = self.form.reads_ttl();
         let parsed_reply =
             if let Some((parsed_reply, _)) = partial.parsed_reply.take_if(|_| !reads_ttl) {
-                // The result of the operation is already known. This reply belongs to the additional `GET`, or to `WAIT`.
+                // An earlier reply contained the result of the operation. This reply answers either `WAIT` or the `GET` that subscribes to
+                // changes of the key.
                 if self.subscribes && reply.remaining_replies == confirmation_replies {
                     let details = &mut partial.details;
                     self.handle_subscription_reply(
@@ -325,15 +329,15 @@ impl Exchange {
         Some(store::Reply::Granted { fence })
     }
 
-    /// Schedules a read of the key after a grant, so that the server notifies the holder when the key changes. Holders of a shared lock do
-    /// not subscribe, because every renewal by another holder would cause a notification.
+    /// Schedules a read of the key after the lock was granted. Reading the key subscribes the holder to notifications about changes.
+    /// Holders of a shared lock do not subscribe, because every renewal by another holder would cause a notification.
     fn subscribe_later(&self, leases: &mut LeaseTable, capabilities: &Capabilities) {
         if !self.op.shared && !self.subscribes && capabilities.is_tracking() {
             leases.request_first_read(self.op.id);
         }
     }
 
-    /// Returns what the reply says about the operation, or `None` if the result depends on a later reply.
+    /// Works out the result of the operation from this reply. Returns `None` if the result depends on a later reply.
     fn parse_reply(
         &self,
         reply: &Response<'_, Exchange>,
@@ -388,7 +392,7 @@ impl Exchange {
                 leases.make_fair(op.id);
                 ParsedReply::Resend(capabilities.form(&Op { fair: true, ..op }))
             }
-            // A string or a sorted set could be a lock, so assume that an unknown client holds the lock.
+            // The key has a type that locks use: a string or a sorted set. Assume that an unknown client holds the lock.
             (CommandForm::ReadType, Value::Simple(b"zset" | b"string")) => {
                 refused_reply(KeyHolder::Unknown)
             }
@@ -405,8 +409,8 @@ impl Exchange {
             }
             // The key no longer contains this request's token. Read the key again, and also check for a forced release.
             (CommandForm::ReadAndSubscribe, _) => ParsedReply::Resend(CommandForm::CheckForLoss),
-            // The key still contains this request's token, so subscribe to the key now. Subscribing before this check would be wasteful: if
-            // the key were gone, the server would keep the subscription until somebody writes the key again.
+            // The key still contains this request's token, so subscribe to changes of the key now. The client checks the token first to
+            // avoid subscribing to a deleted key. The server would keep such a subscription until somebody writes the key again.
             (CommandForm::CheckForLoss, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
@@ -415,7 +419,7 @@ impl Exchange {
                     false => refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind))),
                 }
             }
-            // The reply 0 means that the key has a type that the script cannot use. Read the type next.
+            // An acquire script returns 0 if the key has the wrong Redis data type. Ask the server which type the key has.
             (CommandForm::Script(_), Value::Int(0)) if is_acquire => {
                 ParsedReply::Resend(CommandForm::ReadType)
             }
@@ -459,7 +463,8 @@ impl Exchange {
     }
 
     /// Handles a reply to a release. A request can have several tokens to remove, one for each attempt. The client sends either one script
-    /// for all tokens, or one command per token. With one command per token, the tokens under which the request holds the lock come first.
+    /// for all tokens, or one command per token. If it sends separate commands, it starts with the tokens that prove that this request held
+    /// the lock.
     fn parse_release(
         &self,
         reply: &Response<'_, Exchange>,
@@ -477,7 +482,7 @@ impl Exchange {
                             < lease.attempts_to_clean_up().held_lock_attempts().len(),
                     )
                 };
-                // If a single script removes all tokens, the script itself reports whether the request held the lock.
+                // If the release is sent as one script, a positive reply always means that the request still held the lock.
                 let is_held = count > 0
                     && (self.releases_with_one_script() || is_token_of_held_lock() == Some(true));
                 details.was_held |= is_held;
@@ -488,13 +493,13 @@ impl Exchange {
         match details.error {
             _ if reply.remaining_replies > 0 => None,
             None => Some(released_reply(details.was_held)),
-            // One command failed, but another one may have released the lock (`was_held`). The lease has to know this, because its retry
-            // will find no key and must not mistake that for a loss of the lock.
+            // One command failed, but another one may have released the lock (`was_held`). Report `was_held` with the error. Otherwise the
+            // client would retry the release, find no key, and wrongly conclude that the lock was lost.
             Some(error) => Some(capabilities.handle_error(form, &op, error, details.was_held)),
         }
     }
 
-    /// Handles the reply to `PTTL`: adds the holder's remaining lease time to the result of the earlier replies.
+    /// Handles the reply to `PTTL`. If `earlier_reply` is a refusal, stores the key's remaining TTL in that refusal.
     fn handle_ttl(
         &self,
         earlier_reply: Option<(ParsedReply, Tick)>,
@@ -511,7 +516,7 @@ impl Exchange {
             capabilities.tracking = Tracking::Off;
         }
         if let ParsedReply::Reply(store::Reply::Refused(key_state)) = &mut parsed_reply {
-            // `PTTL` is also the read that subscribes to the key. If it failed, the client cannot rely on notifications.
+            // The client also uses `PTTL` to subscribe to changes of the key. If `PTTL` failed, the client cannot rely on notifications.
             let will_notify = self.subscribes
                 && !details.subscription_failed
                 && capabilities.tracking == Tracking::On;
@@ -527,7 +532,8 @@ impl Exchange {
         parsed_reply
     }
 
-    /// Handles the reply to the `GET` after an attempt to acquire a fair lock. This `GET` subscribes to changes of the key.
+    /// Handles the reply to the `GET` that follows an attempt to acquire a fair lock. The client sends this `GET` so that the server
+    /// notifies it when the key changes.
     fn handle_subscription_reply(
         &self,
         value: &Value<'_>,
@@ -551,7 +557,7 @@ impl Exchange {
         } else if matches!(error, None | Some(ServerError::WrongType)) {
             details.is_subscribed =
                 capabilities.tracking == Tracking::On && !details.subscription_failed;
-            // A shared lock is stored as a sorted set, so `GET` fails with `WRONGTYPE` and returns no token to compare.
+            // For a shared lock, `GET` fails with `WRONGTYPE`, because the key is a sorted set. This error does not count as a change.
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
             details.key_has_changed = has_other_token && error.is_none();
         }
@@ -606,8 +612,8 @@ impl Exchange {
         expected_token.is_some_and(|expected_token| expected_token.as_bytes() == token)
     }
 
-    /// Identifies the holder from the token in the key. If the token belongs to another request, saves a copy in the lease table, because
-    /// the receive buffer will be overwritten.
+    /// Identifies the holder from the token in the key. If the token belongs to another request, this method passes it to `leases` right
+    /// away, because `token` points into the receive buffer, which will be overwritten.
     fn identify_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
         let tokens = leases.tokens(self.op.id);
         let own_attempt = tokens.and_then(|tokens| tokens.attempt_of(token));
@@ -619,8 +625,8 @@ impl Exchange {
 
     /// Guesses who holds the lock when the server reports a token mismatch without returning the actual token.
     ///
-    /// If this request has tried to rotate its token and got no reply, the guess is that the key contains the new token. Otherwise the
-    /// guess is that nobody holds the lock.
+    /// This request may have sent a renewal that writes a new token, and received no reply. In that case, this method assumes that the key
+    /// contains the new token. Otherwise, it assumes that nobody holds the lock.
     fn guess_holder_after_mismatch(&self, leases: &LeaseTable) -> ParsedReply {
         let rotated_attempt = leases
             .lease(self.op.id)
@@ -681,7 +687,7 @@ impl Exchange {
             key_state.will_notify |= details.is_subscribed && !is_own;
             is_free = key_state.remaining == Some(Duration::ZERO) && !is_own;
         }
-        // If a held lock is lost, find out next whether another client has released it by force.
+        // If the reply shows that the lock is lost, send another command to find out whether somebody released the lock by force.
         if !is_follow_up && capabilities.has_read_permission {
             if let Some(loss) = self.key_loss(&reply, leases) {
                 leases.handle_key_loss(now, op.id, loss);
@@ -692,10 +698,11 @@ impl Exchange {
             self.subscribe_later(leases, capabilities);
         }
         let may_have_changed = match &reply {
-            // The lock was released before the subscription began, so no notification will follow. Act as if a notification had arrived.
+            // The lock became free before the client subscribed to its key, so the server will not send a notification. Act as if a
+            // notification had arrived.
             store::Reply::Refused(_) if is_free => self.subscribes,
             store::Reply::Granted { .. } | store::Reply::Refused(_) => {
-                // The key may have changed during `WAIT`, after the client read the key.
+                // The client reads the key before `WAIT` waits for the replicas. The key may have changed during that wait.
                 let was_notified =
                     self.subscribes && self.replicas.is_some() && leases.is_notified(op.id);
                 was_notified || details.key_has_changed

@@ -14,8 +14,8 @@ use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
 use crate::resp::{Arg, Value};
 use crate::time::Tick;
 
-/// The end index for the `GETRANGE` that reads a token. It keeps the reply small, even if another program has stored a large value under
-/// the key.
+/// The index of the last byte that `GETRANGE` reads from a token. This limit keeps the reply small, even if another program has stored a
+/// large value under the key.
 const TOKEN_RANGE_END: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
@@ -59,7 +59,7 @@ pub struct QueryExchange {
 }
 
 impl QueryExchange {
-    /// Returns the next step of a query, in a form that this server supports.
+    /// Prepares to send the next step of query `id`. If that step needs a Lua script, `capabilities` determines how the script is sent.
     pub fn new(capabilities: &Capabilities, id: QueryId) -> QueryExchange {
         let script_form = capabilities.scripts.form_for(&FORCE_RELEASE);
         QueryExchange { id, script_form }
@@ -168,8 +168,8 @@ impl QueryExchange {
                     leases.handle_changed(now, key);
                 }
             }
-            // The query may have deleted expired keys, but the client does not know which ones. `SCAN` omits them from its reply. If the
-            // query was cancelled (`None`), the client has already forgotten which keys it asked for.
+            // The server deletes any expired key that a query reads. In these two cases, the client cannot tell which keys were deleted.
+            // `SCAN` does not list expired keys. For a cancelled query (`None`), the client no longer knows which keys it asked for.
             (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
                 leases.handle_maybe_expired(now);
             }

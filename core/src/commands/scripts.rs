@@ -34,8 +34,8 @@ pub enum ScriptForm {
 impl CachedScripts {
     /// Returns how to send a script: as text until the server has executed it once on this connection, and as a hash after that.
     ///
-    /// Trying the hash first would be risky. If the server replies with `NOSCRIPT`, the client has to resend the script as text. A process
-    /// that exits right after a release would not do that, and its lock would stay taken.
+    /// Trying the hash first would be risky. If the server replies with `NOSCRIPT`, the client has to resend the script as text. If a
+    /// process exited right after sending a release, it would never resend the script, and the lock would stay taken.
     pub(super) fn form_for(self, script: &Script) -> ScriptForm {
         match self.0 & script.cache_bit {
             0 => ScriptForm::Text,
@@ -60,7 +60,7 @@ impl Script {
             OpKind::Acquire { .. } if op.fair => &ACQUIRE_FAIR,
             OpKind::Adopt { .. } if op.shared => &ACQUIRE_FAIR,
             OpKind::Acquire { .. } | OpKind::Adopt { .. } if op.fenced => &ACQUIRE_FENCED,
-            // This includes fair locks, because the first waiter must not get the lock until the minimum hold time ends.
+            // This arm also matches fair locks. `HAND_OVER` would give the lock to the first waiter before the minimum hold time ends.
             OpKind::Release if op.keep_taken => &RELEASE_WITH_MIN_HOLD,
             OpKind::Release if op.fair => &HAND_OVER,
             OpKind::Release => &RELEASE,
@@ -137,12 +137,13 @@ v,set=false,true end "
 /// - `most`: the maximum number of holders, which is the lowest limit that any holder requested
 /// - `common`: the fence that the holders share
 ///
-/// `ms` must contain the server's time in milliseconds.
+/// Before a script calls `count`, it must set the Lua variable `ms` to the server's time in milliseconds.
 ///
 /// The key of a shared lock is a sorted set with three kinds of members:
 ///
 /// - The token of a holder. The score is the expiry time of the holder's lease.
-/// - A limit on the number of holders. The score is the latest expiry time of the holders that requested this limit, with a minus sign.
+/// - A limit on the number of holders. The limit expires when the last lease that requested it expires. The score is that expiry time,
+///   negated.
 /// - The fence, with the prefix `f`. The score is negative.
 macro_rules! count_holders {
     () => {
@@ -158,8 +159,8 @@ if held==0 then redis.call('DEL',KEYS[1]) set,most,common=false,1/0,nil end end 
 /// Defines two Lua functions. `add` adds a holder to a shared lock. `admit` takes waiters from the queue and adds them as holders, at most
 /// 100 at once.
 ///
-/// `admit` adds each waiter under the token from its queue entry. This token expires after the waiter lease, a duration that is also part
-/// of the entry. For a shared lock, a queue entry ends with the maximum number of holders, or with `*` for no limit.
+/// A waiter's queue entry contains a TTL and a token. `admit` adds that token to the holders, with that TTL. For a shared lock, the entry
+/// ends with the maximum number of holders, or with `*` if there is no limit.
 macro_rules! add_holders {
     () => {
         "local function add(token,last,limit) \
@@ -207,7 +208,8 @@ redis.call('PEXPIREAT',q,last) redis.call('PEXPIREAT',a,last) "
 ///
 /// If the waiter is already in the queue, the script uses the lower of the old and the new score:
 ///
-/// - If a command reaches the server late, the new score is too high. Using the old score keeps the waiter in its place.
+/// - If a command reaches the server late, the new score is too high and would move the waiter back in the queue. With the old score, the
+///   waiter keeps its place.
 /// - If the server's clock is set back, new waiters get lower scores and overtake older waiters. Each older waiter regains its place at its
 ///   next attempt, when its score is recomputed with the changed clock.
 macro_rules! compute_score {
@@ -270,8 +272,8 @@ pub const RELEASE: Script = Script {
 /// Returns the removed token, or 0 if nothing was removed. If the deleted key did not belong to a lock, returns 1 for a string and 2 for a
 /// value of another type.
 ///
-/// The script deletes the key before it writes the note. If the server is out of memory, the deletion makes room for the note. If the user
-/// has no permission to write the note, the lock is still released.
+/// The script first deletes the lock's key, and then records in a helper key who released the lock. If the server is out of memory, the
+/// deletion makes room for the helper key. If the user has no permission to write the helper key, the script still releases the lock.
 pub const FORCE_RELEASE: Script = Script {
     text: "local v=redis.pcall('GET',KEYS[1]) local other=false \
 if type(v)=='table' then if v.err and string.find(v.err,'WRONGTYPE',1,true) then other=true else return v end end \
@@ -345,8 +347,8 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// - The lock has already been handed over to this request.
 /// - The lock has room for another holder, and no other request has waited longer.
 ///
-/// Otherwise the request joins the queue. If the lock is free but another waiter is first, the script hands the lock over to that waiter.
-/// For a shared lock, the script is safe to retry: it also succeeds if the token is already among the holders.
+/// A request that does not get the lock joins the queue. If the lock is free but another waiter is first in the queue, the script hands the
+/// lock over to that waiter. For a shared lock, the script is safe to retry: it also succeeds if this token already holds the lock.
 ///
 /// The queue consists of two sorted sets with the same entries. In the first set, the score is the time when the waiter began to wait. In
 /// the second set, the score is the time when the entry expires. Each attempt keeps the entry alive for a fixed duration, called the
@@ -436,8 +438,8 @@ return {v,redis.call('PTTL',KEYS[1])}"
 /// - a count `n`: the lock counts as held only if the key contains one of the first `n` tokens of the request
 /// - all tokens of the request
 ///
-/// Returns 1 if the lock was held, otherwise 0. Like [`RENEW_SHARED`], this script works even if the server is out of memory, because its
-/// first write needs no memory.
+/// Returns 1 if the lock was held, otherwise 0. Like [`RENEW_SHARED`], this script works even if the server is out of memory. The server
+/// checks its memory only at a script's first write, and this script's first write needs no memory.
 pub const HAND_OVER: Script = Script {
     text: concat!(
         "local v,set=redis.pcall('GET',KEYS[1]),false \
@@ -480,8 +482,8 @@ if found then local h=redis.call('ZRANGE',q,0,0) if h[1] then ",
 /// - a count `n`: the lock counts as held only if the key contains one of the first `n` tokens of the request
 /// - all tokens of the request
 ///
-/// Returns 1 if the lock was held, or if the placeholder is already there. If the server has no memory for the placeholder, the old token
-/// stays in the key until the minimum hold time ends.
+/// Returns 1 if the lock was held. Also returns 1 if the key already contains the placeholder, the value that keeps the lock taken until
+/// the minimum hold time ends. If the server has no memory to write the placeholder, the old token stays in the key until that time.
 pub const RELEASE_WITH_MIN_HOLD: Script = Script {
     text: concat!(
         read_token!(),

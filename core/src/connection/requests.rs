@@ -90,7 +90,7 @@ impl<T: Copy> Requests<T> {
         });
     }
 
-    /// Returns the bytes to send. Saves `now`, which `transmitted` later records as the send time.
+    /// Returns the bytes to send. Also saves `now`, so that the method `transmitted` can record it as the send time of the requests.
     pub(super) fn transmit(&mut self, now: Tick) -> &[u8] {
         self.last_transmit_at = now;
         self.unsent.chunk()
@@ -116,7 +116,7 @@ impl<T: Copy> Requests<T> {
         }
     }
 
-    /// Returns whether a reply to the first request can arrive now.
+    /// Returns whether the client has sent enough of the oldest request for the server to reply.
     ///
     /// If a request consists of several commands, the server can reply to the first command while the client is still sending. The last
     /// reply, however, can arrive only after the whole request was sent.

@@ -24,8 +24,7 @@ impl Lease {
                 ..
             } if self.was_written_by_this_holder(kind, seen_attempt) => {
                 // The key contains a token that this holder wrote. The write has succeeded, although the client never saw a confirmation.
-                self.confirmed_attempt = seen_attempt;
-                self.attempts_to_clean_up.remove(seen_attempt);
+                self.continue_with_token(seen_attempt);
                 Input::FoundOwnToken
             }
             Outcome::Refused {
@@ -33,11 +32,12 @@ impl Lease {
                 ..
             } if matches!(self.state, State::Acquiring | State::Adopting) => {
                 self.confirmed_attempt = seen_attempt;
-                // The key contains the token of `seen_attempt`, and the next operation will try to replace it. Remember the attempt, so
-                // that the clean-up deletes its token if the replacement fails.
+                // The key contains the token of `seen_attempt`, and the next operation will try to replace it. If that fails, the client
+                // must delete the token when the request ends, so remember the attempt.
                 //
                 // `remember_attempt` also limits the number of attempts. Without the limit, a proxy that sends every command twice would
-                // cause an endless loop: each duplicate finds the token that the original has just written.
+                // cause an endless loop. The second copy of each command would find the token that the first copy has just written, and the
+                // client would try to replace that token.
                 match self.remember_attempt(seen_attempt) {
                     true => Input::FoundOwnToken,
                     false => Input::FinalFailure,
@@ -48,8 +48,9 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
-                // If the key contains a token of this request, remember to delete it during the clean-up. Do not do this for a held lock
-                // with token rotation: a clone of this process may have written the token, and would lose its lock.
+                // If the key contains a token of this request, remember to delete that token when the request ends. The exception is a held
+                // lock with token rotation. There, a clone of this process may have written the token, and deleting it would take the lock
+                // away from the clone.
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
                 {
@@ -62,14 +63,14 @@ impl Lease {
                 let valid_until = remaining.map(|remaining| now + remaining);
                 self.handle_refused(KeyLoss::Replaced, valid_until, will_notify)
             }
-            // The lock is free now, but acquiring it would need a second attempt, and this request is limited to one.
+            // The lock is free now, but this request has already used its only attempt.
             Outcome::Gone if self.state == State::Adopting && self.is_single_attempt() => {
                 self.last_failure = Some(Failure::NoReply);
                 Input::FinalFailure
             }
             Outcome::Gone => {
-                // The key does not exist, so there is no holder to report. Record a failure, because `last_failure == None` means "the
-                // server has told us who holds the lock".
+                // The key does not exist, so there is no holder to report. Set `last_failure`, because `None` would mean that the server
+                // has reported a holder.
                 self.last_failure = Some(Failure::NoReply);
                 self.handle_refused(KeyLoss::Gone, Some(now), false)
             }
@@ -100,8 +101,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                // The attempt failed for lack of memory, but this request may still be in the store's queue. An earlier release by this
-                // process may have added it, because a release works even if the server's memory is full.
+                // The server refused the attempt because its memory is full, but this request may be in the server's queue anyway. When
+                // this process releases a lock, the release command can add the next local waiter to that queue, even if memory is full.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
                     self.remember_queue_place();
                 }
@@ -133,7 +134,8 @@ impl Lease {
             // The previous holder released the lock before its lease ended, and the client noticed this only by polling. So a notification
             // was missed.
             //
-            // The check of `valid_until` excludes leases that have simply expired. For a shared lock, an expiry causes no notification.
+            // If the previous holder's lease has expired (`now >= end`), a missing notification proves nothing. The server sends none when
+            // a holder of a shared lock expires.
             self.watch.notification = Some(Notification::Missed);
         }
         self.attempts_to_clean_up.may_be_in_queue = false;
@@ -188,7 +190,8 @@ impl Lease {
             OpKind::Rotate { attempt, .. } if maybe_executed => {
                 self.attempts_to_clean_up.push_unanswered_rotation(attempt);
             }
-            // The replicas have not confirmed the write, but the primary has executed it. So the old token is gone.
+            // The primary has replaced the old token, although the replicas have not confirmed this write. So the client no longer has to
+            // delete the old token.
             OpKind::Adopt { old, .. } if failure.is_unconfirmed_write() => {
                 self.attempts_to_clean_up.remove(old)
             }
@@ -196,7 +199,7 @@ impl Lease {
         }
         match self.state {
             State::Acquiring | State::Adopting if !maybe_executed => !self.is_single_attempt(),
-            // The token of the attempt may be on the server.
+            // The current attempt may have left its token on the server, so remember to delete that token.
             State::Acquiring | State::Adopting | State::Confirming => {
                 self.remember_attempt(self.attempt) && !self.is_single_attempt()
             }
@@ -248,7 +251,7 @@ impl Lease {
         self.current_op = CurrentOp::Idle;
     }
 
-    /// Starts a clean-up if a token may be left on the server. Otherwise, ends the lease.
+    /// Schedules a release if one of this request's tokens may still be on the server. Otherwise, moves to `State::Done`.
     pub(super) fn clean_up_or_end(&mut self, now: Tick) {
         if self.attempts_to_clean_up.is_empty()
             || self.all_tokens_expire_at.is_some_and(|at| at <= now)
@@ -262,7 +265,7 @@ impl Lease {
     fn perform(&mut self, act: Act, (from, input): (State, Input), now: Tick) {
         let (confirmed_attempt, new_attempt) = (self.confirmed_attempt, self.attempt + 1);
         match act {
-            // Cancel the timer for the next attempt, because it would delay the clean-up.
+            // Cancel the timer for the next attempt. Otherwise the client would wait for the timer before deleting this request's tokens.
             Act::Nothing if self.state == State::Ending => self.next_action_at = None,
             Act::Nothing => {}
             Act::MakeAttempt => self.make_attempt(now),
@@ -322,7 +325,8 @@ impl Lease {
             }
             Act::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
-                // Stop retrying once all tokens have expired. The connection may still be open: this call only sets `all_tokens_expire_at`.
+                // Set `all_tokens_expire_at`, so that the retries stop once all tokens have expired. `handle_connection_down` does nothing
+                // else, so it is safe to call even if the connection is still open.
                 self.handle_connection_down(now);
             }
             Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),

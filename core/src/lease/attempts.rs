@@ -1,4 +1,4 @@
-//! Tracks which attempts of a request may have left a token on the server.
+//! Each attempt to acquire a lock writes a different token. This module tracks which of these tokens may still be on the server.
 
 /// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
 const MAX_UNANSWERED_ATTEMPTS: usize = 6;
@@ -11,8 +11,8 @@ const CAPACITY: usize = MAX_UNANSWERED_ATTEMPTS + 2;
 
 /// A short list of the attempts that may have left a token on the server.
 ///
-/// The list starts with the attempts that may have written the holder's current token. These are the last confirmed attempt, followed by
-/// any token rotations that got no reply.
+/// The list starts with the attempts that may have written the holder's current token. The last attempt that the server confirmed comes
+/// first. It is followed by any renewals that tried to write a new token but got no reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptsToCleanUp {
     attempts: [u32; CAPACITY],
@@ -20,7 +20,7 @@ pub struct AttemptsToCleanUp {
     holder_token_count: u8,
     /// Whether the request may have a place in the queue of a fair lock.
     pub(super) may_be_in_queue: bool,
-    /// Whether a clean-up may already have removed the tokens, although the server has not confirmed the removal.
+    /// Whether an earlier release command may have removed the tokens, although the server did not confirm it.
     pub(super) may_have_been_removed: bool,
 }
 
@@ -30,8 +30,8 @@ impl AttemptsToCleanUp {
         &self.attempts[..usize::from(self.len)]
     }
 
-    /// Returns the attempts that may have written the holder's current token. The request holds the lock as long as the key contains the
-    /// token of one of them.
+    /// Returns the attempt numbers of the tokens that the holder may currently have on the server. The request holds the lock as long as
+    /// the key contains one of these tokens.
     pub fn held_lock_attempts(&self) -> &[u32] {
         &self.attempts[..usize::from(self.holder_token_count)]
     }
@@ -59,8 +59,8 @@ impl AttemptsToCleanUp {
         }
     }
 
-    /// Adds the last attempt that the server confirmed. It becomes the first entry of
-    /// [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
+    /// Adds `attempt` at the front of [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts). `attempt` must be the latest attempt
+    /// whose token the server has confirmed.
     pub(super) fn push_confirmed(&mut self, attempt: u32) {
         self.insert(0, attempt);
     }
@@ -80,7 +80,7 @@ impl AttemptsToCleanUp {
 
     fn insert(&mut self, position: usize, attempt: u32) {
         self.remove(attempt);
-        // If the list is full, its last attempt is dropped.
+        // If the list is full, inserting discards the last entry.
         let position = position.min(usize::from(self.holder_token_count));
         self.attempts[position..].rotate_right(1);
         self.attempts[position] = attempt;

@@ -68,8 +68,8 @@ impl Lease {
             Tick::ZERO,
             Duration::from_micros(u64::from(compact.earliest_read_offset_us)),
         );
-        // The real grant time is not stored, so use `validity_start` instead. Only locks with a minimum or maximum hold time need the grant
-        // time, and they are never compacted.
+        // `CompactHold` does not store when the lock was granted, so use `validity_start` as the grant time. Only locks with a minimum or
+        // maximum hold time need the real grant time, and such locks are never converted to a `CompactHold`.
         let hold = Hold::new(compact.validity_start, compact.validity_start);
         Lease {
             phase: LeasePhase::Granted(hold),

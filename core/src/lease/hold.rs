@@ -75,7 +75,7 @@ impl Lease {
 
     /// Extends the lock's validity after a renewal that was sent at `sent_at`. Never moves the expiry to an earlier time.
     pub(super) fn extend_validity(&mut self, sent_at: Tick) {
-        // The validity must not exceed `max_hold`, even if the server keeps the key for longer.
+        // The lock must not count as valid for longer than `max_hold`, even if the server still has the key.
         let latest = self.renewals_allowed_until().unwrap_or(Tick::MAX);
         if let LeasePhase::Granted(hold) = &mut self.phase {
             hold.validity_start = hold.validity_start.max(sent_at.min(latest));
@@ -85,9 +85,9 @@ impl Lease {
     /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
     /// left, or if the lock was never granted.
     ///
-    /// When the holder releases the lock, the store must keep the key taken for the returned time. This applies only if the key contains
-    /// [the holder's token](super::AttemptsToCleanUp::held_lock_attempts). If the key contains a token from a failed attempt, the store
-    /// deletes it at once.
+    /// When the holder releases the lock, the store must block other clients for the duration that this method returns. This applies only
+    /// if the key contains [the holder's token](super::AttemptsToCleanUp::held_lock_attempts). If the key contains a token from a failed
+    /// attempt, the store deletes that token at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_to_clean_up.held_lock_attempts().is_empty())
@@ -106,9 +106,9 @@ impl Lease {
     /// Records that the key was deleted or overwritten, so the lock no longer counts as held. Call this as soon as you know of the loss,
     /// even if more replies to the current operation are still to come.
     ///
-    /// The event `Lost` follows when the current operation completes, but no later than
-    /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout) after this call. If the lease has already run out, this call does
-    /// nothing, because the key may simply have expired.
+    /// The `Lost` event is emitted once the current operation completes. It is delayed by at most
+    /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout), counted from this call. If the lease has already run out, this call
+    /// does nothing, because the key may simply have expired.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
@@ -140,7 +140,7 @@ impl Lease {
         });
     }
 
-    /// Returns how long to wait before retrying a renewal, a read or a clean-up. The delay is random.
+    /// Returns how long to wait before trying again to renew the lock, read the key or delete leftover tokens. The delay is random.
     pub(super) fn retry_delay(&mut self) -> Duration {
         let max_delay = self.timing().reply_timeout() / 2;
         max_delay / 2 + self.rng.duration_up_to(max_delay / 2) + Duration::from_micros(1)
@@ -153,7 +153,7 @@ impl Lease {
             Some(KeyLoss::Gone) => Cause::Gone,
             Some(KeyLoss::Replaced) => Cause::Replaced,
             None if input == Input::Close => Cause::Closed,
-            // A renewal was due, but `max_hold` did not allow it.
+            // The client stopped renewing the lock because of the maximum hold time (`max_hold`).
             None if from != State::Renewing && self.next_action_at.is_none() && renews => {
                 Cause::MaxHold
             }
@@ -166,12 +166,11 @@ impl Lease {
             stop_by = hold.validity_start + self.timing().validity();
             self.attempts_to_clean_up
                 .push_confirmed(self.confirmed_attempt);
-            // The client does not know who holds the lock now. Record a failure, because `last_failure == None` means "the server has told
-            // us who holds the lock".
+            // The client does not know who holds the lock now. Set `last_failure`, because `None` would mean that the holder is known.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.needs_check_after_reconnect() {
-            // The holder's token is gone, so it needs no clean-up. A delayed renewal cannot bring it back, because the server will refuse
-            // that renewal.
+            // The key no longer contains our token, so the client does not have to delete that token. A delayed renewal cannot restore the
+            // token, because the server will refuse the renewal.
             self.attempts_to_clean_up.remove_held_lock_attempts();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));

@@ -11,8 +11,8 @@
 //! - *Outputs* say what the driver has to do: [`poll_op`](Lease::poll_op), [`poll_event`](Lease::poll_event). Call them until they return
 //!   `None`.
 //!
-//! After each input or request, poll for all outputs and then read the deadline. Polling late delays the lease's work, but is safe. The
-//! lease ignores a call that does not apply to its current state.
+//! After each input or request, call `poll_op` and `poll_event` until they return `None`, and then call `deadline`. It is safe to poll
+//! later, but doing so delays the operations and events. A `Lease` ignores any call that does not apply to its current state.
 //!
 //! ```
 //! use core::time::Duration;
@@ -83,16 +83,18 @@ pub(crate) struct LeaseSettings {
     max_poll_interval_ms: u32,
     /// How long the request keeps its place in the queue after an attempt, in milliseconds. `None` if the lock is not fair.
     waiter_lease_ms: Option<NonZeroU32>,
+    /// Whether replicas have to confirm every write.
+    has_replicas: bool,
 }
 
-/// The data of the current phase: the lease is either waiting for the lock, or has been granted the lock.
+/// The phase of a request, with the data for that phase. A request is either waiting for the lock or has been granted the lock.
 #[derive(Clone, Copy, Debug)]
 enum LeasePhase {
     Waiting(Waiting),
     Granted(Hold),
 }
 
-/// The current operation of a lease.
+/// The operation that a `Lease` needs the driver to send (`Due`), or that the driver has already taken (`Taken`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CurrentOp {
     Idle,
@@ -107,10 +109,11 @@ pub struct Lease {
     state: State,
     phase: LeasePhase,
     settings: LeaseSettings,
-    /// The time at which the next attempt, renewal or clean-up is due.
+    /// When the client next tries to acquire the lock, to renew it, or to delete this request's tokens from the store.
     next_action_at: Option<Tick>,
-    /// The time by which all tokens of this lease will have expired on the server. After this time, no clean-up is needed. The field is set
-    /// when the connection is lost or a clean-up fails, and cleared when an operation writes or renews a token.
+    /// The time by which all tokens of this request will have expired on the server. After this time, the client no longer needs to delete
+    /// them. The field is set when the connection is lost or deleting the tokens fails. It is cleared when an operation writes or renews a
+    /// token.
     all_tokens_expire_at: Option<Tick>,
     /// The last failure. It is reset to `None` when a reply shows who holds the lock.
     last_failure: Option<Failure>,
@@ -125,7 +128,8 @@ pub struct Lease {
     attempts_to_clean_up: AttemptsToCleanUp,
     rotation: Rotation,
     watch: Watch,
-    /// The next event for the driver. While this field is set, new events are discarded, except the final one, which goes to `end_event`.
+    /// The next event for the driver. While this field is set, `report` discards new events. The final event is not affected, because it is
+    /// stored in `end_event`.
     next_event: Option<LeaseEvent>,
     /// The final event, which reports how the request or the held lock has ended. `None` after the driver has taken the event.
     end_event: Option<LeaseEvent>,
@@ -153,6 +157,7 @@ impl Lease {
                 reply_timeout_ms: millis(DEFAULT_REPLY_TIMEOUT),
                 max_poll_interval_ms: millis(DEFAULT_MAX_POLL_INTERVAL),
                 waiter_lease_ms: None,
+                has_replicas: false,
             },
             next_action_at: None,
             all_tokens_expire_at: None,
@@ -187,8 +192,8 @@ impl Lease {
     /// Makes the lock fair if `waiter_lease` is set. A fair lock is granted in the order of the requests, and the store keeps a queue of
     /// the waiters. A waiter keeps its place for `waiter_lease` after each attempt.
     ///
-    /// The store has to maintain this queue. On [`OpKind::Acquire`], it grants the lock only to the first waiter, and adds any other waiter
-    /// to the queue. On [`OpKind::Release`], it also removes the waiter from the queue.
+    /// The store must maintain the queue of waiters. On [`OpKind::Acquire`], the store grants the lock only if the request is first in
+    /// line, and otherwise adds the request to the queue. On [`OpKind::Release`], the store also removes the request from the queue.
     pub fn with_fair(mut self, waiter_lease: Option<Duration>) -> Lease {
         self.settings.waiter_lease_ms =
             waiter_lease.and_then(|lease| NonZeroU32::new(millis(lease)));
@@ -202,10 +207,11 @@ impl Lease {
         self.remember_queue_place();
     }
 
-    /// Remembers that this request may be in the store's queue for a fair lock. The clean-up will then remove the request from that queue.
+    /// Remembers that this request may be in the store's queue for a fair lock. If the request ends without the lock, the client removes it
+    /// from that queue.
     ///
-    /// A request can be in the store's queue even before its first attempt. The command that releases a fair lock also adds the next waiter
-    /// of the same process to the queue.
+    /// A request can be in the store's queue even before its first attempt. This happens when another request in the same process releases
+    /// the lock: the release command adds that process's next waiting request to the queue.
     fn remember_queue_place(&mut self) {
         self.attempts_to_clean_up.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
@@ -270,7 +276,8 @@ impl Lease {
         self.attempt
     }
 
-    /// Returns the last failure. Returns `None` once a reply has shown who holds the lock.
+    /// Returns the most recent failure. The failure is cleared when a reply grants the lock, renews it, or shows that another request holds
+    /// it.
     pub fn last_failure(&self) -> Option<Failure> {
         self.last_failure
     }
@@ -380,7 +387,7 @@ impl Lease {
         self.next_event.take().or_else(|| self.end_event.take())
     }
 
-    /// Returns an operation that the driver has taken, but that is no longer needed.
+    /// Returns a cancelled operation. The driver has already received this operation from `poll_op`, but it is no longer needed.
     ///
     /// If no byte of the operation has been sent, do not send it, and call [`handle_unsent`](Lease::handle_unsent).
     pub fn poll_cancelled(&mut self) -> Option<LeaseOp> {
@@ -389,7 +396,7 @@ impl Lease {
 
     // ---- requests ----
 
-    /// Allows the request to make attempts. Call this when the request reaches the front of the local queue.
+    /// Lets the request start trying to acquire the lock. Call this when the request becomes the first in this client's queue for the lock.
     pub fn start_attempts(&mut self, now: Tick) {
         self.forget_holder();
         self.remember_queue_place();
@@ -439,8 +446,8 @@ impl Lease {
 
     /// Ends the lease because the caller has dropped the future or the guard.
     ///
-    /// This call releases the lock if it was granted, or may have been granted. It also deletes the token of a lost lock. Deleting that
-    /// token earlier would be unsafe, because the holder may keep working until it drops the guard.
+    /// If the lock was granted, or may have been granted, this call releases it. If the lock was lost, this call deletes the holder's token
+    /// from the store. Deleting the token at the time of the loss would be unsafe: the holder may keep working until it drops the guard.
     pub fn drop_guard(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
@@ -453,8 +460,8 @@ impl Lease {
         self.check_expiry(now);
         self.apply(Input::Close, now);
         if self.state == State::Lost && self.next_action_at.is_none() {
-            // The key of a lost lock is deleted only when the guard is dropped. A leaked guard must not keep the client from closing, so
-            // wait for the guard only until the key has expired.
+            // The client deletes the key of a lost lock only when the caller drops the guard. If the caller leaks the guard, the client
+            // must still be able to close. So stop waiting for the drop once the key has expired.
             self.all_tokens_expire_at = Some(now + self.timing().lease());
             self.next_action_at = self.all_tokens_expire_at;
         }
@@ -491,22 +498,23 @@ impl Lease {
     /// Handles the loss of the connection. For operations that were sent, also call [`handle_outcome`](Lease::handle_outcome).
     pub fn handle_connection_down(&mut self, now: Tick) {
         let (lease, validity) = (self.timing().lease(), self.timing().validity());
-        // The token of a waiter for a fair lock can stay on the server for two periods of `waiter_lease`: one in the queue, and one in the
-        // key if the store reserves the lock for the waiter.
+        // With a fair lock, a waiter's token can stay on the server for twice `waiter_lease`. It can spend one `waiter_lease` in the queue.
+        // When the waiter's turn comes, the store moves the token to the lock's key, where it can spend another `waiter_lease`.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
-        // Add the safety margin, because the client's clock may run faster than the server's. Add 1 ms, because the server rounds expiry
-        // times up.
+        // Add `lease - validity` as an allowance for clock drift: the client's clock may run faster than the server's. Add 1 ms, because
+        // the server rounds expiry times up.
         let all_tokens_expire_at =
             now + (lease - validity) + longest_lease + Duration::from_millis(1);
         self.all_tokens_expire_at
             .get_or_insert(all_tokens_expire_at);
     }
 
-    /// Handles a failed attempt to connect. This ends the request if it makes only one attempt, or if the failure is not temporary.
+    /// Handles a failure to connect. The request fails if it is limited to a single attempt to acquire the lock, or if the failure is
+    /// permanent.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
-        // Only a request that is waiting for a connection can fail here. Held locks and clean-ups continue. If an operation was already
-        // sent, the driver reports its failure with `handle_outcome`.
+        // Only a request that is waiting for a connection can fail here. This does not affect a held lock, or a request that is deleting
+        // its tokens from the store. If an operation was already sent, the driver reports that operation's failure with `handle_outcome`.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
             State::Adopting | State::Confirming => self.has_op(),

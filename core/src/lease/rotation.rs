@@ -1,6 +1,8 @@
 //! Token rotation: every renewal writes a new token. Rotation detects a cloned virtual machine that believes it holds the same lock as the
 //! original.
 
+use core::mem::replace;
+
 use super::{CurrentOp, Lease, OpKind};
 
 /// Whether every renewal writes a new token.
@@ -8,18 +10,21 @@ use super::{CurrentOp, Lease, OpKind};
 pub(super) enum Rotation {
     Off,
     On,
-    /// The server is out of memory and cannot store a new token. The next renewal keeps the current token, and then rotation resumes.
+    /// The server is out of memory and cannot store a new token. The next renewal keeps the current token. Later renewals write new tokens
+    /// again.
     Paused,
+    /// The key has a new token that the replicas have not confirmed. Renewals keep this token until the replicas confirm one of them.
+    AwaitingReplicas,
 }
 
 impl Lease {
     /// If `rotate` is `true`, every renewal writes a new token.
     ///
-    /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the holder. With rotation, the first copy to
-    /// renew the lease replaces the token, and the other copy loses the lock.
+    /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the holder. With token rotation, the first
+    /// copy to renew the lease writes a new token, so the other copy loses the lock.
     ///
-    /// A clone is detected only if it writes different tokens than the original, so every [rotation](OpKind::Rotate) needs fresh random
-    /// bytes.
+    /// Use fresh random bytes for every [renewal that writes a new token](OpKind::Rotate). Otherwise a cloned virtual machine would write
+    /// the same tokens as the original, and both would keep the lock.
     pub fn with_rotation(mut self, rotate: bool) -> Lease {
         if rotate {
             self.rotation = Rotation::On;
@@ -27,8 +32,16 @@ impl Lease {
         self
     }
 
-    /// Returns the attempts whose tokens prove that this lease still holds the lock. The last confirmed attempt comes first. The token
-    /// rotations that got no reply follow, from oldest to newest.
+    /// Pass `true` if [replicas](crate::replicas) have to confirm every write. If renewals write new tokens, the holder then still
+    /// recognizes its lock after a failover that brings back the previous token.
+    pub fn with_replicas(mut self, has_replicas: bool) -> Lease {
+        self.settings.has_replicas = has_replicas;
+        self
+    }
+
+    /// Returns the attempt numbers of the holder's tokens. If the key contains any of these tokens, the holder still has the lock. The
+    /// first number belongs to the token that the server confirmed last. The others belong to renewals that sent a new token but got no
+    /// reply, from oldest to newest. With replicas, the list can end with a previous token that a failover may bring back.
     pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
         let unanswered_rotations = self
             .attempts_to_clean_up
@@ -39,18 +52,19 @@ impl Lease {
             .chain(unanswered_rotations.filter(|attempt| *attempt != self.confirmed_attempt))
     }
 
-    /// Returns the attempt number of the oldest rotation that got no reply. The server may have executed that rotation, so its token may be
-    /// in the key.
+    /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation is a renewal that writes a new token.
+    /// The server may have executed that renewal, so the key may contain the new token.
     pub fn oldest_unanswered_rotation(&self) -> Option<u32> {
         self.own_attempts().nth(1).filter(|_| self.state.is_held())
     }
 
-    /// Returns whether the next operation is a rotation.
+    /// Returns whether the next operation is a renewal that writes a new token.
     pub fn is_rotation_due(&self) -> bool {
         matches!(self.current_op, CurrentOp::Due(OpKind::Rotate { .. }))
     }
 
-    /// Turns the next rotation into a renewal that keeps the current token. Call this if no random bytes are available for a new token.
+    /// Makes the renewal that is due keep the current token instead of writing a new one. Call this if no random bytes are available for a
+    /// new token.
     pub fn renew_without_rotation(&mut self) {
         if self.is_rotation_due() {
             self.current_op = CurrentOp::Due(OpKind::Renew {
@@ -59,13 +73,13 @@ impl Lease {
         }
     }
 
-    /// Returns whether this holder wrote the token of `seen_attempt`. Call this when the server has refused an operation because the key
-    /// contains that token.
+    /// Call this when the server has refused an operation because the key contains an unexpected token. `seen_attempt` is the attempt
+    /// number in that token. Returns whether this holder wrote the token itself.
     ///
     /// There are two ways in which the key can get a newer token than the holder expects:
     ///
-    /// - An earlier rotation wrote the token, but the reply was lost.
-    /// - A proxy sent the current rotation twice. The first copy wrote the token, so the server refused the second copy.
+    /// - An earlier renewal wrote a new token, but the reply to that renewal was lost.
+    /// - A proxy sent the current renewal twice. The first copy wrote the new token, so the server refused the second copy.
     pub(crate) fn was_written_by_this_holder(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_written_by_this_rotation =
             matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
@@ -77,14 +91,26 @@ impl Lease {
                     .contains(&seen_attempt))
     }
 
+    /// Continues with the token of `seen_attempt`. This holder wrote that token, but did not know that the write had succeeded.
+    pub(super) fn continue_with_token(&mut self, seen_attempt: u32) {
+        let previous_attempt = replace(&mut self.confirmed_attempt, seen_attempt);
+        self.attempts_to_clean_up.remove(seen_attempt);
+        if self.settings.has_replicas && seen_attempt > previous_attempt {
+            // The replicas may not have the new token yet, so a failover can bring back the previous one.
+            self.attempts_to_clean_up
+                .push_unanswered_rotation(previous_attempt);
+            self.rotation = Rotation::AwaitingReplicas;
+        }
+    }
+
     /// Returns whether every renewal writes a new token.
     pub(crate) fn rotates(&self) -> bool {
         self.rotation != Rotation::Off
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
-        // Do not rotate the token while `attempts_to_clean_up` is full. If the reply were lost, there would be no room to record the new
-        // token, and the clean-up could not delete it.
+        // Do not write a new token while `attempts_to_clean_up` is full. If the reply were lost, the client would have no room to remember
+        // the new token, so it could not delete that token from the server later.
         let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
         match self.rotation == Rotation::On && !self.attempts_to_clean_up.is_full() {
             true => OpKind::Rotate { attempt, old },
@@ -102,12 +128,16 @@ impl Lease {
             }
             OpKind::Rotate { attempt, .. } => {
                 self.confirmed_attempt = attempt;
-                // Forget the earlier rotations that got no reply. They can no longer succeed, because the key no longer contains the old
-                // token.
+                // Forget the earlier token rotations that got no reply. They can no longer succeed, because the token that they would
+                // replace is gone.
                 self.attempts_to_clean_up.remove_held_lock_attempts();
             }
             OpKind::Renew { .. } if self.rotation == Rotation::Paused => {
                 self.rotation = Rotation::On;
+            }
+            OpKind::Renew { .. } if self.rotation == Rotation::AwaitingReplicas => {
+                self.rotation = Rotation::On;
+                self.attempts_to_clean_up.remove_held_lock_attempts();
             }
             OpKind::Renew { .. } | OpKind::Read { .. } | OpKind::Release => {}
         }

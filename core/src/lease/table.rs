@@ -15,8 +15,8 @@ pub enum State {
     Acquiring,
     /// The lock is taken, or the last attempt failed. The request waits before its next attempt.
     Backoff,
-    /// The lock was granted to an earlier attempt of this request, but the reply was lost. The token of that attempt is being replaced with
-    /// a new token.
+    /// The lock was granted to an earlier attempt of this request, but the reply was lost. The client now takes over the lock by replacing
+    /// that attempt's token with a new one.
     Adopting,
     /// The lock was granted, but the reply came so late that too little of the lease is left. The lease is renewed once before the caller
     /// gets the lock.
@@ -33,7 +33,7 @@ pub enum State {
     Lost,
     /// The caller no longer waits for the lock or holds it. The client is deleting any token that this request may have left on the server.
     Ending,
-    /// The lease has ended and can be deleted.
+    /// The final state. There is nothing left to send, so the `Lease` can be dropped.
     Done,
 }
 
@@ -44,7 +44,7 @@ impl State {
     }
 }
 
-/// What can happen to a lease. The current state and the input together determine the next state.
+/// An input to the state machine of a lock request. The current state and the input together determine the next state.
 ///
 /// A refusal or failure is *final* if the request is limited to one attempt, or if a retry would not help. `FinalRefusal` and
 /// `FinalFailure` end the request.
@@ -59,31 +59,31 @@ pub enum Input {
     OperationTaken,
     /// The lock was granted, or its lease was renewed.
     Granted,
-    /// The lock was granted, but the reply was slow: less than half of the validity period is left. The lease is then renewed once before
-    /// the caller gets the lock. If less than a quarter is left after that renewal, the request fails.
+    /// The lock was granted, but the reply was slow: less than half of the validity period is left. The client renews the lock once before
+    /// returning it to the caller. If less than a quarter is left after that renewal, the request fails.
     GrantedLate,
     /// The operation was refused: the key does not exist, or has the token of another client.
     Refused,
-    /// The operation was refused, and the request ends because it makes only one attempt.
+    /// The store refused to grant the lock. The request is limited to one attempt, so it ends.
     FinalRefusal,
     /// The key contains a token that this request has written, even if the write was never confirmed.
     FoundOwnToken,
-    /// The clean-up has removed the holder's token.
+    /// A release command has removed the holder's token from the server.
     TokenRemoved,
-    /// The clean-up did not find the holder's token in the key.
+    /// The client tried to remove the holder's token, but the key did not contain it.
     TokenNotFound,
     /// The server returned a temporary error.
     Failed,
-    /// The operation failed, and a retry is impossible or would not help. This ends a request that is still waiting for the lock. Held
-    /// locks and clean-ups continue.
+    /// The operation failed, and a retry is impossible or would not help. A request that is still waiting for the lock fails. A held lock
+    /// stays held. If the operation was meant to delete a token, the client still tries again later.
     FinalFailure,
     /// No byte of the operation was sent.
     Unsent,
     /// The operation may have been executed, but its reply was lost.
     ReplyLost,
-    /// The key may have changed. A holder reads the key, and a waiter makes an attempt.
+    /// The key may have changed. In response, a holder checks that the key still has its token, and a waiter tries to acquire the lock.
     KeyChanged,
-    /// The next attempt or the next clean-up is due.
+    /// It is time to try again to acquire the lock, or to delete the tokens that this request may have left on the server.
     RetryDue,
     /// The next renewal is due.
     RenewDue,
@@ -95,7 +95,7 @@ pub enum Input {
     GiveUp,
     /// The reply to a release is overdue.
     ReleaseReplyOverdue,
-    /// No token of this lease is left on the server. All of them were removed or have expired.
+    /// All tokens that this request wrote to the server have been removed or have expired.
     NoTokensLeft,
     /// The holder releases the lock.
     Release,
@@ -107,7 +107,7 @@ pub enum Input {
     Close,
 }
 
-/// What a lease does in a transition, besides changing its state.
+/// The action that the `Lease` state machine performs during a state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Act {
     /// Changes only the state.
@@ -116,7 +116,7 @@ pub enum Act {
     MakeAttempt,
     /// Replaces the token of an earlier attempt of this request with a new token.
     ReplaceOldToken,
-    /// Renews the lease before the caller gets the lock.
+    /// Renews the lease before the caller gets the lock, because the store's reply came so late that too little of the lease is left.
     RenewBeforeGrant,
     /// Reports that the lock was acquired.
     ReportAcquired,
@@ -148,9 +148,9 @@ pub enum Act {
     ReportLost,
     /// Remembers that the token of the lock may still be on the server.
     RememberToken,
-    /// Removes the tokens of this lease from the server.
+    /// Removes this request's tokens from the server.
     CleanUp,
-    /// Repeats the clean-up after a short delay.
+    /// Waits briefly, and then tries again to remove this request's tokens from the server.
     CleanUpLater,
     /// Reports that the server has confirmed the release.
     ReportReleased,
@@ -169,7 +169,7 @@ pub struct Rule {
     pub states: &'static [State],
     /// The inputs to which the rule applies.
     pub inputs: &'static [Input],
-    /// What the lease does, in this order.
+    /// The actions that the state machine performs, in order, when the rule applies.
     pub acts: &'static [Act],
     /// The next state.
     pub next: State,
@@ -193,7 +193,7 @@ macro_rules! rules {
 
 /// All transitions.
 pub const RULES: &[Rule] = rules! {
-    // A request that is not waiting for a reply.
+    // The lock is not held yet, and the client is waiting to send an attempt to acquire it.
     Queued: BecameFirst => MakeAttempt, Ready;
     Ready: OperationTaken => Nothing, Acquiring;
     Ready Backoff: Overtaken => Nothing, Queued;
@@ -203,7 +203,7 @@ pub const RULES: &[Rule] = rules! {
     Queued Ready Backoff: Drop => Nothing, Ending;
     Queued Ready Backoff: Close => ReportClosed, Ending;
 
-    // A request that waits for the reply to an operation.
+    // The lock is not held yet, and the client is waiting for a reply from the store.
     Acquiring Adopting Confirming: Granted => ReportAcquired, Held;
     Acquiring Adopting: GrantedLate => RenewBeforeGrant, Confirming;
     Acquiring Adopting: FoundOwnToken => ReplaceOldToken, Adopting;
@@ -235,7 +235,7 @@ pub const RULES: &[Rule] = rules! {
     Held Renewing Checking: Abandon => ReportAbandoned, Done;
     Held Renewing Checking: Drop => RememberToken CleanUp, Ending;
 
-    // A lease that is ending.
+    // Transitions after the lock was released or lost, or the request has ended.
     Releasing: TokenRemoved => ReportReleased, Done;
     Releasing: TokenNotFound => ReportLossBeforeRelease, Done;
     Releasing: Failed FinalFailure => CleanUpLater, Releasing;

@@ -1,11 +1,11 @@
-//! The operations that a lease requests, their outcomes, and the events that it reports.
+//! The types that the `Lease` state machine uses to communicate with its driver: store operations, their outcomes, and events.
 
 use core::time::Duration;
 
 use crate::error::Failure;
 use crate::time::Tick;
 
-/// The number of an operation. A lease ignores the outcomes of all operations except the newest one.
+/// The sequence number of an operation. The `Lease` state machine accepts only the outcome of its newest operation, and ignores all others.
 pub type Seq = u32;
 
 /// An operation that the driver has to execute on the store.
@@ -22,28 +22,28 @@ pub struct LeaseOp {
 pub enum OpKind {
     /// If the key does not exist, writes the token of `attempt`. The key expires when the lease ends.
     Acquire {
-        /// The attempt whose token is written.
+        /// The number of this attempt. It determines which token the store writes.
         attempt: u32,
     },
     /// Replaces the token of attempt `old` with the token of `attempt`, and restarts the lease. The client sends this operation if attempt
     /// `old` acquired the lock, but its reply was lost.
     Adopt {
-        /// The attempt whose token is written.
+        /// The attempt number of the new token.
         attempt: u32,
-        /// The attempt whose token is replaced.
+        /// The number of the attempt that wrote the old token.
         old: u32,
     },
     /// Renews a held lock, and replaces the token of attempt `old` with the token of `attempt`. See
     /// [`Lease::with_rotation`](super::Lease::with_rotation).
     Rotate {
-        /// The attempt whose token is written.
+        /// The attempt number of the new token.
         attempt: u32,
-        /// The attempt whose token is replaced.
+        /// The number of the attempt that wrote the old token.
         old: u32,
     },
     /// Renews the lease if the key still contains the token of `attempt`.
     Renew {
-        /// The attempt that wrote the holder's token.
+        /// The attempt number of the token that the key should contain.
         attempt: u32,
     },
     /// Checks whether the key still has the token of `attempt`.
@@ -51,8 +51,8 @@ pub enum OpKind {
         /// The attempt that wrote the holder's token.
         attempt: u32,
     },
-    /// Deletes the key if it contains one of this lease's tokens. The store compares the key with each token, in the order given by
-    /// [`attempts_to_clean_up`](super::Lease::attempts_to_clean_up).
+    /// Deletes the key if it contains a token that this request has written. The store compares the key's value with each possible token,
+    /// in the order given by [`attempts_to_clean_up`](super::Lease::attempts_to_clean_up).
     Release,
 }
 
@@ -80,8 +80,8 @@ pub enum Outcome {
     Gone,
     /// The store has executed [`OpKind::Release`].
     Released {
-        /// Whether the lock was still held at the time of the release. `true` if the key contained the token of one of the
-        /// [`AttemptsToCleanUp::held_lock_attempts`](super::AttemptsToCleanUp::held_lock_attempts).
+        /// Whether the lock was still held at the time of the release. `true` if the key contained one of the holder's tokens.
+        /// [`AttemptsToCleanUp::held_lock_attempts`](super::AttemptsToCleanUp::held_lock_attempts) identifies these tokens.
         was_held: bool,
     },
     /// The store returned an error.
@@ -113,7 +113,7 @@ impl Outcome {
     }
 }
 
-/// What a lease reports to the caller of a request, or to the holder of a lock.
+/// An event that the `Lease` state machine reports to the caller that has requested the lock or holds it.
 ///
 /// A request ends with exactly one of `Acquired`, `HeldByOther`, `TimedOut` and `Failed`. An acquired lock ends with exactly one of `Lost`,
 /// `Released` and `Abandoned`. Once the future or the guard has been dropped, no more events are reported.
@@ -168,7 +168,7 @@ pub struct Loss {
 pub enum KeyLoss {
     /// The key does not exist.
     Gone,
-    /// The key has another token.
+    /// The key exists, but no longer contains the holder's token.
     Replaced,
 }
 

@@ -15,8 +15,10 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
 const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// For this long after this process has released a lock, the next local waiter assumes that the lock is still taken. If its wait ends in
-/// this period without a reply from the server, it reports `TimedOut`. After this period, it reports `Failure::NoReply`.
+/// How long the server may take to reply to the next waiter in this process, after the process has released the lock.
+///
+/// If the wait ends without a reply within this time, the waiter reports `TimedOut`, as if the lock were still taken. If the wait ends
+/// later and there is still no reply, the waiter reports `Failure::NoReply`.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
@@ -24,7 +26,8 @@ const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 enum TimeLimit {
     /// The request makes only one attempt. The value is the deadline for the reply.
     SingleAttempt(Tick),
-    /// The request waits until `end`. It keeps making attempts at least until `halfway`, the middle of the wait.
+    /// The request waits until `end`. Its last attempt is due shortly before `end`, so that the reply can arrive in time. That attempt is
+    /// never due before `halfway`, the middle of the wait.
     Wait { halfway: Tick, end: Tick },
     /// The request has no time limit.
     NoLimit,
@@ -39,8 +42,8 @@ pub(super) struct Waiting {
     pub(super) last_held_at: Option<Tick>,
     /// The round-trip time of the last command, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
-    /// The number of failed attempts, or `None` if the request has stopped polling because its timeout is near. Even with `None`, the
-    /// request tries again if the key changes.
+    /// The number of failed attempts. `None` if the request is about to time out and schedules no more attempts. A change of the key still
+    /// triggers an attempt.
     failed_attempts: Option<u8>,
 }
 
@@ -60,8 +63,8 @@ pub(super) enum ChangeDetection {
     Polling,
     /// The store sends a notification.
     Notification,
-    /// The store should send a notification, and the request will also poll long before the holder's lease ends. If that poll finds the
-    /// lock free, the notification was missed.
+    /// The request expects a notification, but its next attempt is also scheduled long before the holder's lease ends. If that attempt
+    /// finds the lock free and no notification has arrived, the client knows that it has missed one.
     EarlyPoll,
 }
 
@@ -118,11 +121,11 @@ impl Lease {
         }
     }
 
-    /// Tells this request what another request in the same process has learned about the lock. If this request runs out of time, it needs
-    /// this information: it reports a timeout if the lock is known to be taken, and an error otherwise.
+    /// Tells this request what another request in the same process has learned about the lock. This information decides how an
+    /// unsuccessful wait ends: with a timeout if the lock is known to be taken, and with an error otherwise.
     ///
-    /// `failure` is the last failure of the other request, or `None` if that request knows who holds the lock. If the other request held
-    /// the lock itself, `released_at` is the time of its release.
+    /// If the other request knows who holds the lock, pass `None` as `failure`. Otherwise, pass that request's last failure. If the other
+    /// request was the holder, pass the time at which it released the lock as `released_at`.
     pub fn handle_known_holder(&mut self, failure: Option<Failure>, released_at: Option<Tick>) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             self.last_failure = failure;
@@ -179,8 +182,8 @@ impl Lease {
                 next_attempt_at.min(end + self.rng.duration_up_to(MIN_BACKOFF) + MIN_BACKOFF);
         }
         if let Some(lease) = waiter_lease {
-            // A waiter loses its place in the queue unless an attempt renews the place within `waiter_lease`. Make at least three attempts
-            // in that time, so that two of them can fail.
+            // After each attempt, the store keeps the waiter's place in the queue for `waiter_lease`. Make at least three attempts in that
+            // time, so that the waiter keeps its place even if two of them fail.
             next_attempt_at =
                 next_attempt_at.min(now + lease / 3 - self.rng.duration_up_to(lease / 12));
         }
@@ -188,8 +191,8 @@ impl Lease {
             .min(wait.last_attempt_at())
             .max(now + Duration::from_micros(1));
         self.next_action_at = Some(next_attempt_at);
-        // The next attempt can reveal a missed notification, but only if it reaches the server long before the holder's lease ends. A later
-        // attempt may find the lock free simply because the key has expired.
+        // If the next attempt finds the lock free although no notification has arrived, the client has missed a notification. This is true
+        // only if the attempt reaches the server long before the holder's lease ends. Otherwise, the key may simply have expired.
         let time_to_arrival = (next_attempt_at + wait.round_trip()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification
@@ -205,8 +208,8 @@ impl Lease {
         let is_reply_overdue =
             last_held_at.is_some_and(|at| now > at + MAX_REPLY_TIME_AFTER_RELEASE);
         if is_reply_overdue && self.attempts_to_clean_up.contains(self.attempt) {
-            // This process no longer holds the lock, and the server has not replied since. It is unknown whether the lock is taken, so
-            // report an error instead of a timeout.
+            // Another request in this process has released the lock, and the server has not answered this request since then. The client
+            // does not know whether the lock is taken, so report an error instead of a timeout.
             self.last_failure.get_or_insert(Failure::NoReply);
         }
         match self.last_failure {

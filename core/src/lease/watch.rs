@@ -26,10 +26,10 @@ pub(super) struct Watch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification came before the client had subscribed by reading the key. This can happen when the client overwrites an expired
-    /// key: the store reports that it has deleted the old key.
+    /// The notification came before the client had read the key to subscribe to its changes. This can happen when the client acquires a
+    /// lock whose old key has expired. The store then deletes the old key and reports the deletion.
     Unexpected,
-    /// The notification came after the client had subscribed by reading the key.
+    /// The client was subscribed to the key when the notification arrived. A client subscribes to a key by reading it.
     Expected,
     /// An attempt found the lock free, but the store had not sent the expected notification.
     Missed,
@@ -40,7 +40,8 @@ pub(super) enum Notification {
 pub(super) enum KeyRead {
     #[default]
     NotDue,
-    /// A read is scheduled for `earliest_read_at`. This happens after a grant, after a failed read, and when notifications arrive too fast.
+    /// The client will read the key at `earliest_read_at`. It schedules such a read after the lock is granted, after a read has failed, and
+    /// when notifications arrive too fast.
     Due,
     /// A grant or renewal is under way. Afterwards, the client must read the key, because the server reports changes only for keys that
     /// were read.
@@ -82,13 +83,13 @@ impl Lease {
         self.attempts_to_clean_up.held_lock_attempts().first() == Some(&self.confirmed_attempt)
     }
 
-    /// Returns whether a notification has arrived since the last outcome.
+    /// Returns whether a notification about the key has arrived since the last operation finished.
     pub(crate) fn is_notified(&self) -> bool {
         self.watch.notification.is_some()
     }
 
-    /// Clears the last notification. Returns `true` if there was one, and it arrived after the client had subscribed to the key by reading
-    /// it.
+    /// Clears the last notification. Returns `true` if that notification arrived while the client was subscribed to the key. Returns
+    /// `false` otherwise, or if there was no notification.
     pub fn take_notification(&mut self) -> bool {
         self.watch.notification.take() == Some(Notification::Expected)
     }
@@ -99,20 +100,20 @@ impl Lease {
         self.watch.notification.take_if(is_missed).is_some()
     }
 
-    /// Schedules a read of the key, which subscribes the client to notifications. The read is due 100 ms after the current grant or
-    /// renewal.
+    /// Schedules a read of the key for 100 ms after the current grant or renewal. Reading a key subscribes the client to notifications
+    /// about changes to that key.
     ///
-    /// Call this before you pass the grant or renewal to [`handle_outcome`](Lease::handle_outcome). The call is not needed if the commands
-    /// of that operation have already read the key.
+    /// When the store has granted or renewed the lock, call this method before [`handle_outcome`](Lease::handle_outcome). You can skip
+    /// this method if the commands that acquired or renewed the lock have also read the key.
     pub fn request_first_read(&mut self) {
         self.watch.key_read = KeyRead::DueAfterGrant;
     }
 
     /// Handles a notification that the key has probably changed. A waiter tries to acquire the lock, and a holder reads the key.
     ///
-    /// If an operation is already under way, the lease sends no extra command. The reply to that operation arrives after the notification,
-    /// so it shows the new state of the key. The exception is a write that waits for replicas: its reply is delayed and may be out of date,
-    /// so the client reads the key afterwards.
+    /// If an operation is already under way, the client sends no extra command. The reply to that operation arrives after the notification,
+    /// so the reply shows the new state of the key. The exception is a write that waits for replicas. Its reply is delayed and may be out
+    /// of date, so the client reads the key after the reply has arrived.
     pub fn handle_changed(&mut self, now: Tick) {
         self.check_expiry(now);
         self.forget_holder();
@@ -131,8 +132,8 @@ impl Lease {
         }
     }
 
-    /// If this request is waiting, makes it try again. Call this when this process may have freed the lock itself. The store does not
-    /// notify a process of its own writes.
+    /// Makes a waiting request try again. Call this method when a command from the same process may have freed the lock. The request gets
+    /// no notification in that case, because the store does not notify a process of its own writes.
     pub fn handle_maybe_free(&mut self, now: Tick) {
         self.forget_holder();
         self.apply(Input::KeyChanged, now);
@@ -140,11 +141,12 @@ impl Lease {
 
     /// Schedules a new attempt, which subscribes the waiter to the key again.
     ///
-    /// Call this when a holder in the same process abandons a shared lock. A renewal of that lock may still be in flight, and every write
-    /// to the key ends the subscription of the process. The reply to that renewal will be ignored, so nothing else would wake the waiter.
+    /// Call this when a holder in the same process abandons a shared lock. The holder's last renewal may still be in flight. When that
+    /// renewal writes to the key, the server stops notifying this process about the key. The client ignores the reply to the renewal, so
+    /// without this call, nothing would wake the waiter.
     ///
-    /// The waiter makes the new attempt even if another one is under way. The store may execute the earlier attempt first and the renewal
-    /// second, which would leave the waiter unsubscribed.
+    /// The waiter needs a new attempt even if it already has one in flight. The store may execute that attempt before the holder's renewal.
+    /// In that case, the renewal cancels the waiter's subscription to the key.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::Adopting => self.watch.schedule_read(now),
@@ -153,11 +155,11 @@ impl Lease {
         }
     }
 
-    /// Tells a waiter that the key may have expired without a notification. The waiter tries again, unless it knows when the holder's lease
-    /// ends.
+    /// Tells a waiter that the key may have expired, although the server sent no notification. If the waiter does not know when the
+    /// holder's lease ends, it tries to acquire the lock again.
     ///
-    /// Call this after another command of this process may have read the key. The server deletes an expired key when a command reads it,
-    /// but does not notify the process that sent the command.
+    /// Call this after this process has sent another command that may have read the key. If that command finds the key expired, the server
+    /// deletes the key without notifying this process.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self
             .waiting()

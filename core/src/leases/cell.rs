@@ -1,5 +1,5 @@
-//! Storage for one lease. Most leases in a large table are held locks that wait for their next renewal. To save memory, they are stored in
-//! a compact form.
+//! Storage for one `Lease`, the state machine of a lock request. In a large `LeaseTable`, most requests hold their lock and are idle until
+//! the next renewal. To save memory, the table stores these requests in a compact form.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -11,9 +11,9 @@ use crate::lease::{CompactHold, Lease, LeaseSettings};
 /// A lease in its full or its compact form. When a compact lease is used, its full form is restored.
 #[derive(Clone)]
 pub(super) struct LeaseCell {
-    /// The full form. It is restored from `compact` on first use.
+    /// The complete `Lease`. If this cell is empty, the next access rebuilds the `Lease` from the field `compact`.
     full: OnceCell<Box<Lease>>,
-    /// The compact form. It is discarded when the lease is borrowed mutably.
+    /// A smaller representation of the `Lease`, which saves memory. Borrowing the `Lease` mutably sets this field to `None`.
     compact: Option<(CompactHold, Arc<LeaseSettings>)>,
 }
 
@@ -25,8 +25,8 @@ impl LeaseCell {
         }
     }
 
-    /// Converts the lease to its compact form if no operation is under way. To save memory, the lease shares the settings in `cached` if
-    /// they equal its own. Otherwise, it stores its own settings in `cached`.
+    /// Replaces the `Lease` with a smaller representation, if its state allows that. `cached` lets leases with equal settings share one
+    /// `Arc`. If `cached` is empty or has different settings, this method stores the settings of this lease there.
     pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;
@@ -40,7 +40,7 @@ impl LeaseCell {
         self.full = OnceCell::new();
     }
 
-    /// Replaces the compact form with the full form.
+    /// Rebuilds the `Lease` from `self.compact` if necessary, and then clears `self.compact`.
     #[cold]
     fn expand(&mut self) {
         self.full.get_or_init(|| self.restore());

@@ -13,7 +13,7 @@ const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
 /// Two estimates of a key's expiry time count as equal if they differ by less than this.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
-/// A waiter, and the method of `Lease` that tells it what may have happened to its key.
+/// The ID of a waiter to wake, and the method to call on its `Lease`, such as `handle_maybe_free`.
 type WakeUp = (LeaseId, fn(&mut Lease, Tick));
 
 impl LeaseTable {
@@ -30,8 +30,8 @@ impl LeaseTable {
         self.lease(id).is_some_and(Lease::is_notified)
     }
 
-    /// Forgets the notifications about this key, because the client has now read the key. `outcome` is the result of the read, if it is
-    /// already known.
+    /// Marks the notifications about a key as handled. Call this after the client has read the key. `outcome` is the result of that read,
+    /// or `None` if the result is not known yet.
     #[inline]
     pub(crate) fn clear_notification(&mut self, now: Tick, id: LeaseId, outcome: Option<Outcome>) {
         let slot = self.slot_mut(id);
@@ -51,8 +51,8 @@ impl LeaseTable {
             .last_flush
             .is_some_and(|at| now < at + MAX_NOTIFICATION_GAP)
         {
-            // Do not count notifications right after a flush. If another database on the same server was flushed, the client is notified
-            // although its keys are unchanged.
+            // Do not count notifications right after `FLUSHDB` or `FLUSHALL`. The server notifies the client even if the command emptied
+            // only another database, and the client's keys are unchanged.
             return;
         }
         let is_needless = match outcome {
@@ -80,20 +80,22 @@ impl LeaseTable {
         self.last_notification_at = now;
     }
 
-    /// Returns the local waiter to wake after lease `id` gets `outcome`, and the method that wakes it. The table has to do this itself,
-    /// because the store does not notify a process of its own changes to a key.
+    /// Decides whether to wake a waiter in this process after an operation of `id` has ended with `outcome`. Returns the waiter and the
+    /// method that wakes it. The table must wake the waiter itself, because the store does not notify the process that changed the key.
     pub(super) fn waiter_to_wake_after(&self, id: LeaseId, outcome: Outcome) -> Option<WakeUp> {
         let slot = self.slot(id)?;
         let is_shared = slot.sharing().is_shared();
         let wake = match outcome {
             Outcome::Released { .. } => Lease::handle_maybe_free,
             Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_maybe_free,
-            // By writing the key, this process has lost its subscription to notifications. The waiter's next attempt subscribes again.
+            // This process has written the key, and a write ends the subscription to the key's changes. Wake the waiter, so that its next
+            // attempt subscribes again.
             Outcome::Granted { .. } if is_shared => Lease::handle_maybe_free,
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
                 Lease::handle_maybe_free
             }
-            // This command has read the key. If the key had expired, the server has now deleted it without notifying this process.
+            // The command may have read an expired key. Such a read makes the server delete the key, and the server does not notify this
+            // process of the deletion.
             Outcome::Refused { .. } | Outcome::Gone | Outcome::Failed { .. } => {
                 Lease::handle_maybe_expired
             }
@@ -143,7 +145,7 @@ impl LeaseTable {
     }
 
     /// Returns `true` if the store has sent many notifications in a row about unchanged keys. This suggests that the store has no room to
-    /// track more keys. After returning `true`, the table starts counting from zero again.
+    /// track more keys. When this method returns `true`, it resets its count of these notifications.
     pub fn take_tracking_overflow(&mut self) -> bool {
         let are_too_many = self.needless_notifications >= MAX_NEEDLESS_NOTIFICATIONS;
         if are_too_many {

@@ -14,7 +14,8 @@ use crate::store::{
 use crate::time::Tick;
 
 impl LeaseTable {
-    /// Returns the command for an operation, or `None` if the lease has ended. You can call this several times for the same operation.
+    /// Returns the command for an operation, or `None` if the operation's request or lock is no longer in the table. You can call this
+    /// several times for the same operation.
     // Most callers use only a few fields of the command. With inlining, the other fields are never computed.
     #[inline(always)]
     pub fn command(&self, op: &Op) -> Option<Command<'_>> {
@@ -28,7 +29,8 @@ impl LeaseTable {
                     new_attempt: attempt,
                 }
             }
-            // A shared lock needs no special command for `Adopt`, because `Acquire` already removes the request's earlier tokens.
+            // `Adopt` replaces the token of an earlier attempt with a new one. For a shared lock, `Acquire` has the same effect, because it
+            // removes the request's earlier tokens.
             OpKind::Acquire { attempt } | OpKind::Adopt { attempt, .. } => {
                 fence = slot.fence_above();
                 let queue = op.fair.then(|| QueueOptions {
@@ -93,7 +95,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns whether the lease still waits for the reply to this operation.
+    /// Returns whether the `Lease` that created `op` is still waiting for the reply to it.
     pub fn awaits_reply(&self, op: &Op) -> bool {
         self.lease(op.id)
             .is_some_and(|lease| lease.awaits_reply(op.seq))
@@ -187,14 +189,15 @@ impl LeaseTable {
         }
     }
 
-    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. A store answers every read with `Refused`, so the outcome can also be
-    /// `StillHeld`.
+    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Stores also use `Reply::Refused` to answer a successful read of the
+    /// key. If such a read finds the holder's own token, the outcome is `StillHeld`.
     fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_force_release(op.id, force_release_note);
         }
-        // The holder's token may be missing because an earlier renewal replaced it with a new token, and the reply was lost. For a shared
-        // lock, the store does not report which tokens it has. So assume that the new token is there, and retry with it.
+        // If the reply to an earlier renewal was lost, that renewal may have replaced the holder's token with a new one. The client cannot
+        // check this for a shared lock, because the store does not report the tokens of such a lock. So assume that the store has the new
+        // token, and retry with that token.
         let unconfirmed_attempt = self
             .lease(op.id)
             .and_then(Lease::oldest_unanswered_rotation);
@@ -249,7 +252,8 @@ impl LeaseTable {
         let waiter_lease = slot.lease.waiter_lease();
         match waiter_lease {
             _ if op.keep_taken => {
-                // The minimum hold time may have ended since `poll_op`. Use at least 1 ms, because the store needs a positive TTL.
+                // The rest of the minimum hold time becomes the key's TTL. It may have dropped to zero since `poll_op` returned this
+                // operation. Use at least 1 ms, because the store needs a positive TTL.
                 let min_hold_left = slot.lease.min_hold_left(self.now).unwrap_or_default();
                 AfterRelease::KeepTaken(min_hold_left.max(Duration::from_millis(1)))
             }
@@ -257,8 +261,9 @@ impl LeaseTable {
                 waiter_lease,
                 next_request: self.next_waiter(slot).and_then(|next| {
                     let next = &self.slots[next as usize];
-                    // The release normally adds this process's next waiter to the store's queue. But if the holder or the waiter uses a
-                    // shared lock, an attempt in flight may already have given the waiter the lock. Do not queue such a waiter.
+                    // The release command normally adds this process's next waiter to the store's queue. Skip this if the waiter has an
+                    // attempt in flight, and either the holder or the waiter asked for a shared lock. That attempt may already have
+                    // acquired the lock.
                     let is_under_way = matches!(
                         next.lease.state(),
                         State::Acquiring | State::Adopting | State::Confirming
@@ -274,7 +279,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the request at the front of the local queue. Returns `None` if that request is `slot` itself or is not waiting.
+    /// Returns the index of the request in this process that is first in line for the same lock as `slot`. Returns `None` if that request
+    /// is `slot` itself or is not waiting.
     pub(super) fn next_waiter(&self, slot: &Slot) -> Option<u32> {
         let first_in_queue = self.queues.first_in_queue(&self.slots, &slot.key)?;
         let first_request = &self.slots[first_in_queue as usize];
@@ -304,7 +310,8 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force. Ignores `force_release_note` if it is about the removal of another holder.
+    /// Remembers which client released this lock by force. `force_release_note` is the store's record of who removed which holder. If the
+    /// removed holder was a different request, this method does nothing.
     fn record_force_release(&mut self, id: LeaseId, force_release_note: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;

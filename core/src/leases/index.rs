@@ -38,7 +38,8 @@ impl KeyIndex {
         }
     }
 
-    /// Returns the lease with this key. The index stores only hashes, so it calls `has_key` to compare the actual key of a candidate.
+    /// Looks up `key` and returns its position in the lease table. This index stores only the hashes of keys. When a hash matches, this
+    /// method calls `has_key` with the position to check that the key matches too.
     pub(super) fn find(&self, key: &[u8], has_key: impl Fn(u32) -> bool) -> Option<u32> {
         if self.len == 0 {
             return None;

@@ -4,8 +4,9 @@
 //! [`LeaseTable::handle_reply`] receives the reply. [`store`](crate::store) describes what a store has to do. Drive the table like a single
 //! [`lease`](crate::lease): pass in the inputs, take all outputs, and then read the deadline.
 //!
-//! If several requests of a process wait for the same lock, only the first request in the queue makes attempts. A request that makes only
-//! one attempt does not join the queue. If this process already holds the lock, such a request fails without contacting the store.
+//! Requests of one process that wait for the same lock form a queue. Only the first request in the queue tries to acquire the lock. A
+//! request that does not wait skips the queue and tries once. If this process already holds the lock, such a request fails without
+//! contacting the store.
 //!
 //! ```
 //! use core::time::Duration;
@@ -69,8 +70,8 @@ use queue::QueuePlace;
 use rotation::RotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
-/// The holder and the error that a request saw last. When a request leaves the front of the local queue, the next request inherits this
-/// data.
+/// The most recent holder and the most recent error that a request has seen. Requests of one client for the same lock wait in a local
+/// queue. When the first request leaves that queue, the next request inherits this data.
 #[derive(Clone, Debug, Default)]
 struct LastSeen {
     holder: Holder,
@@ -90,8 +91,8 @@ struct LastSeen {
 struct LeaseExtras {
     /// The number that the fencing token must exceed, if a fencing token was requested.
     ///
-    /// Do not raise this number to the fencing token of a grant. A request whose grant arrives too late may have to acquire the lock again.
-    /// For a shared lock, it must then be able to get the same fencing token as before, because all holders share one.
+    /// Do not update this number when the store grants the lock with a fencing token. If that reply arrives too late, the request may have
+    /// to acquire the lock again. All holders of a shared lock have the same fencing token, so the request must accept that token again.
     fence_above: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
@@ -104,7 +105,7 @@ struct LeaseExtras {
 }
 
 impl LeaseExtras {
-    /// Creates the data of a request without options.
+    /// Creates a `LeaseExtras` in which every option is turned off.
     fn new(requested_at: Tick) -> Box<LeaseExtras> {
         Box::new(LeaseExtras {
             fence_above: None,
@@ -127,10 +128,10 @@ struct Slot {
     requested_at_ms: u64,
     place: QueuePlace,
     generation: u32,
-    /// The state of the lease at the last call of `update_table`, or `Done` if the slot is free. `update_table` compares it with the new
-    /// state to update counters such as `held_count`.
+    /// The state that `self.lease` had at the last call of `update_table`, or `Done` if the slot is free. `update_table` compares this
+    /// field with the current state, and adjusts counters such as `held_count`.
     state: State,
-    /// Whether the lease is in `op_queue`, because it has an operation to execute.
+    /// Whether this slot is listed in `op_queue`. The table adds it there when `self.lease` has an operation for the store to execute.
     in_op_queue: bool,
     last_seen: Option<Box<LastSeen>>,
     /// Allocated separately, because only a few leases need it.
@@ -152,7 +153,7 @@ pub struct LeaseTable {
     rng: Rng,
     /// How many locks are held.
     held_count: usize,
-    /// The slots of the requests that were refused and wait for their next attempt.
+    /// The requests that did not get their lock and are waiting to try again. Each entry is an index into `slots`.
     refused_waiters: BTreeSet<u32>,
     /// How many leases write a new token at every renewal.
     rotating_count: usize,
@@ -164,13 +165,13 @@ pub struct LeaseTable {
     max_poll_interval: Duration,
     /// Whether the store has failed to send a notification.
     missed_notification: bool,
-    /// The number of consecutive notifications about unchanged keys.
+    /// How many times in a row the store has sent a notification although the key had not changed.
     needless_notifications: u32,
     /// The time at which `needless_notifications` was last updated.
     last_notification_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     last_flush: Option<Tick>,
-    /// The settings of the most recently compacted lease. Leases with equal settings share this copy.
+    /// A copy of the settings of one recent lease. To save memory, held leases with the same settings share this copy.
     cached_settings: Option<Arc<LeaseSettings>>,
 }
 
@@ -270,7 +271,7 @@ impl LeaseTable {
     }
 
     /// Returns whether any lock is held. While this is `true`, the driver should sleep for one second at most. Timers stop while the
-    /// machine is suspended, so a longer sleep could delay the report of a lost lock.
+    /// computer is suspended, so with a longer sleep the client could report a lost lock late.
     pub fn holds_any_lock(&self) -> bool {
         self.held_count > 0
     }
@@ -367,8 +368,8 @@ impl LeaseTable {
         self.events.pop_front()
     }
 
-    /// Returns an operation that the driver has taken, but that is no longer needed. If no byte of the operation has been sent, do not send
-    /// it, and call [`handle_unsent`](LeaseTable::handle_unsent).
+    /// Returns an operation that was cancelled after `poll_op` returned it. If you have not started to send the operation, discard it and
+    /// call [`handle_unsent`](LeaseTable::handle_unsent).
     pub fn poll_cancelled(&mut self) -> Option<Op> {
         self.cancelled_ops.pop()
     }
@@ -448,8 +449,9 @@ impl LeaseTable {
                 continue;
             }
             if self.slots[index as usize].lease.state() == State::Queued {
-                // This request has timed out in the local queue. It reports a timeout if the lock is taken, and an error if the server is
-                // failing. Only the first request in the queue talks to the server, so copy the holder and the error that it saw last.
+                // This request has reached its deadline in the local queue. It must report a timeout if the lock is taken, or an error if
+                // the server is failing. Only the first request in the queue talks to the server and knows which case applies. So copy
+                // the last known holder and error from the first request.
                 let key = &self.slots[index as usize].key;
                 if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
                     self.copy_last_seen(now, first_in_queue, index);
@@ -494,7 +496,7 @@ impl LeaseTable {
         Some(slot.last_seen.get_or_insert_default())
     }
 
-    /// Calls `input` with this lease, and then updates the table.
+    /// Calls `input` with the `Lease` that `id` identifies. Then updates the table's deadlines, queues and events to match that `Lease`.
     fn update_lease(&mut self, now: Tick, id: LeaseId, input: impl FnOnce(&mut Lease, Tick)) {
         let now = self.advance_clock(now);
         if let Some(slot) = self.slot_mut(id) {
@@ -503,7 +505,7 @@ impl LeaseTable {
         }
     }
 
-    /// Calls `input` with every lease, and then updates the table.
+    /// Calls the closure `input` on every lease that is not `Done`. After each call, updates the table to match the lease's new state.
     fn update_all(&mut self, now: Tick, mut input: impl FnMut(&mut Lease, Tick)) {
         let now = self.advance_clock(now);
         for index in 0..self.slots.len() {
@@ -550,7 +552,7 @@ impl Slot {
     }
 }
 
-// The secret must not appear in logs.
+// Keep the field `secret` out of logs. It contains the random bytes of the token, and anybody who knows them can release the lock.
 impl core::fmt::Debug for Slot {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.debug_struct("Slot")

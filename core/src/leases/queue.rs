@@ -4,7 +4,7 @@
 use super::Slot;
 use super::index::{KeyIndex, NO_LEASE};
 
-/// The place of a lease in the queue of its lock.
+/// The position of a request in the queue that this process keeps for the lock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuePlace {
     pub(super) is_queued: bool,
@@ -33,7 +33,7 @@ impl KeyIndex {
         })
     }
 
-    /// Starts a queue with this lease. The lock must not have a queue yet.
+    /// Creates the queue for a lock, with the request in `slots[index]` as its only entry. The lock must not have a queue yet.
     pub(super) fn start_queue(&mut self, slots: &mut [Slot], index: u32) {
         self.insert(&slots[index as usize].key, index);
         slots[index as usize].place = QueuePlace {

@@ -59,6 +59,7 @@ impl LeaseTable {
         .with_reply_timeout(self.reply_timeout)
         .with_max_poll_interval(self.max_poll_interval)
         .with_fair(waiter_lease)
+        .with_replicas(request.options.replicas.is_some())
         .with_rotation(request.options.rotate);
         let index = self.allocate_slot(lease, request)?;
         let id = self.id(index);
@@ -111,9 +112,9 @@ impl LeaseTable {
 
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        // Wake the local waiter for a shared lock, so that it subscribes to the key again. A renewal may still be in flight, and its write
-        // will end this process's subscription. The reply to that renewal cannot wake the waiter, because replies for an abandoned lease
-        // are ignored.
+        // A renewal may still be in flight. When it writes the key, the server stops notifying this process about changes to the key.
+        // For a shared lock, the reply to the renewal normally makes this process's first waiter subscribe to the key again. But replies
+        // for an abandoned lease are ignored, so tell the waiter now.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
         let waiter =
             shared_slot.and_then(|slot| self.queues.first_in_queue(&self.slots, &slot.key));
@@ -123,7 +124,8 @@ impl LeaseTable {
         }
     }
 
-    /// Ends a lease and releases its lock, because the caller has dropped the future or the guard. Discards the lease's pending events.
+    /// Ends the request `id`, releases its lock, and discards its pending events. Call this when the application has dropped the future or
+    /// the guard.
     pub fn drop_guard(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::drop_guard);
         self.events.retain(|event| event.id != id);

@@ -1,11 +1,11 @@
-//! The random bytes for tokens that change with every renewal.
+//! Stores the random bytes for token rotation, where every renewal writes a new token.
 
 use alloc::vec::Vec;
 
 use super::{LeaseTable, Slot};
 use crate::lease::{Lease, OpKind};
 
-/// The random bytes for the rotated tokens of one lease.
+/// The random bytes for the tokens of one lock that gets a new token at every renewal.
 #[derive(Clone, Default)]
 pub(super) struct RotationSecrets {
     /// The random bytes of the next token.
@@ -35,9 +35,9 @@ impl LeaseTable {
     /// clone of this process gets different ones. If no random bytes are available, pass `None`. The renewals then keep their current
     /// tokens.
     ///
-    /// If you never call `provide_random`, the new tokens are derived from the request's secret. Two clones of a process then write the
-    /// same tokens, so each clone can renew or release the other's lock. After a lost reply, one clone can even mistake the other's token
-    /// for its own, so that both keep the lock.
+    /// If you never call `provide_random`, each new token reuses the random bytes that you passed in `LeaseRequest::secret`. Two clones of
+    /// a process then write the same tokens, so each clone can renew or release the other's lock. After a lost reply, one clone can even
+    /// mistake the other's token for its own, so that both keep the lock.
     ///
     /// ```
     /// # use core::time::Duration;
@@ -73,7 +73,8 @@ impl LeaseTable {
             }
             match (random, &mut slot.extras) {
                 (Some(random), Some(extras)) => {
-                    // All leases get the same random bytes. XOR them with each lease's own secret, so that the new secrets differ.
+                    // `secret` is the random part of the new token, and must differ between leases. `random` is the same for all leases, so
+                    // XOR it with the lease's existing random value, `slot.secret`.
                     let mut secret = random;
                     secret
                         .iter_mut()
@@ -88,7 +89,8 @@ impl LeaseTable {
 }
 
 impl Slot {
-    /// If the operation is a rotation, stores the secret of its new token. Call this when the driver takes an operation.
+    /// If the operation is a renewal that writes a new token, stores the random part of that token. Call this when the driver fetches an
+    /// operation to send.
     pub(super) fn store_rotation_secret(&mut self, kind: OpKind) {
         if let (OpKind::Rotate { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);

@@ -112,7 +112,7 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     grant_all(&mut leases, START);
     let due_at = |id: &LeaseId| leases.lease(*id).unwrap().deadline().at(START).unwrap();
     let first = ids.iter().map(due_at).min().unwrap();
-    // The renewal interval is 200 ms. The batch includes every renewal that is due at most 1/64 of that interval after the first renewal.
+    // A renewal can be sent early, to join the batch of the first renewal. It can be early by at most 1/64 of the 200 ms renewal interval.
     let due_soon_until = first + MS * 200 / 64;
     let mut expected: Vec<LeaseId> = ids
         .iter()
@@ -128,7 +128,8 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     assert_eq!(grant_all(&mut leases, first), expected);
 }
 
-/// The store does not notify the process that has changed the key, so the table itself must wake the waiter.
+/// The store does not notify a process of its own changes. So when a request deletes its key, the lease table must wake the waiter in the
+/// same process.
 #[test]
 fn s9_cleanup_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();
@@ -149,7 +150,8 @@ fn s9_cleanup_wakes_a_waiter_in_the_same_process() {
 }
 
 /// The caller abandons a shared lock while a renewal is under way. The renewal writes the key, which unsubscribes the process from
-/// notifications. The table must wake the waiter, so that the waiter subscribes again.
+/// notifications. Another request in this process is waiting for the same lock. The table must wake that request, so that it subscribes
+/// again.
 #[test]
 fn s9_abandoning_a_shared_lock_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();

@@ -72,8 +72,8 @@ pub struct Options {
     /// How many clients can hold the lock at the same time. A shared lock is granted in the order of the requests, as with
     /// [`fair_waiter_lease`](Options::fair_waiter_lease).
     pub sharing: Sharing,
-    /// Whether every renewal [writes a new token](crate::lease::Lease::with_rotation). Call
-    /// [`LeaseTable::provide_random`](super::LeaseTable::provide_random) to provide the random bytes.
+    /// Whether every renewal [writes a new token](crate::lease::Lease::with_rotation). Each new token needs random bytes, which you pass
+    /// to [`LeaseTable::provide_random`](super::LeaseTable::provide_random).
     pub rotate: bool,
 }
 

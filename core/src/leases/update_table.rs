@@ -66,7 +66,7 @@ impl LeaseTable {
         if state == State::Held {
             slot.lease.compact(&mut self.cached_settings);
         } else if state == State::Done && old_state != State::Done {
-            // The lease has ended, so its id is not valid any more.
+            // Invalidate the old `LeaseId`, because another request can now reuse this slot.
             slot.generation = slot.generation.wrapping_add(1);
             self.rotating_count -= usize::from(slot.lease.rotates());
             (slot.last_seen, slot.extras) = (None, None);
@@ -149,7 +149,8 @@ impl LeaseTable {
         last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone())
     }
 
-    /// Copies the last seen holder and error from request `from` to request `to`. Both requests are for the same lock.
+    /// Tells request `to` what request `from` has last seen: who held the lock, and which error occurred. Both requests are for the same
+    /// lock.
     pub(super) fn copy_last_seen(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
         let is_held_by_this_process = source.state.is_held() && source.lease.state() != State::Lost;
@@ -162,7 +163,8 @@ impl LeaseTable {
             (None, last_seen)
         } else {
             let last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
-            // Copy only temporary errors of the server or the connection. Other errors may be specific to the options of request `from`.
+            // Copy the error only if it is a temporary server or connection error. Any other error may have been caused by options that
+            // only the source request uses.
             let failure = source.lease.last_failure().map(|failure| match failure {
                 Failure::Server(_) | Failure::Connection(_) if failure.is_temporary() => failure,
                 _ => Failure::NoReply,
@@ -172,8 +174,8 @@ impl LeaseTable {
         let slot = &mut self.slots[to as usize];
         slot.lease
             .handle_known_holder(failure, is_held_by_this_process.then_some(now));
-        // If request `from` has no error text, request `to` keeps its own. That text may come from a partly received reply, whose failure
-        // is still to be reported.
+        // If there is no error text to copy, keep the existing text of request `to`. That request may have received only part of a reply,
+        // and may still need the text to report the failure.
         let own_text = slot
             .last_seen
             .take()
@@ -188,13 +190,13 @@ impl LeaseTable {
         let slot = &self.slots[index as usize];
         let (place, was_held) = (slot.place, slot.state.is_held());
         match slot.lease.state() {
-            // A holder of a shared lock leaves the local queue, so that the next request can try to acquire the lock too.
+            // Once a request holds a shared lock, remove it from this client's queue. The next request can then try to acquire the lock.
             state if state.is_held() && slot.sharing().is_shared() => match place.is_queued {
                 true => self.promote_next(now, index),
                 false => None,
             },
-            // Only a new holder (`!was_held`) moves to the front of the queue. An earlier holder may still be in a held state, because it
-            // has not noticed its loss yet.
+            // Only a new holder (`!was_held`) moves to the front of the queue. `is_held()` alone is not enough: it is also true for a
+            // former holder that has not yet noticed the loss of its lock.
             state if state.is_held() && !place.is_first && !was_held => {
                 // This lease got the lock although it was not first in the queue. Move it to the front, where the holder belongs.
                 self.queues.move_to_front(&mut self.slots, index);
@@ -202,8 +204,8 @@ impl LeaseTable {
                 (former_first != NO_LEASE).then(|| {
                     let lease = &mut self.slots[former_first as usize].lease;
                     lease.pause_attempts(now);
-                    // If `former_first` believes that it holds the lock, it is wrong: another lease has just acquired the lock. Make it
-                    // renew now, so that it notices the loss.
+                    // `former_first` may still believe that it holds the lock, although another request has just acquired it. Make
+                    // `former_first` renew now, so that it notices the loss.
                     lease.renew_now(now);
                     former_first
                 })
@@ -222,7 +224,8 @@ impl LeaseTable {
     /// Removes a lease from the local queue. If the lease was at the front, starts the next request and returns that request's index.
     fn promote_next(&mut self, now: Tick, index: u32) -> Option<u32> {
         let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
-        // The next request may time out before it gets a reply. Give it the last known holder for its `TimedOut` event.
+        // The next request in the queue may time out before the store replies. Copy the last known holder of the lock to that request, so
+        // that its `TimedOut` event can still name a holder.
         self.copy_last_seen(now, index, promoted);
         self.slots[promoted as usize].lease.start_attempts(now);
         Some(promoted)

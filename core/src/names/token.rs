@@ -14,7 +14,7 @@ pub enum TokenKind {
     Unfenced,
     /// The lock is held, and its holder has a fence.
     Fenced,
-    /// The lock is reserved for a waiter that has not taken it yet.
+    /// The store is keeping a fair lock for the waiter whose turn has come. That waiter has not acquired the lock yet.
     Reserved,
     /// The lock was released, but the key stays taken until the minimum hold time ends.
     Placeholder,
@@ -48,7 +48,7 @@ const SECRET_DIGITS: usize = 32;
 const TIMESTAMP_OFFSET: usize = TOKEN_PREFIX.len() + 2;
 /// The maximum number of digits in a token's timestamp.
 const MAX_TIME_DIGITS: usize = 20;
-/// The maximum number of bytes that are written after the label: a dot, the secret, a dot, and the attempt number.
+/// The maximum number of bytes that are written after a token's label: a dot, the token's random part, a dot, and the attempt number.
 const MAX_LEN_AFTER_LABEL: usize = 1 + SECRET_DIGITS + 1 + decimal::BUFFER_LEN;
 /// The buffer size of a [`Token`]. The buffer has spare bytes at the end, because `decimal::write` writes eight digits at a time.
 const BUFFER_LEN: usize =
@@ -188,7 +188,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The content of a token, without its secret.
+/// The fields of a token, except for the random part, which must stay secret.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ParsedToken<'a> {
@@ -203,8 +203,8 @@ pub struct ParsedToken<'a> {
     pub attempt: u32,
 }
 
-/// Returns the hexadecimal digits of a secret. The code has no branches and no table lookups, so that its running time does not depend on
-/// the secret.
+/// Converts the random bytes of a token to hexadecimal digits. These bytes must stay secret. The code has no branches and no table lookups,
+/// so that its running time does not reveal them.
 fn hex(secret: &[u8; 16]) -> [u8; SECRET_DIGITS] {
     let mut digits = [0; SECRET_DIGITS];
     for (pair, byte) in digits.chunks_exact_mut(2).zip(secret) {

@@ -79,11 +79,11 @@ pub struct StoreFacts {
     pub refused: Vec<(Box<str>, Box<str>)>,
 }
 
-/// The maximum number of facts that are kept.
+/// The maximum number of `(name, value)` pairs in `StoreFacts::facts`. Any further pairs are discarded.
 const MAX_FACTS: usize = 1_000;
 
 impl StoreFacts {
-    /// Escapes the given `(name, value)` pairs and adds them to the facts.
+    /// Escapes the `(name, value)` pairs that the store has reported about itself, and appends them to `self.facts`.
     pub fn add_facts<'a>(&mut self, facts: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
         let remaining_capacity = MAX_FACTS.saturating_sub(self.facts.len());
         let escaped = |text| escape_text(text).into();
@@ -91,7 +91,8 @@ impl StoreFacts {
         self.facts.extend(facts.take(remaining_capacity));
     }
 
-    /// Records that the store refused to report the facts in `section`. `text` is the store's error reply.
+    /// Records that the store refused a request for information. `section` is the name of an `INFO` section, or `TIME`. `text` is the
+    /// store's error reply.
     pub(crate) fn add_refusal(&mut self, section: &str, text: &[u8]) {
         let text = escape_text(text).into();
         self.refused.push((section.into(), text));

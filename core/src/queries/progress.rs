@@ -8,7 +8,8 @@ use super::{LockInfo, LockList, Query, QueryStep, StoreFacts};
 use crate::error::ConfigError;
 use crate::names::{Names, glob_pattern};
 
-/// The maximum number of keys to read in one step. Each key causes up to four replies, and the number of replies must fit into a `u8`.
+/// The maximum number of keys that a query reads in one batch. The server sends up to four replies per key, and the total number of replies
+/// must fit into a `u8`.
 const MAX_BATCH_SIZE: usize = 60;
 /// The preferred number of keys per page of a scan. A page of this size fits into one reply, even with the longest lock names.
 const PREFERRED_PAGE_SIZE: u64 = 64;

@@ -20,7 +20,8 @@ impl RedisClient {
     /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// For a list query, each page of results restarts the timeout, but only until the query loses its connection for the first time.
+    /// For a list query, each page of results restarts the timeout. After the query has lost its connection once, new pages no longer
+    /// restart the timeout.
     ///
     /// If the connection is lost, the client retries read-only queries. A query that releases a lock is retried only if it has not been
     /// sent yet. Otherwise it fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
@@ -48,8 +49,8 @@ impl RedisClient {
         Ok(id)
     }
 
-    /// Cancels a query. The client reports no result for it. If the query releases a lock and the client has started to send it, the server
-    /// may still execute it.
+    /// Cancels a query. The client reports no result for it. A cancelled `ForceRelease` or `ReleaseByToken` query may still release the
+    /// lock if the client has already started to send the command.
     pub fn cancel_query(&mut self, id: QueryId) {
         let unsent = withdraw(&mut self.connection, id);
         self.queries.cancel_query(id, unsent);

@@ -13,7 +13,7 @@ use crate::connection::ServerInfo;
 use crate::error::{ConnectionFault, ServerError, UnsuitableServer};
 use crate::resp::{Value, encode_to};
 
-/// The pending checks of the current connection, and the risks that were already reported.
+/// Tracks which server settings the client still has to check on this connection, and which risky settings it has already reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerChecks {
     /// The sections of `INFO` that the client still has to request.
@@ -62,10 +62,11 @@ impl ServerChecks {
         self.unchecked_server = None;
     }
 
-    /// Handles the reply to a check. Returns the [`ServerInfo`] if the server has just passed the eviction check and is now ready for use.
+    /// Handles the reply to an `INFO` command that checks the server's settings. Returns the [`ServerInfo`] if the client was waiting for
+    /// this reply before using the server, and the eviction policy is acceptable.
     ///
     /// # Errors
-    /// If the client must refuse the server, returns the fault and an error message.
+    /// Fails if the server does not pass the check of its eviction policy. The error contains the reason and a message.
     pub(super) fn handle_reply(
         &mut self,
         section: InfoSection,
@@ -75,8 +76,7 @@ impl ServerChecks {
         let risk = section.risk(reply);
         let unchecked_server = self.unchecked_server.take();
         let refusal = unchecked_server.and_then(|_| reason_to_refuse(reply, &risk));
-        // The client reports a risk only if it differs from the last reported risk. If the reply does not contain the setting, the client
-        // reports nothing.
+        // Report a risky server setting only if it has changed since the last check. Report nothing if the reply does not show the setting.
         if let Some(risk) = risk {
             let last_reported = match section {
                 InfoSection::Memory => &mut self.reported_eviction,

@@ -51,7 +51,7 @@ pub enum ProtocolError {
     },
     /// Aggregates are nested deeper than `Limits::depth`.
     TooDeep {
-        /// The maximum number of levels.
+        /// The maximum nesting depth.
         limit: u8,
     },
     /// A frame announces more elements than `Limits::elements`.

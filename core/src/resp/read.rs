@@ -40,7 +40,7 @@ pub enum Value<'a> {
     Verbatim {
         /// The format, for example `txt` or `mkd`.
         format: [u8; 3],
-        /// The text, without the format.
+        /// The text that follows the format prefix, such as `txt:`.
         text: &'a [u8],
     },
     /// `*`: an array.

@@ -221,8 +221,8 @@ impl Scanner {
     /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may exceed a limit. Also returns `false` if
     /// the scanner has already failed, or has already scanned a part of this frame.
     ///
-    /// The longest line that a fast path matches has three bytes, such as the `999` in `$999`. So any `Limits::line` of 3 or more is
-    /// enough.
+    /// The fast paths only match lines with at most three bytes of content, such as the `999` in `$999`. So such a line cannot exceed
+    /// `Limits::line` if that limit is 3 or more.
     fn accept_fast_path_frame(&mut self, len: usize) -> bool {
         let is_frame_start = self.position == 0 && self.error.is_none();
         if !is_frame_start || len > self.limits.frame || self.limits.line < 3 {
@@ -297,7 +297,7 @@ impl Scanner {
                         }
                         LineContent::Payload(len) => self.expect_payload(len)?,
                         LineContent::Aggregate(count) => {
-                            // Attributes do not count as a separate value, because they belong to the next value.
+                            // A RESP3 attribute (`|`) is metadata about the value that follows, so do not count it as a value.
                             if self.type_byte != b'|' {
                                 self.remaining_values[usize::from(self.depth)] -= 1;
                             }

@@ -105,6 +105,34 @@ fn s16_confirmed_lock_survives_a_failover() {
     });
 }
 
+/// The primary has a new token that the replica never receives. After the failover, the key contains the previous token again.
+#[test]
+fn s16_lock_survives_a_failover_that_undoes_a_token_rotation() {
+    for (options, is_shared) in [(options(), false), (options().shared(), true)] {
+        simulate(|test| {
+            let options = options.clone().rotate_token();
+            async move {
+                let (_, locks) = test.client(&test.server).await;
+                let lock = locks.lock("n").options(options).acquire().await.unwrap();
+                lock.renew_now().await.unwrap();
+                test.server.freeze_replica(0);
+                for _ in 0..3 {
+                    assert!(lock.renew_now().await.is_err());
+                }
+                test.server.fail_over(test.server.take_replica(0), 0);
+                test.server.add_replica(ms(3));
+                test.world.sleep(2 * LEASE).await;
+                assert!(lock.is_held());
+                // The renewals write new tokens again. `tokens` does not show those of a shared lock.
+                let before = test.tokens();
+                lock.renew_now().await.unwrap();
+                assert!(is_shared || test.tokens() != before);
+                lock.release().await.unwrap();
+            }
+        });
+    }
+}
+
 #[test]
 fn s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
     for after in [ms(1), ms(2), ms(50)] {

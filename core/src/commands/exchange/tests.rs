@@ -16,7 +16,7 @@ struct TestDriver {
     leases: LeaseTable,
     capabilities: Capabilities,
     partial_reply: PartialReply,
-    /// The exchanges that have no reply yet.
+    /// The operations that were sent and are still waiting for a reply.
     unanswered_exchanges: Vec<Exchange>,
 }
 
@@ -54,7 +54,7 @@ impl TestDriver {
         }
     }
 
-    /// Answers the only unanswered exchange with `values`. Returns the exchange's command names.
+    /// Answers the commands of the only pending operation, with one item of `values` for each. Returns the names of those commands.
     fn reply_with(&mut self, values: &[Value<'_>]) -> Vec<Vec<u8>> {
         let exchange = self.unanswered_exchanges.pop().expect("an exchange");
         assert!(self.unanswered_exchanges.is_empty());

@@ -89,7 +89,7 @@ fn camel_case_to_words(name: &str) -> String {
 #[test]
 fn state_diagram_in_the_docs_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(PAGE);
-    // A published crate does not contain the page, so there is nothing to compare.
+    // A published crate does not contain the `docs` folder, so there is nothing to compare.
     if !path.parent().is_some_and(Path::exists) {
         return;
     }

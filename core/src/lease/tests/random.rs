@@ -21,7 +21,7 @@ struct TestedLease {
     now: Tick,
     /// The operation that has no outcome yet.
     current_op: Option<LeaseOp>,
-    /// Operations that the lease has cancelled.
+    /// The operations that `Lease::poll_cancelled` has returned.
     cancelled_ops: Vec<LeaseOp>,
     /// The number of events that reported a grant.
     grants: u32,
@@ -33,7 +33,7 @@ struct TestedLease {
     is_lost: bool,
     /// Whether the caller has dropped the guard or the future.
     guard_dropped: bool,
-    /// Whether the lease must send nothing but clean-ups from now on. Set when the caller releases the lock or receives the final event.
+    /// Whether the request or lock is ending. If `true`, the only operation that the `Lease` may still start is `OpKind::Release`.
     allows_only_cleanup: bool,
     released_attempts: Vec<u32>,
     newest_attempt: u32,
@@ -326,7 +326,7 @@ proptest! {
         for (kind, arg) in steps {
             tested.random_step(kind >> 8, arg >> 8);
         }
-        // The caller drops its guard, and the client never reconnects. The lease must still end.
+        // The caller drops its guard, and the client never reconnects. The `Lease` must reach `State::Done` anyway.
         tested.lease.drop_guard(tested.now);
         (tested.guard_dropped, tested.allows_only_cleanup) = (true, true);
         tested.lease.handle_connection_down(tested.now);

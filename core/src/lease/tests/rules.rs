@@ -149,11 +149,11 @@ fn s5_request_adopts_the_lock_if_it_finds_its_own_token() {
     );
     let adopt_op = next_op(&mut lease);
     assert_eq!(adopt_op.kind, OpKind::Adopt { attempt: 2, old: 1 });
-    // The operation was not sent, so the lease repeats it with a new attempt number.
+    // Report that the operation was never sent. `Lease` then retries the operation with a new attempt number.
     lease.handle_outcome(START, adopt_op.seq, no_reply(false));
     let adopt_op = next_op(&mut lease);
     assert_eq!(adopt_op.kind, OpKind::Adopt { attempt: 3, old: 1 });
-    // If the client cannot connect, the request fails. The client then removes its token from the server.
+    // The client cannot connect, so the request fails. The token of attempt 1 is still on the server, so `Lease` schedules a release.
     lease.handle_outcome(START, adopt_op.seq, no_reply(false));
     lease.handle_connection_failed(START, Failure::Connection(ConnectionFault::ConnectFailed));
     assert_eq!(
@@ -233,7 +233,8 @@ fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled(), Some(first_op));
-    // The drop has started a clean-up. When the driver reports that the attempt was never sent, the lease cancels this clean-up.
+    // Dropping the guard has queued a release, in case the attempt wrote a token. When the driver reports that the attempt was never
+    // sent, the `Lease` cancels this release.
     let release_op = next_op(&mut lease);
     lease.handle_unsent(START, first_op.kind);
     assert_eq!(lease.state(), State::Done);
@@ -266,7 +267,7 @@ fn s6_dropping_a_request_between_attempts_starts_the_cleanup_at_once() {
     };
     lease.handle_outcome(START, second_op.seq, refused);
     assert_eq!(lease.state(), State::Backoff);
-    // The clean-up is sent at once, because the process may end right after the drop.
+    // Attempt 1 may have left a token on the server. The client releases it at once, because the process may end right after the drop.
     lease.drop_guard(START);
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
@@ -280,7 +281,7 @@ fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
     lease.handle_outcome(START, first_op.seq, granted(START));
     let release_op = next_op(&mut lease);
     lease.close(START);
-    // The connection is still open, so the lease continues to wait for the reply to its clean-up.
+    // The connection is still open, so the client keeps waiting for the reply to the release.
     let now = START + MS * 4_000;
     lease.handle_timeout(now);
     assert!(lease.awaits_reply(release_op.seq));
@@ -448,7 +449,7 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
     let release_op = next_op(&mut lease);
     lease.handle_outcome(START + MS * 11, first_op.seq, granted(START));
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Ending));
-    // The lease also ignores an outcome that does not match the operation.
+    // `Lease` also ignores a reply of the wrong kind, such as "granted" in reply to a release.
     lease.handle_outcome(START + MS * 11, release_op.seq, granted(START));
     assert!(lease.awaits_reply(release_op.seq));
     lease.handle_outcome(

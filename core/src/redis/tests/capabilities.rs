@@ -465,8 +465,8 @@ fn out_of_memory_server_allows_renewal_but_refuses_adoption() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ParsedReply::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // `Adopt` has to write a new token. A server that is out of memory refuses this write even in a script, so the operation fails and
-    // leaves nothing to clean up.
+    // `Adopt` replaces the token of an earlier attempt with a new token. A server that is out of memory refuses this write even in a
+    // script. So the operation fails, and the client knows that the new token was not written.
     assert_eq!(
         meaning_of_error(OpKind::Adopt { attempt: 2, old: 1 }),
         ParsedReply::Reply(Reply::Failed {

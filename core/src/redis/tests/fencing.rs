@@ -264,8 +264,8 @@ fn s14_token_and_fence_are_discarded_after_a_script_error() {
     let now = world.now.as_micros();
     let unused_fence = String::from_utf8(world.server.get(now, COUNTER).unwrap()).unwrap();
     assert!(acquire_and_release(&mut world, 0) > unused_fence.parse().unwrap());
-    // In this second case, the server refuses the script without executing it. The client cannot tell whether the script wrote its token,
-    // so it still tries to delete the token.
+    // Now the server refuses the acquire script without executing it. The error does not tell the client whether its token was written, so
+    // the client tries to delete the token anyway.
     let mut world = World::new(Server::redis());
     world.server.has_read_permission = false;
     let id = acquire(&mut world, 0);

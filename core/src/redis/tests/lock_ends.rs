@@ -148,7 +148,7 @@ fn s8_lock_is_reported_as_expired_if_its_release_arrives_too_late() {
     let config = LeaseConfig::new(ms(3_000)).no_renew();
     let id = world.acquire_and_assert_held("a", config.build().unwrap());
     world.run(ms(1_800));
-    // The release reaches the server 1.5 s later, when the lease has already expired. The reply arrives quickly.
+    // Delay the release command by 1.5 s, so that it reaches the server after the lease has expired. Do not delay the reply.
     world.latency = ms(1_500);
     world.release(id);
     world.latency = ms(1);

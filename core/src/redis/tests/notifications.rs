@@ -639,7 +639,8 @@ fn s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         (config.notifications, config.check_server_settings) = (notifications, check);
         let mut world = World::with_config(config, Server::valkey(), 1);
-        // The request for "c" is fair, so each attempt sends both a write and a read. A replica refuses the write but answers the read.
+        // Below, the client requests "c" as a fair lock. Each attempt to acquire it sends both a write and a read. The server acts as a
+        // replica, so it refuses the write but answers the read.
         world.acquire_and_assert_held("a", timing(LEASE));
         world.acquire("b", timing(LEASE), Wait::Forever);
         let fair_options = Options {
@@ -846,8 +847,8 @@ fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     world.run(ms(2_000));
     assert!(ids[2..].iter().all(|id| world.is_held(*id)));
     assert!(reasons_for_polling(&world).is_empty());
-    // Now trigger notifications that neither an expired key nor a flush can explain. The tokens are unchanged, so the client concludes that
-    // the server's tracking table is full, and starts to poll.
+    // Now change only the TTLs of the keys. The client gets notifications, but finds the same tokens. No key has expired and there was no
+    // flush, so the client concludes that the server has no room to track more keys. It starts to poll.
     world.server.change_keys(|server| {
         for (_, expires_at) in server.keys.values_mut() {
             *expires_at = expires_at.map(|expires_at| expires_at + 1);

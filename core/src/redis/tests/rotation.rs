@@ -74,10 +74,10 @@ fn a5_every_renewal_writes_a_new_token_on_every_server() {
         for _ in 0..10 {
             let token = stored_token(&mut world);
             assert!(!seen_tokens.contains(&token));
-            // The secret in the next token is random, so a copy of the process cannot predict the token.
             seen_tokens.push(token);
             renew(&mut world, id);
         }
+        // Each token must have a new random part, so that a copy of the process cannot predict the next token.
         let secret = |token: &String| token.rsplit('.').nth(1).map(String::from);
         assert_ne!(secret(&seen_tokens[1]), secret(&seen_tokens[2]));
         assert!(world.is_held(id));
@@ -142,8 +142,8 @@ fn a5_cloned_processes_do_not_accept_each_others_tokens() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
-        // The server executes a rotation, but the reply is lost. Then the process is copied. The next tokens of the two processes have the
-        // same attempt number, and differ only in their random secrets.
+        // The server executes a renewal that writes a new token, but the reply is lost. Then the test clones the process. The next tokens
+        // of the two processes have the same attempt number, and differ only in their random part.
         original.loses_replies = true;
         original.client.renew_now(original.now, id);
         original.run(ms(5));
@@ -206,7 +206,8 @@ fn s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     renew(&mut world, id);
-    // After a renewal, put the previous token back into the key. In production, only a copy of the process could write this token.
+    // After a renewal, put the previous token back into the key. In production, only a copy of the process, such as one in a cloned
+    // virtual machine, could write this token.
     let old_token = stored_token(&mut world);
     renew(&mut world, id);
     world
@@ -226,16 +227,16 @@ fn s6_release_deletes_the_key_at_any_stage_of_a_rotation() {
             let mut world = World::new(server.clone());
             let id = acquire(&mut world);
             match case {
-                // The rotation is on its way and will be executed.
+                // A renewal that writes a new token is in flight, and the server will execute it.
                 0 => world.client.renew_now(world.now, id),
-                // The rotation was executed, but its reply was lost.
+                // The server executed the token rotation, but the reply was lost.
                 1 => {
                     world.loses_replies = true;
                     renew(&mut world, id);
                     world.loses_replies = false;
                     world.client.handle_disconnected(world.now);
                 }
-                // Several rotations were sent, and no reply arrived.
+                // The client sent several renewals that write a new token, and got no reply to any of them.
                 2 => {
                     lose_replies_then_disconnect(&mut world, ms(900));
                     world.loses_replies = true;
@@ -243,7 +244,7 @@ fn s6_release_deletes_the_key_at_any_stage_of_a_rotation() {
                     world.loses_replies = false;
                     world.client.handle_disconnected(world.now);
                 }
-                // The rotation has not been sent yet.
+                // The renewal that writes a new token has not been sent yet.
                 _ => {
                     world.write_limit = 0;
                     world.client.renew_now(world.now, id);

@@ -108,7 +108,8 @@ fn s2_buffered_reply_does_not_revive_an_expired_lock() {
 fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    // During a pause of the process, the lease expires, and then a renewal reaches the server. The reply arrives before the pause ends.
+    // The process sends a renewal and is then paused. The lease expires before the renewal reaches the server. The reply arrives while the
+    // process is still paused.
     world.latency = ms(4_000);
     world.run(ms(700));
     world.pause(ms(9_000));
@@ -191,7 +192,8 @@ fn s4_release_cancels_an_unsent_renewal() {
 
 #[test]
 fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
-    // The lock is released, dropped or abandoned. Then the test polls the client directly, without the simulated driver.
+    // Each iteration ends the lock in a different way: release, drop or abandon. The test then calls `poll_output` itself, to see which
+    // bytes the client would send next.
     for ending in 0..3 {
         let mut world = World::new(Server::valkey());
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));

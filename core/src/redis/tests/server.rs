@@ -31,7 +31,7 @@ pub(super) struct Server {
     pub(super) supports_delifeq: bool,
     /// Whether the user has the permission to read keys.
     pub(super) has_read_permission: bool,
-    /// Whether the memory is full. If so, the server refuses `SET`, and cannot create fences or placeholders.
+    /// Whether the memory is full. If so, the server refuses `SET`, and scripts cannot store a new token or fence.
     pub(super) is_out_of_memory: bool,
     pub(super) is_read_only: bool,
     pub(super) denies_pttl: bool,
@@ -46,7 +46,7 @@ pub(super) struct Server {
     pub(super) start_time_us: u64,
     /// The error reply to `CLIENT TRACKING` and `CLIENT CACHING`. `None` if the server supports them.
     pub(super) tracking_error: Option<&'static str>,
-    /// Whether the client has turned on tracking.
+    /// Whether the client has turned on notifications with `CLIENT TRACKING`.
     pub(super) is_tracking: bool,
     /// Set by `CLIENT CACHING`. Makes the server subscribe the client to the key that the next command reads.
     pub(super) subscribe_on_next_read: bool,

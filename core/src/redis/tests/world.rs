@@ -40,7 +40,7 @@ pub(super) enum ConnectResult {
 pub(super) enum DriverMode {
     /// The driver makes exactly the calls that are necessary.
     NecessaryCalls,
-    /// The driver also makes unnecessary calls.
+    /// The driver calls `handle_timeout` and `poll_output` even when nothing is due.
     UnnecessaryCalls,
     /// The driver sometimes processes the output of the client late.
     DelaysOutput,
