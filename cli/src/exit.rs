@@ -25,7 +25,7 @@ pub(crate) const REFUSED: u8 = 75;
 /// The lock was lost while the command ran.
 pub(crate) const LOST: u8 = 76;
 /// The store denies access to this user, because the password is wrong or permissions are missing.
-pub(crate) const DENIED: u8 = 77;
+pub(crate) const ACCESS_DENIED: u8 = 77;
 /// The command was found, but cannot be run.
 pub(crate) const CANNOT_RUN: u8 = 126;
 /// The command was not found.
@@ -126,7 +126,7 @@ impl From<Error> for ExitError {
     fn from(error: Error) -> ExitError {
         let (status, reason) = match &error {
             Error::TimedOut { .. } => (REFUSED, "refused"),
-            Error::Denied(_) => (DENIED, "denied"),
+            Error::Denied(_) => (ACCESS_DENIED, "denied"),
             // `Config` and `Input` mean that an option or the URL is invalid. Any other `Reason` means that the server is misconfigured.
             Error::Misconfigured(Reason::Config(_) | Reason::Input(_)) => (USAGE, "usage"),
             Error::Misconfigured(_)

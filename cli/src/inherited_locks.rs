@@ -16,7 +16,7 @@ pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
 pub(crate) fn has_inherited_locks() -> bool {
-    !inherited_list().is_empty()
+    !inherited_lock_list().is_empty()
 }
 
 /// Returns whether any holder of the lock is a `tenure run` that started this process, directly or indirectly.
@@ -52,7 +52,7 @@ pub(crate) fn holder_limits_of_outer_runs(
     name: &[u8],
     inspection: &Inspection,
 ) -> Vec<Option<u32>> {
-    let list = inherited_list();
+    let list = inherited_lock_list();
     // Older versions of `tenure` do not put the holder limit into the list. If the limit is missing, assume 1 for a lock with one holder,
     // and no limit for a lock with several holders.
     let default_limit = if inspection.others.is_empty() {
@@ -81,7 +81,7 @@ pub(crate) fn holder_limits_of_outer_runs(
 }
 
 /// Returns the value of `TENURE_HELD` for the command: the inherited list of locks, followed by the locks of this process.
-pub(crate) fn lock_list_for_command<'a>(
+pub(crate) fn held_locks_env_value<'a>(
     locks: impl Iterator<Item = &'a Lock>,
     limit: u32,
 ) -> String {
@@ -91,11 +91,14 @@ pub(crate) fn lock_list_for_command<'a>(
         Some(format!("{hash} {hash}/{limit}"))
     };
     let new_entries = locks.filter_map(entry);
-    let entries: Vec<String> = [inherited_list()].into_iter().chain(new_entries).collect();
+    let entries: Vec<String> = [inherited_lock_list()]
+        .into_iter()
+        .chain(new_entries)
+        .collect();
     entries.join(" ").trim().to_owned()
 }
 
-fn inherited_list() -> String {
+fn inherited_lock_list() -> String {
     env::var(LOCK_LIST_VARIABLE).unwrap_or_default()
 }
 

@@ -67,7 +67,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
 pub(crate) fn table(listed: &Listed, colored: bool, max_width: Option<usize>) -> String {
     let mut table = TextTable::default();
     if !listed.names.is_empty() {
-        table.add_row(Style::Strong, HEADINGS);
+        table.add_row(Style::Bold, HEADINGS);
     }
     for status in statuses(listed) {
         let has_warnings = status

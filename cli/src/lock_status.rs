@@ -8,7 +8,7 @@ use tenure::{Inspection, Removed, Warning};
 
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
-use crate::text::{escape_unprintable, raw_label, readable_label};
+use crate::text::{escape_unprintable, readable_label, unescaped_label};
 
 /// The name of a lock, and what the store reports about the lock.
 pub(crate) struct LockStatus<'a> {
@@ -147,7 +147,7 @@ impl LockStatus<'_> {
             json.insert("fence".into(), fence.into());
         }
         if !inspection.others.is_empty() {
-            let others = inspection.others.iter().map(|other| raw_label(other));
+            let others = inspection.others.iter().map(|other| unescaped_label(other));
             json.insert("others".into(), others.collect());
         }
         json.insert("you".into(), self.is_held_by_outer_run().into());
@@ -189,7 +189,7 @@ pub(crate) fn released_lock_json(removed: &Removed) -> Map<String, Value> {
 /// Adds the fields that describe the holder.
 fn add_holder(json: &mut Map<String, Value>, label: Option<&str>, since: Option<SystemTime>) {
     if let Some(label) = label {
-        json.insert("holder".into(), raw_label(label).into());
+        json.insert("holder".into(), unescaped_label(label).into());
     }
     if let Some(since) = since {
         json.insert("since".into(), json!(format!("{:#}", Timestamp(since))));

@@ -40,8 +40,8 @@ fn main() {
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("tenure: internal error: {panic}");
     }));
-    let ending = catch_unwind(AssertUnwindSafe(run_subcommand));
-    ending
+    let process_end = catch_unwind(AssertUnwindSafe(run_subcommand));
+    process_end
         .unwrap_or(ProcessEnd::Status(exit::BUG))
         .exit_process()
 }

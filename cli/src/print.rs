@@ -28,7 +28,7 @@ pub(crate) enum Color {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Style {
     Plain,
-    Strong,
+    Bold,
     Faint,
     Good,
     Warning,
@@ -99,7 +99,7 @@ impl Style {
     pub(crate) fn paint(self, text: &str, colored: bool) -> String {
         let style_code = match self {
             Style::Plain => return text.to_owned(),
-            Style::Strong => 1,
+            Style::Bold => 1,
             Style::Faint => 2,
             Style::Good => 32,
             Style::Warning => 33,
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn table_columns_are_aligned_without_trailing_spaces() {
         let mut table = TextTable::default();
-        table.add_row(Style::Strong, ["NAME", "HOLDER", ""]);
+        table.add_row(Style::Bold, ["NAME", "HOLDER", ""]);
         table.add_row(Style::Plain, ["a", "web-1:4711", "odd"]);
         assert_eq!(
             table.render(false, None),

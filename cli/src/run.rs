@@ -77,7 +77,7 @@ impl CleanupResult {
 
 /// How a run ended. `reason` is reported in the `exit` event.
 struct RunResult {
-    ending: ProcessEnd,
+    process_end: ProcessEnd,
     reason: &'static str,
     /// Whether `tenure lead` must wait for the lock again. True if the lock was lost while the command ran and no signal has asked `tenure`
     /// to exit.
@@ -113,7 +113,7 @@ pub(crate) fn run(args: &RunArgs) -> ProcessEnd {
         failure.into()
     });
     messages.flush();
-    result.ending
+    result.process_end
 }
 
 /// Acquires the lock and runs the command. `tenure lead` starts over whenever it loses the lock.
@@ -124,8 +124,8 @@ fn run_with_lock(
 ) -> Result<RunResult, ExitError> {
     let (mut sender, mut inbox) = channel();
     let signal_sender = Arc::new(Mutex::new(sender.clone()));
-    signals::start_receiving(Arc::clone(&signal_sender))
-        .map_err(|error| process_start_error(&error))?;
+    signals::spawn_signal_thread(Arc::clone(&signal_sender))
+        .map_err(|error| cannot_spawn_error(&error))?;
     let store = SelectedStore::find(&args.store)?;
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
@@ -278,7 +278,7 @@ fn lock_options(args: &RunArgs) -> LockOptions {
     options
 }
 
-fn process_start_error(error: &std::io::Error) -> ExitError {
+fn cannot_spawn_error(error: &std::io::Error) -> ExitError {
     let text = format!("cannot start a process or thread: {error}");
     ExitError::new(exit::OS_ERROR, "no-process", text)
 }
@@ -286,7 +286,7 @@ fn process_start_error(error: &std::io::Error) -> ExitError {
 impl RunResult {
     fn from_signal(signal: i32) -> RunResult {
         RunResult {
-            ending: ProcessEnd::Signal(signal),
+            process_end: ProcessEnd::Signal(signal),
             reason: "signal",
             should_lead_again: false,
         }
@@ -296,7 +296,7 @@ impl RunResult {
 impl From<ExitError> for RunResult {
     fn from(failure: ExitError) -> RunResult {
         RunResult {
-            ending: ProcessEnd::Status(failure.status),
+            process_end: ProcessEnd::Status(failure.status),
             reason: failure.reason,
             should_lead_again: false,
         }

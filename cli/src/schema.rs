@@ -27,13 +27,13 @@ pub(crate) fn schema(args: &SchemaArgs) -> Result<u8, ExitError> {
     let database = database.filter(|url| !url.has_session_locks());
     let sql = match database.map(DatabaseUrl::kind) {
         #[cfg(feature = "postgres")]
-        Some("postgres") => commented_sql(
+        Some("postgres") => sql_with_instructions(
             "PostgreSQL",
             "grant select, insert, update, delete on tenure_locks, tenure_holders, tenure_queue to app;",
             tenure::postgres::CREATE_TABLES,
         ),
         #[cfg(feature = "mysql")]
-        Some("mysql") => commented_sql(
+        Some("mysql") => sql_with_instructions(
             "MySQL and MariaDB",
             "grant select, insert, update, delete on tenure_locks to app;\n\
              --   grant select, insert, update, delete on tenure_holders to app;\n\
@@ -52,7 +52,7 @@ pub(crate) fn schema(args: &SchemaArgs) -> Result<u8, ExitError> {
 }
 
 #[cfg(any(feature = "mysql", feature = "postgres"))]
-fn commented_sql(server: &str, grant: &str, create_tables: &str) -> String {
+fn sql_with_instructions(server: &str, grant: &str, create_tables: &str) -> String {
     format!(
         "-- The tables in which Tenure keeps locks on {server}.\n\
          -- Then allow the database user of your application (here: app) to use them:\n\

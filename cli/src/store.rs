@@ -16,7 +16,7 @@ use tenure::{Config, Observer};
 use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::text::escape_unprintable;
-use setting::{StoreSource, find_setting};
+use setting::{StoreSource, find_store_url};
 
 /// The store that this run uses. The URL can contain a password, so the URL is never printed, and this type does not implement `Debug`.
 pub(crate) struct SelectedStore {
@@ -45,7 +45,7 @@ impl SelectedStore {
 
     /// Returns the store that `--store`, an environment variable or a settings file selects. Does not open the store.
     pub(crate) fn find_configured(args: &StoreArgs) -> Result<Option<SelectedStore>, ExitError> {
-        let setting = find_setting(args)?;
+        let setting = find_store_url(args)?;
         setting
             .map(|(url, source)| SelectedStore::new(url, source))
             .transpose()

@@ -34,7 +34,7 @@ pub(crate) fn readable_label(escaped: Option<&str>) -> String {
 }
 
 /// Returns the label of a holder without any escaping, for JSON.
-pub(crate) fn raw_label(escaped: &str) -> String {
+pub(crate) fn unescaped_label(escaped: &str) -> String {
     String::from_utf8_lossy(&unescape(escaped)).into_owned()
 }
 
@@ -100,8 +100,8 @@ mod tests {
             "größe 50%@web-1:7"
         );
         assert_eq!(readable_label(Some("a%1B[31m%0A")), r"a\u{1b}[31m\n");
-        assert_eq!(raw_label("a%1B%FF"), "a\u{1b}\u{fffd}");
-        assert_eq!(raw_label("50%x%2"), "50%x%2");
+        assert_eq!(unescaped_label("a%1B%FF"), "a\u{1b}\u{fffd}");
+        assert_eq!(unescaped_label("50%x%2"), "50%x%2");
         assert_eq!(readable_label(None), "an unknown holder");
     }
 

@@ -21,7 +21,7 @@ use crate::lock_status::LockStatus;
 use crate::output::Timestamp;
 use crate::print::{Color, print, print_json};
 use crate::store::SelectedStore;
-use crate::text::{cut_to_width, escape_unprintable, raw_label, readable_label};
+use crate::text::{cut_to_width, escape_unprintable, readable_label, unescaped_label};
 
 /// Show locks as they are acquired and released
 #[derive(Debug, clap::Args)]
@@ -62,7 +62,7 @@ pub(crate) struct WatchArgs {
 /// An event that the main thread handles.
 enum WatchEvent {
     /// The reply of the store to a poll.
-    Polled(Result<Listed, Error>),
+    PollResult(Result<Listed, Error>),
     /// This process has received INT or TERM.
     Interrupted,
 }
@@ -90,7 +90,7 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<u8, ExitError> {
 /// Polls the store until the main thread drops the receiver of the channel.
 fn poll(locks: &Locks, prefix: &[u8], pause: Duration, sender: &Sender<WatchEvent>) {
     while sender
-        .send(WatchEvent::Polled(locks.list_up_to(MAX_NAMES, prefix)))
+        .send(WatchEvent::PollResult(locks.list_up_to(MAX_NAMES, prefix)))
         .is_ok()
     {
         thread::sleep(pause);
@@ -104,7 +104,7 @@ fn redraw_table(events: &Receiver<WatchEvent>, colored: bool) -> Result<(), Exit
     for event in events {
         let heading = match event {
             WatchEvent::Interrupted => return Ok(()),
-            WatchEvent::Polled(Ok(listed)) => {
+            WatchEvent::PollResult(Ok(listed)) => {
                 latest = listed;
                 let more = if latest.more { ", and more" } else { "" };
                 format!(
@@ -113,7 +113,7 @@ fn redraw_table(events: &Receiver<WatchEvent>, colored: bool) -> Result<(), Exit
                     latest.names.len()
                 )
             }
-            WatchEvent::Polled(Err(error)) => {
+            WatchEvent::PollResult(Err(error)) => {
                 let error = fail_if_permanent(error)?;
                 format!(
                     "{}, {error}; showing the last known state",
@@ -159,8 +159,10 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
     for event in events {
         let new_changes = match event {
             WatchEvent::Interrupted => return Ok(()),
-            WatchEvent::Polled(Ok(listed)) => tracker.update(listed),
-            WatchEvent::Polled(Err(error)) => tracker.set_unreachable(fail_if_permanent(error)?),
+            WatchEvent::PollResult(Ok(listed)) => tracker.update(listed),
+            WatchEvent::PollResult(Err(error)) => {
+                tracker.set_unreachable(fail_if_permanent(error)?)
+            }
         };
         for change in new_changes {
             match json {
@@ -310,7 +312,7 @@ impl Change {
             // The JSON of a free lock has no `holder` field. Add the previous holder, so that the user can see who held the lock.
             json.insert(
                 "holder".into(),
-                inspection.label.as_deref().map(raw_label).into(),
+                inspection.label.as_deref().map(unescaped_label).into(),
             );
         }
         json.insert("event".into(), self.event.into());

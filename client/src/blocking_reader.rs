@@ -19,12 +19,12 @@ use crate::lock_state::LockState;
 ///
 /// A caller's thread uses a `BlockingReader` as follows:
 ///
-/// - Before it sends a request, the thread calls [`acquire_permit`](BlockingReader::acquire_permit). The returned permit allows the thread
+/// - Before it sends a request, the thread calls [`acquire_read_permit`](BlockingReader::acquire_read_permit). The returned permit allows the thread
 ///   to read the reply from the socket itself.
-/// - The thread polls the future of the request once. Then it calls [`may_continue`](BlockingReader::may_continue).
-/// - If `may_continue` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls
+/// - The thread polls the future of the request once. Then it calls [`may_keep_reading`](BlockingReader::may_keep_reading).
+/// - If `may_keep_reading` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls
 ///   the future again. It repeats this step until `read_available` returns `false`.
-/// - To stop waiting while the permit is still valid, the thread calls [`return_permit`](BlockingReader::return_permit).
+/// - To stop waiting while the permit is still valid, the thread calls [`return_read_permit`](BlockingReader::return_read_permit).
 ///
 /// To use this type, a runtime must implement [`try_read`](crate::runtime::Stream::try_read) for its streams. Before the driver's thread
 /// sleeps, it can call [`pause_reading`](BlockingReader::pause_reading) to find out whether it needs to watch the socket.
@@ -54,16 +54,16 @@ impl BlockingReader {
     /// sends the command. This method never blocks.
     ///
     /// In a forked process, every request fails, but this method can still return a `ReadPermit`. Do not use it to read from the socket.
-    /// Pass it only to [`return_permit`](BlockingReader::return_permit).
-    pub fn acquire_permit(&self) -> Option<ReadPermit> {
-        self.shared.acquire_permit()
+    /// Pass it only to [`return_read_permit`](BlockingReader::return_read_permit).
+    pub fn acquire_read_permit(&self) -> Option<ReadPermit> {
+        self.shared.acquire_read_permit()
     }
 
     /// Returns whether the calling thread should now wait on the socket for its reply, in place of the driver. Call this after polling the
     /// request's future for the first time. Returns `false` if the request sent no command, or if other commands are in flight. In that
     /// case, `permit` no longer allows the thread to read from the socket.
-    pub fn may_continue(&self, permit: ReadPermit) -> bool {
-        self.shared.may_continue(permit)
+    pub fn may_keep_reading(&self, permit: ReadPermit) -> bool {
+        self.shared.may_keep_reading(permit)
     }
 
     /// Reads and processes the data that has arrived, without waiting. Unlocks the client's mutex before it calls any wakers. Returns
@@ -77,8 +77,8 @@ impl BlockingReader {
     }
 
     /// Gives up the calling thread's permission to wait on the socket in place of the driver. Call this when the thread stops waiting.
-    pub fn return_permit(&self, permit: ReadPermit) {
-        self.shared.return_permit(permit);
+    pub fn return_read_permit(&self, permit: ReadPermit) {
+        self.shared.return_read_permit(permit);
     }
 
     /// Returns `true` if the driver's thread can sleep without watching the socket. Call this on the driver's thread before each sleep.
@@ -94,14 +94,14 @@ opaque_debug! { BlockingReader }
 
 /// A type-erased view of the client's shared state.
 pub(crate) trait SharedReader: Send + Sync {
-    fn may_continue(&self, permit: ReadPermit) -> bool;
+    fn may_keep_reading(&self, permit: ReadPermit) -> bool;
     fn read_available(&self, permit: ReadPermit, reusable_buffers: &mut ReusableBuffers) -> bool;
-    fn acquire_permit(&self) -> Option<ReadPermit>;
-    fn return_permit(&self, permit: ReadPermit);
+    fn acquire_read_permit(&self) -> Option<ReadPermit>;
+    fn return_read_permit(&self, permit: ReadPermit);
     fn pause_reading(&self) -> bool;
 }
 
-/// Decides which thread waits for data on the socket: the driver's or a caller's. The `in_flight` argument of the methods is the number of
+/// Decides which thread waits for data on the socket: the driver's or a caller's. The `in_flight_count` argument of the methods is the number of
 /// commands that still await a reply, or `None` if there is no connection.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderSelector {
@@ -110,18 +110,21 @@ pub(crate) struct ReaderSelector {
     /// A counter that gives each `ReadPermit` a unique number.
     permits_issued: u64,
     /// Whether a permit was issued since the driver last called `pause_reading`.
-    was_permit_issued: bool,
+    had_blocking_reader: bool,
     /// Whether the driver has stopped waiting on the socket.
     is_paused: bool,
 }
 
 impl ReaderSelector {
-    pub(crate) fn acquire_permit(&mut self, in_flight: Option<usize>) -> Option<ReadPermit> {
-        if self.permit.is_some() || in_flight != Some(0) {
+    pub(crate) fn acquire_read_permit(
+        &mut self,
+        in_flight_count: Option<usize>,
+    ) -> Option<ReadPermit> {
+        if self.permit.is_some() || in_flight_count != Some(0) {
             return None;
         }
         self.permits_issued += 1;
-        self.was_permit_issued = true;
+        self.had_blocking_reader = true;
         self.permit = Some(ReadPermit(self.permits_issued));
         self.permit
     }
@@ -129,20 +132,24 @@ impl ReaderSelector {
     /// Returns whether a caller's thread should keep waiting on the socket in place of the driver. The thread may wait only while its
     /// `permit` is valid and exactly one command is in flight. With several commands, the next reply may belong to another thread. With no
     /// command, there is no reply to wait for.
-    pub(crate) fn may_continue(&mut self, permit: ReadPermit, in_flight: Option<usize>) -> bool {
-        if in_flight != Some(1) {
-            self.return_permit(permit);
+    pub(crate) fn may_keep_reading(
+        &mut self,
+        permit: ReadPermit,
+        in_flight_count: Option<usize>,
+    ) -> bool {
+        if in_flight_count != Some(1) {
+            self.return_read_permit(permit);
         }
         self.permit == Some(permit)
     }
 
-    pub(crate) fn return_permit(&mut self, permit: ReadPermit) {
+    pub(crate) fn return_read_permit(&mut self, permit: ReadPermit) {
         self.permit.take_if(|current| *current == permit);
     }
 
     /// Cancels a caller's permission to wait on the socket for its reply. Call this after the driver has read from the socket, because the
     /// driver may have read that reply already.
-    pub(crate) fn invalidate_permit(&mut self) {
+    pub(crate) fn invalidate_read_permit(&mut self) {
         self.permit = None;
     }
 
@@ -153,12 +160,12 @@ impl ReaderSelector {
     /// server, so the driver pauses only while a caller is watching the socket.
     pub(crate) fn pause_reading(
         &mut self,
-        in_flight: Option<usize>,
+        in_flight_count: Option<usize>,
         has_refused_waiters: bool,
     ) -> bool {
-        let was_permit_issued = std::mem::take(&mut self.was_permit_issued);
-        self.is_paused = match in_flight {
-            Some(0) => self.permit.is_some() || (was_permit_issued && !has_refused_waiters),
+        let had_blocking_reader = std::mem::take(&mut self.had_blocking_reader);
+        self.is_paused = match in_flight_count {
+            Some(0) => self.permit.is_some() || (had_blocking_reader && !has_refused_waiters),
             Some(1) => self.permit.is_some(),
             _ => false,
         };
@@ -167,8 +174,8 @@ impl ReaderSelector {
 
     /// Cancels a caller's permission to wait on the socket if more than one command is in flight. The next reply could belong to another
     /// caller. The client calls this method whenever it may have sent a command.
-    pub(crate) fn handle_sent(&mut self, in_flight: impl FnOnce() -> Option<usize>) {
-        if self.permit.is_some() && in_flight().is_none_or(|count| count > 1) {
+    pub(crate) fn handle_sent(&mut self, in_flight_count: impl FnOnce() -> Option<usize>) {
+        if self.permit.is_some() && in_flight_count().is_none_or(|count| count > 1) {
             self.permit = None;
         }
     }
@@ -176,14 +183,14 @@ impl ReaderSelector {
     /// Returns whether the paused driver must resume reading.
     pub(crate) fn needs_driver(
         &self,
-        in_flight: impl FnOnce() -> Option<usize>,
+        in_flight_count: impl FnOnce() -> Option<usize>,
         has_refused_waiters: bool,
     ) -> bool {
         let caller_command_count = usize::from(self.permit.is_some());
         let needs_driver = |count| {
             count > caller_command_count || (has_refused_waiters && caller_command_count == 0)
         };
-        self.is_paused && in_flight().is_none_or(needs_driver)
+        self.is_paused && in_flight_count().is_none_or(needs_driver)
     }
 }
 
@@ -191,32 +198,32 @@ impl ReaderSelector {
 mod tests {
     use super::*;
 
-    fn acquire_permit(reader_selector: &mut ReaderSelector) -> ReadPermit {
+    fn acquire_read_permit(reader_selector: &mut ReaderSelector) -> ReadPermit {
         reader_selector
-            .acquire_permit(Some(0))
+            .acquire_read_permit(Some(0))
             .expect("the read permit is available")
     }
 
     #[test]
     fn caller_gets_a_read_permit_only_if_no_request_is_in_flight() {
         let mut reader_selector = ReaderSelector::default();
-        assert_eq!(reader_selector.acquire_permit(None), None);
-        assert_eq!(reader_selector.acquire_permit(Some(1)), None);
-        let first_permit = acquire_permit(&mut reader_selector);
-        assert_eq!(reader_selector.acquire_permit(Some(0)), None);
-        assert!(reader_selector.may_continue(first_permit, Some(1)));
-        assert!(!reader_selector.may_continue(first_permit, Some(0)));
-        let second_permit = acquire_permit(&mut reader_selector);
-        reader_selector.return_permit(second_permit);
-        acquire_permit(&mut reader_selector);
+        assert_eq!(reader_selector.acquire_read_permit(None), None);
+        assert_eq!(reader_selector.acquire_read_permit(Some(1)), None);
+        let first_permit = acquire_read_permit(&mut reader_selector);
+        assert_eq!(reader_selector.acquire_read_permit(Some(0)), None);
+        assert!(reader_selector.may_keep_reading(first_permit, Some(1)));
+        assert!(!reader_selector.may_keep_reading(first_permit, Some(0)));
+        let second_permit = acquire_read_permit(&mut reader_selector);
+        reader_selector.return_read_permit(second_permit);
+        acquire_read_permit(&mut reader_selector);
     }
 
     #[test]
     fn s17_caller_reads_only_while_exactly_one_request_is_in_flight() {
-        for in_flight in [Some(2), Some(0), None] {
+        for in_flight_count in [Some(2), Some(0), None] {
             let mut reader_selector = ReaderSelector::default();
-            let permit = acquire_permit(&mut reader_selector);
-            assert!(!reader_selector.may_continue(permit, in_flight));
+            let permit = acquire_read_permit(&mut reader_selector);
+            assert!(!reader_selector.may_keep_reading(permit, in_flight_count));
         }
     }
 
@@ -224,7 +231,7 @@ mod tests {
     fn s17_driver_pauses_reading_only_while_one_request_is_in_flight() {
         let mut reader_selector = ReaderSelector::default();
         assert!(!reader_selector.pause_reading(Some(0), false));
-        acquire_permit(&mut reader_selector);
+        acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         assert!(!reader_selector.needs_driver(|| Some(0), false));
         assert!(!reader_selector.needs_driver(|| Some(1), false));
@@ -236,7 +243,7 @@ mod tests {
     #[test]
     fn driver_resumes_reading_after_a_disconnect() {
         let mut reader_selector = ReaderSelector::default();
-        acquire_permit(&mut reader_selector);
+        acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         assert!(reader_selector.needs_driver(|| None, false));
     }
@@ -244,7 +251,7 @@ mod tests {
     #[test]
     fn slow_caller_loses_its_read_permit_when_a_second_request_is_sent() {
         let mut reader_selector = ReaderSelector::default();
-        let slow_permit = acquire_permit(&mut reader_selector);
+        let slow_permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         reader_selector.handle_sent(|| Some(1));
         reader_selector.handle_sent(|| Some(2));
@@ -253,30 +260,30 @@ mod tests {
         assert!(!reader_selector.pause_reading(Some(1), false));
         // A permit lets a caller read from the socket. The slow caller returns its outdated permit after another caller has got a new one.
         // The new permit must stay valid.
-        let next_permit = acquire_permit(&mut reader_selector);
-        reader_selector.return_permit(slow_permit);
-        assert!(!reader_selector.may_continue(slow_permit, Some(1)));
-        assert!(reader_selector.may_continue(next_permit, Some(1)));
+        let next_permit = acquire_read_permit(&mut reader_selector);
+        reader_selector.return_read_permit(slow_permit);
+        assert!(!reader_selector.may_keep_reading(slow_permit, Some(1)));
+        assert!(reader_selector.may_keep_reading(next_permit, Some(1)));
     }
 
     #[test]
     fn s17_slow_caller_loses_its_read_permit_when_the_driver_reads_its_reply() {
         let mut reader_selector = ReaderSelector::default();
-        let slow_permit = acquire_permit(&mut reader_selector);
+        let slow_permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         // The caller is slow, so the driver reads the reply for it. The driver then sends the next command, possibly for another caller.
-        reader_selector.invalidate_permit();
+        reader_selector.invalidate_read_permit();
         reader_selector.handle_sent(|| Some(1));
         assert!(!reader_selector.pause_reading(Some(1), false));
-        assert!(!reader_selector.may_continue(slow_permit, Some(1)));
+        assert!(!reader_selector.may_keep_reading(slow_permit, Some(1)));
     }
 
     #[test]
-    fn driver_resumes_reading_if_a_permit_is_returned_before_the_reply() {
+    fn driver_resumes_reading_if_the_caller_stops_reading_before_the_reply() {
         let mut reader_selector = ReaderSelector::default();
-        let permit = acquire_permit(&mut reader_selector);
+        let permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
-        reader_selector.return_permit(permit);
+        reader_selector.return_read_permit(permit);
         assert!(reader_selector.needs_driver(|| Some(1), false));
         assert!(!reader_selector.pause_reading(Some(1), false));
     }
@@ -284,8 +291,8 @@ mod tests {
     #[test]
     fn s17_driver_pauses_reading_only_briefly_between_requests() {
         let mut reader_selector = ReaderSelector::default();
-        let permit = acquire_permit(&mut reader_selector);
-        assert!(!reader_selector.may_continue(permit, Some(0)));
+        let permit = acquire_read_permit(&mut reader_selector);
+        assert!(!reader_selector.may_keep_reading(permit, Some(0)));
         assert!(reader_selector.pause_reading(Some(0), false));
         assert!(!reader_selector.pause_reading(Some(0), false));
         assert!(!reader_selector.needs_driver(|| Some(7), false));
@@ -294,18 +301,18 @@ mod tests {
     #[test]
     fn s9_driver_keeps_reading_while_a_waiter_needs_notifications() {
         let mut reader_selector = ReaderSelector::default();
-        let permit = acquire_permit(&mut reader_selector);
+        let permit = acquire_read_permit(&mut reader_selector);
         // The driver can pause while a caller reads from the socket, because that caller also reads the server's notifications.
         assert!(reader_selector.pause_reading(Some(1), true));
         assert!(!reader_selector.needs_driver(|| Some(1), true));
         // When the caller stops reading from the socket, the driver must resume reading. Otherwise no thread would receive notifications.
-        assert!(!reader_selector.may_continue(permit, Some(0)));
+        assert!(!reader_selector.may_keep_reading(permit, Some(0)));
         assert!(reader_selector.needs_driver(|| Some(0), true));
         assert!(!reader_selector.needs_driver(|| Some(0), false));
         assert!(!reader_selector.pause_reading(Some(0), true));
         // A waiter needs notifications, so the driver must read from the socket even in the short gap between two requests.
-        let permit = acquire_permit(&mut reader_selector);
-        assert!(!reader_selector.may_continue(permit, Some(0)));
+        let permit = acquire_read_permit(&mut reader_selector);
+        assert!(!reader_selector.may_keep_reading(permit, Some(0)));
         assert!(!reader_selector.pause_reading(Some(0), true));
     }
 }

@@ -44,7 +44,7 @@ impl ClockComparison {
     ///
     /// The closure `margin` is slow, because it visits every lock. So this method calls it only if the offset between the two clocks has
     /// changed by more than [`MIN_MARGIN`].
-    pub(crate) fn compare(
+    pub(crate) fn detect_step(
         &mut self,
         (before, store_us, after): (Tick, u64, Tick),
         margin: impl FnOnce() -> Duration,
@@ -80,15 +80,15 @@ mod tests {
         for (set_to, forwards) in [(3 * HOUR_US, true), (HOUR_US, false)] {
             let mut clock_comparison = ClockComparison::default();
             assert_eq!(
-                clock_comparison.compare((tick(0), 2 * HOUR_US, tick(5)), || MARGIN),
+                clock_comparison.detect_step((tick(0), 2 * HOUR_US, tick(5)), || MARGIN),
                 None
             );
-            let step = clock_comparison.compare((tick(1_000), set_to, tick(1_005)), || MARGIN);
+            let step = clock_comparison.detect_step((tick(1_000), set_to, tick(1_005)), || MARGIN);
             let step = step.expect("an hour is more than the margin");
             assert_eq!(step.forwards, forwards);
             assert!(step.by.abs_diff(Duration::from_secs(3600)) < MARGIN);
             let next_reading = (tick(2_000), set_to + 1_000, tick(2_005));
-            assert_eq!(clock_comparison.compare(next_reading, || MARGIN), None);
+            assert_eq!(clock_comparison.detect_step(next_reading, || MARGIN), None);
         }
     }
 
@@ -100,7 +100,7 @@ mod tests {
             let at = second * 1_000_000;
             let store_us = HOUR_US + at + second * 500;
             assert_eq!(
-                clock_comparison.compare((tick(at), store_us, tick(at + 1)), || MARGIN),
+                clock_comparison.detect_step((tick(at), store_us, tick(at + 1)), || MARGIN),
                 None
             );
         }
@@ -110,7 +110,7 @@ mod tests {
             HOUR_US + at + 5_000_000 + 900_000,
             tick(at + 1_000_000),
         );
-        assert_eq!(clock_comparison.compare(slow_reading, || MARGIN), None);
+        assert_eq!(clock_comparison.detect_step(slow_reading, || MARGIN), None);
     }
 
     #[test]
@@ -121,7 +121,8 @@ mod tests {
         for at in (0..100_000).step_by(1_000) {
             // The readings of the store's clock are wrong by up to 60 microseconds.
             let store_us = HOUR_US + at + at / 1_000 % 7 * 10;
-            let _ = clock_comparison.compare((tick(at), store_us, tick(at + 1)), unexpected_call);
+            let _ =
+                clock_comparison.detect_step((tick(at), store_us, tick(at + 1)), unexpected_call);
         }
     }
 }

@@ -157,7 +157,7 @@ impl Held {
     /// Returns [`Error::Lost`] with the cause if the lock was lost, and [`Error::NotHeld`] if it was released or abandoned. Returns
     /// [`Error::Forked`] in a forked process, which holds no locks.
     pub fn check(&self) -> Result<(), Error> {
-        match self.store.forked_error() {
+        match self.store.error_if_forked() {
             Some(error) => Err(error),
             None => self.lock_state.check(self.store.now()),
         }
@@ -248,7 +248,7 @@ impl Held {
         WaitLost {
             lock_state: Arc::clone(&self.lock_state),
             watcher_id: None,
-            owner_process: (self.store.forked_error().is_none()).then(OwnerProcess::current),
+            owner_process: (self.store.error_if_forked().is_none()).then(OwnerProcess::current),
         }
     }
 
@@ -261,18 +261,21 @@ impl Held {
     /// # Cancellation
     /// Dropping the future does not cancel the renewal.
     pub async fn renew_now(&self) -> Result<(), Error> {
-        let renewals_before = self.lock_state.finished_renewals();
+        let renewal_count_at_start = self.lock_state.finished_renewals();
         self.store.renew(&self.lock_state);
         let mut watch = RenewalWakerGuard {
             held: self,
             watcher_id: None,
         };
-        let is_awaited = || self.lock_state.finished_renewals() == renewals_before;
-        std::future::poll_fn(|cx| match self.store.try_read_own_reply(&is_awaited, cx)? {
-            true => Poll::Pending,
-            false => self
-                .lock_state
-                .poll_renewed(renewals_before, &mut watch.watcher_id, cx),
+        let is_waiting_for_reply = || self.lock_state.finished_renewals() == renewal_count_at_start;
+        std::future::poll_fn(|cx| {
+            match self.store.try_read_own_reply(&is_waiting_for_reply, cx)? {
+                true => Poll::Pending,
+                false => {
+                    self.lock_state
+                        .poll_renewed(renewal_count_at_start, &mut watch.watcher_id, cx)
+                }
+            }
         })
         .await
     }
@@ -287,7 +290,7 @@ struct RenewalWakerGuard<'a> {
 impl Drop for RenewalWakerGuard<'_> {
     fn drop(&mut self) {
         // Do not call `unwatch` in a forked process. It needs a mutex, and a mutex that was locked during the fork stays locked forever.
-        if self.watcher_id.is_some() && self.held.store.forked_error().is_none() {
+        if self.watcher_id.is_some() && self.held.store.error_if_forked().is_none() {
             self.held.lock_state.unwatch(self.watcher_id);
         }
     }
@@ -318,7 +321,7 @@ impl Drop for Release {
     fn drop(&mut self) {
         let Held { lock_state, store } = &self.0.held;
         // Skip this in a forked process: if the mutex of `lock_state` was locked during the fork, it stays locked forever.
-        if self.0.has_ended && store.forked_error().is_none() && lock_state.is_releasing() {
+        if self.0.has_ended && store.error_if_forked().is_none() && lock_state.is_releasing() {
             store.flush();
         }
     }

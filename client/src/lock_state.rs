@@ -367,11 +367,11 @@ impl LockState {
         self.finished_renewals.load(Ordering::Acquire)
     }
 
-    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `renewals_before` is the value of
+    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `renewal_count_at_start` is the value of
     /// `finished_renewals` at the start of the wait.
     pub(crate) fn poll_renewed(
         &self,
-        renewals_before: u32,
+        renewal_count_at_start: u32,
         watcher_id: &mut Option<u32>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Error>> {
@@ -379,7 +379,7 @@ impl LockState {
         let mut inner = self.inner();
         match &inner.phase {
             LockPhase::Lost(lost) => Poll::Ready(Err(Error::Lost(Lost::clone(lost)))),
-            LockPhase::Held if self.finished_renewals() != renewals_before => {
+            LockPhase::Held if self.finished_renewals() != renewal_count_at_start => {
                 let extras = inner.extras.as_ref();
                 let error = extras.and_then(|extras| extras.renewal_error.clone());
                 Poll::Ready(error.map_or(Ok(()), Err))

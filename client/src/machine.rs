@@ -26,28 +26,28 @@ pub(crate) trait Machine: Send + 'static {
     /// Returns the time by which the driver must run again.
     fn deadline(&self, now: Tick) -> Option<Tick>;
     /// Returns whether the next command needs a new random token.
-    fn needs_random(&self) -> bool;
+    fn needs_random_bytes(&self) -> bool;
     /// Provides the random bytes for the new token. `random_bytes` is `None` if the system could not provide any.
-    fn provide_random(&mut self, random_bytes: Option<[u8; 16]>);
+    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>);
     /// Sends or executes commands until there is an event to return. Never blocks. Returns `None` if there is nothing more to do for now.
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent>;
     /// Processes received data, and registers the current task to be woken when more data arrives.
-    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> ReceiveResult {
         let _ = cx;
         self.receive()
     }
     /// Processes received data like `poll_receive`, but does not register a waker.
-    fn receive(&mut self) -> Received {
-        Received::default()
+    fn receive(&mut self) -> ReceiveResult {
+        ReceiveResult::default()
     }
     /// Lets the calling task read its own reply from the socket. If the reply has not arrived yet, the task is woken when data arrives.
     /// Returns `None` if only the driver may read, for example because more than one command is in flight.
-    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<Received> {
+    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<ReceiveResult> {
         let _ = cx;
         None
     }
     /// Returns the number of commands that still wait for a reply, or `None` if there is no connection.
-    fn in_flight(&self) -> Option<usize> {
+    fn in_flight_count(&self) -> Option<usize> {
         None
     }
     /// Waits until the socket accepts more data, so that sending can continue.
@@ -85,7 +85,7 @@ pub(crate) trait JobRunner: Send + Sync {
 
 /// The result of reading from the store.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Received {
+pub(crate) struct ReceiveResult {
     /// The time at which the last data was processed. `None` if nothing has arrived.
     pub(crate) received_at: Option<Tick>,
     /// Whether more data may be available. If `true`, the caller should read again.

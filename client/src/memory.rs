@@ -86,12 +86,12 @@ impl Machine for Memory {
         self.queries.cancel_query(id, false);
     }
 
-    fn needs_random(&self) -> bool {
-        self.leases.needs_random()
+    fn needs_random_bytes(&self) -> bool {
+        self.leases.needs_random_bytes()
     }
 
-    fn provide_random(&mut self, random_bytes: Option<[u8; 16]>) {
-        self.leases.provide_random(random_bytes);
+    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>) {
+        self.leases.provide_random_bytes(random_bytes);
     }
 
     fn close(&mut self, now: Tick) {
@@ -121,10 +121,10 @@ impl Machine for Memory {
             }
             // Discard the list of cancelled operations. This store executes each command immediately, so there is no queued command to
             // remove.
-            while self.leases.poll_cancelled().is_some() {}
-            if let Some(id) = self.queries.poll_step() {
+            while self.leases.poll_cancelled_op().is_some() {}
+            if let Some(id) = self.queries.next_ready_query() {
                 if let Some(key) = self.store.execute_query_step(now, &mut self.queries, id) {
-                    self.leases.handle_changed(now, &key);
+                    self.leases.handle_key_changed(now, &key);
                 }
                 continue;
             }

@@ -15,12 +15,12 @@ use crate::shared_state::handle::{Handle, StoreForReplicatedLocks};
 
 /// Creates the handle and the driver of a client.
 ///
-/// `shared_for_replicated_locks` is the state for the locks that replicas must confirm. These locks need their own connection, because
+/// `shared_state_for_replicated_locks` is the state for the locks that replicas must confirm. These locks need their own connection, because
 /// waiting for replicas blocks all other commands on a connection.
 pub(crate) fn open<M: Machine, R: Runtime>(
     config: &Config,
     shared: Arc<Shared<M, R>>,
-    shared_for_replicated_locks: Option<Arc<Shared<M, R>>>,
+    shared_state_for_replicated_locks: Option<Arc<Shared<M, R>>>,
 ) -> Result<(Locks, Driver), Error> {
     // Check the default options now, so that no client is created with invalid options.
     config.defaults.lease.build()?;
@@ -31,7 +31,7 @@ pub(crate) fn open<M: Machine, R: Runtime>(
     };
     let driver = Driver::new(
         Arc::clone(&shared),
-        shared_for_replicated_locks.clone(),
+        shared_state_for_replicated_locks.clone(),
         blocking_reader,
     );
     let handle = |shared, store_for_replicated_locks| {
@@ -41,7 +41,7 @@ pub(crate) fn open<M: Machine, R: Runtime>(
         })
     };
     let store_for_replicated_locks =
-        shared_for_replicated_locks.map(|shared| StoreForReplicatedLocks {
+        shared_state_for_replicated_locks.map(|shared| StoreForReplicatedLocks {
             store: handle(shared, None),
             is_used: uses_second_connection,
         });

@@ -84,7 +84,7 @@ impl LockOptions {
                 max_waiters: None,
                 sharing: Sharing::Exclusive,
                 replicas: None,
-                rotate: false,
+                rotate_token: false,
             },
             metric_name: None,
             has_default_lease: true,
@@ -451,7 +451,7 @@ impl LockOptions {
     /// # Ok(()) }
     /// ```
     pub const fn rotate_token(mut self) -> LockOptions {
-        self.options.rotate = true;
+        self.options.rotate_token = true;
         self
     }
 

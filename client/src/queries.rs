@@ -63,7 +63,7 @@ impl QueryFuture {
             return Poll::Ready(Err(Error::NotHeld));
         };
         // Check for a fork first, because locking the query's mutex could block forever in a forked child.
-        if let Some(error) = self.store.forked_error() {
+        if let Some(error) = self.store.error_if_forked() {
             return Poll::Ready(Err(error));
         }
         let result = pending_query.poll(cx);

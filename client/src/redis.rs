@@ -16,7 +16,7 @@ use tenure_core::time::Tick;
 use crate::config::Config;
 use crate::error::{Error, PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
 use crate::locks::Locks;
-use crate::machine::{Machine, MachineEvent, Received};
+use crate::machine::{Machine, MachineEvent, ReceiveResult};
 use crate::memory::memory_with;
 use crate::open::open;
 use crate::runtime::{Endpoint, Runtime, Stream};
@@ -122,8 +122,8 @@ enum Transport<S> {
 impl<R: Runtime, S: Stream> Redis<R, S> {
     /// Reads until no more data is available, or until the maximum number of reads is reached. If `cx` is given, its task is woken when
     /// more data arrives.
-    fn read(&mut self, mut cx: Option<&mut Context<'_>>) -> Received {
-        let mut received = Received::default();
+    fn read(&mut self, mut cx: Option<&mut Context<'_>>) -> ReceiveResult {
+        let mut received = ReceiveResult::default();
         for _ in 0..MAX_READS_PER_ROUND {
             let Transport::Open(stream) = &mut self.transport else {
                 return received;
@@ -217,7 +217,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
                     match written {
                         // `Ok(0)` means that the connection is closed. A full buffer causes `WouldBlock` instead.
                         Ok(0) => self.redis.handle_disconnected(now),
-                        Ok(n) => self.redis.transmitted(now, n),
+                        Ok(n) => self.redis.handle_transmitted(now, n),
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                             self.has_unsent_data = true;
                             return None;
@@ -274,12 +274,12 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         self.redis.cancel_query(id);
     }
 
-    fn needs_random(&self) -> bool {
-        self.redis.needs_random()
+    fn needs_random_bytes(&self) -> bool {
+        self.redis.needs_random_bytes()
     }
 
-    fn provide_random(&mut self, random_bytes: Option<[u8; 16]>) {
-        self.redis.provide_random(random_bytes);
+    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>) {
+        self.redis.provide_random_bytes(random_bytes);
     }
 
     fn close(&mut self, now: Tick) {
@@ -298,13 +298,13 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         self.run_until_event(now)
     }
 
-    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> ReceiveResult {
         if let Transport::ConnectRequested = self.transport {
             self.transport = Transport::Dialling((self.dial)(&self.runtime, &self.endpoint));
         }
         if let Transport::Dialling(dial) = &mut self.transport {
             let Poll::Ready(dialled) = dial.as_mut().poll(cx) else {
-                return Received::default();
+                return ReceiveResult::default();
             };
             let now = self.runtime.now();
             match dialled {
@@ -322,29 +322,29 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         self.read(Some(cx))
     }
 
-    fn receive(&mut self) -> Received {
+    fn receive(&mut self) -> ReceiveResult {
         self.read(None)
     }
 
-    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<Received> {
+    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<ReceiveResult> {
         let is_only_request = self.redis.unanswered_count() == 1 && self.redis.leases().len() == 1;
         let Transport::Open(stream) = &mut self.transport else {
             return None;
         };
-        if !is_only_request || self.has_unsent_data || !stream.wakes_last_reader() {
+        if !is_only_request || self.has_unsent_data || !stream.wakes_most_recent_reader() {
             return None;
         }
         let Poll::Ready(read) = stream.poll_read(cx, self.redis.recv_space()) else {
-            return Some(Received::default());
+            return Some(ReceiveResult::default());
         };
         let (now, _) = self.handle_read(read);
-        Some(Received {
+        Some(ReceiveResult {
             received_at: Some(now),
             may_have_more: false,
         })
     }
 
-    fn in_flight(&self) -> Option<usize> {
+    fn in_flight_count(&self) -> Option<usize> {
         match self.transport {
             Transport::Open(_) => Some(self.redis.unanswered_count()),
             _ => None,
@@ -374,7 +374,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         let unanswered = self.redis.unanswered_count();
         // If only one command is in flight, there is no need to wait for its reply. The server executes it even if the connection closes.
         let must_wait = self.has_unsent_data || unanswered > 1;
-        (must_wait && stream.reads_without_runtime()).then_some(unanswered)
+        (must_wait && stream.can_read_without_runtime()).then_some(unanswered)
     }
 
     fn shut_down(&mut self) {

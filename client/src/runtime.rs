@@ -126,7 +126,7 @@ pub trait Stream: Send + 'static {
     /// Returns whether tasks other than the driver are allowed to call [`poll_read`](Stream::poll_read). Return `true` only if new data
     /// always wakes the task that called `poll_read` most recently. A task can then read the reply to its own request, as long as no other
     /// request is in flight. Default: `false`.
-    fn wakes_last_reader(&self) -> bool {
+    fn wakes_most_recent_reader(&self) -> bool {
         false
     }
 
@@ -141,7 +141,7 @@ pub trait Stream: Send + 'static {
 
     /// Returns whether [`try_read`](Stream::try_read) works on every thread, even after the runtime has shut down. If `true`, the client
     /// uses `try_read` at shutdown to wait until the server has confirmed the pending releases. Default: `false`.
-    fn reads_without_runtime(&self) -> bool {
+    fn can_read_without_runtime(&self) -> bool {
         false
     }
 

@@ -25,7 +25,7 @@ use crate::blocking_reader::{ReadPermit, ReaderSelector, ReusableBuffers, Shared
 use crate::config::Config;
 use crate::error::Error;
 use crate::lock_state::{LockState, Transition};
-use crate::machine::{JobRunner, Machine, MachineEvent, Received};
+use crate::machine::{JobRunner, Machine, MachineEvent, ReceiveResult};
 use crate::observer::{LockDetails, ObservedLock, Observer};
 use crate::observer_events::{ObserverEvent, request_started};
 use crate::options::LockOptions;
@@ -82,9 +82,9 @@ fn fill_random<R: Runtime>(runtime: &R, bytes: &mut [u8]) -> Result<(), Error> {
 
 /// The maximum number of jobs (blocking calls to the store) that a caller's thread executes in a row. Without a limit, a caller that
 /// already has its result could stay busy with the jobs of other callers.
-const CALLER_MAX_JOBS: u32 = 8;
+const MAX_JOBS_PER_CALLER: u32 = 8;
 /// How long a caller's thread keeps executing queued calls to the store. After this time, the thread starts no further call.
-const CALLER_MAX_JOB_TIME: Duration = Duration::from_millis(100);
+const MAX_JOB_TIME_PER_CALLER: Duration = Duration::from_millis(100);
 
 /// A task can read the reply to its request directly from the socket, in place of the driver. If the task has not read the reply after this
 /// time, the driver takes over the reading again.
@@ -245,7 +245,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     /// Called after a guard is dropped. Tries to complete the release on this thread, because the process could exit right after the drop.
     ///
-    /// Executes up to [`CALLER_MAX_JOBS`] queued calls to the store. If another thread is in the middle of a call, waits for that call to
+    /// Executes up to [`MAX_JOBS_PER_CALLER`] queued calls to the store. If another thread is in the middle of a call, waits for that call to
     /// finish. Does nothing if the current thread is not allowed to block.
     fn run_jobs_after_guard_drop(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
@@ -253,12 +253,12 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         }
     }
 
-    /// Executes the queued calls to the file or database on this thread. If `all` is `false`, stops after [`CALLER_MAX_JOBS`] calls or
-    /// after [`CALLER_MAX_JOB_TIME`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
+    /// Executes the queued calls to the file or database on this thread. If `all` is `false`, stops after [`MAX_JOBS_PER_CALLER`] calls or
+    /// after [`MAX_JOB_TIME_PER_CALLER`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
     fn run_jobs_on_this_thread(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
-        let until = self.runtime.now() + CALLER_MAX_JOB_TIME;
+        let until = self.runtime.now() + MAX_JOB_TIME_PER_CALLER;
         let mut executed = 0;
-        while (all || executed < CALLER_MAX_JOBS && self.runtime.now() < until)
+        while (all || executed < MAX_JOBS_PER_CALLER && self.runtime.now() < until)
             && job_runner.run_one_job(wait)
         {
             self.receive();
@@ -281,7 +281,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             .last_request_at
             .filter(|_| !state.driver_ended && !would_delay_others);
         let received = last_request_at.and_then(|_| state.machine.poll_reply(cx));
-        let (Some(last_request_at), Some(Received { received_at, .. })) =
+        let (Some(last_request_at), Some(ReceiveResult { received_at, .. })) =
             (last_request_at, received)
         else {
             if !state.is_driver_reading {
@@ -301,7 +301,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         if let Some(now) = received_at {
             (state.last_request_at, state.reader_task_waker) = (None, None);
             self.flush(&mut state, now, &mut wakers);
-            if state.machine.in_flight() != Some(0) || state.needs_driver(now) {
+            if state.machine.in_flight_count() != Some(0) || state.needs_driver(now) {
                 wakers.extend(state.driver_waker.clone());
             }
         } else {
@@ -315,7 +315,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     fn receive(&self) -> bool {
         let mut wakers = Vec::new();
         let mut state = self.lock();
-        let Received {
+        let ReceiveResult {
             received_at,
             may_have_more,
         } = state.machine.receive();
@@ -334,11 +334,11 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// copied with a snapshot of the virtual machine, and both copies would then create the same token.
     fn flush(&self, state: &mut ClientState<M>, now: Tick, wakers: &mut Vec<Waker>) {
         state.spare_secrets.clear();
-        if state.machine.needs_random() {
+        if state.machine.needs_random_bytes() {
             let mut random_bytes = [0; 16];
             let result = self.runtime.entropy(&mut random_bytes);
             let random_bytes = result.is_ok().then_some(random_bytes);
-            state.machine.provide_random(random_bytes);
+            state.machine.provide_random_bytes(random_bytes);
         }
         state.flush(now, self.is_observed(), wakers);
     }
@@ -370,14 +370,14 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     fn unlock(&self, state: MutexGuard<'_, ClientState<M>>, wakers: &mut Vec<Waker>) {
         match state.ended_locks.is_empty() {
             true => drop(state),
-            false => self.unlock_and_drop_ended_locks(state),
+            false => self.unlock_mutex_and_drop_ended_locks(state),
         }
         if self.is_observed() || !wakers.is_empty() {
             self.notify(wakers);
         }
     }
 
-    fn unlock_and_drop_ended_locks(&self, mut state: MutexGuard<'_, ClientState<M>>) {
+    fn unlock_mutex_and_drop_ended_locks(&self, mut state: MutexGuard<'_, ClientState<M>>) {
         // Usually only one lock has ended. Remove it with `pop`, so that the vector keeps its allocation.
         let ended_lock = state.ended_locks.pop();
         let has_more_ended_locks = !state.ended_locks.is_empty();
@@ -447,7 +447,10 @@ impl<M: Machine> ClientState<M> {
     fn can_batch_requests(&self) -> bool {
         !self.driver_ended
             && self.driver_waker.is_some()
-            && self.machine.in_flight().is_some_and(|count| count > 0)
+            && self
+                .machine
+                .in_flight_count()
+                .is_some_and(|count| count > 0)
     }
 
     /// Returns whether the driver has to run because of a change that a caller made.
@@ -467,9 +470,9 @@ impl<M: Machine> ClientState<M> {
     /// Returns whether the driver must resume reading, because no caller is reading from the connection.
     fn driver_must_read(&self) -> bool {
         let has_refused_waiters = self.machine.leases().has_refused_waiters();
-        let in_flight = || self.machine.in_flight();
+        let in_flight_count = || self.machine.in_flight_count();
         self.reader_selector
-            .needs_driver(in_flight, has_refused_waiters)
+            .needs_driver(in_flight_count, has_refused_waiters)
     }
 
     fn flush(&mut self, now: Tick, is_observed: bool, wakers: &mut Vec<Waker>) {
@@ -493,7 +496,7 @@ impl<M: Machine> ClientState<M> {
             }
         }
         self.reader_selector
-            .handle_sent(|| self.machine.in_flight());
+            .handle_sent(|| self.machine.in_flight_count());
         if self.has_ended() {
             self.watchers.take_wakers(WaitReason::End, wakers);
         }
@@ -632,14 +635,16 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
             ended_locks,
         } = reusable_buffers;
         let mut state = self.lock();
-        let Received {
+        let ReceiveResult {
             received_at,
             may_have_more,
         } = state.machine.receive();
         let now = received_at.unwrap_or_else(|| self.runtime.now());
         self.flush(&mut state, now, wakers);
-        let in_flight = state.machine.in_flight();
-        let may_continue = state.reader_selector.may_continue(permit, in_flight);
+        let in_flight_count = state.machine.in_flight_count();
+        let may_keep_reading = state
+            .reader_selector
+            .may_keep_reading(permit, in_flight_count);
         if may_have_more || state.needs_driver(now) {
             wakers.extend(state.driver_waker.clone());
         }
@@ -647,18 +652,20 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
         drop(state);
         ended_locks.clear();
         self.notify(wakers);
-        may_continue
+        may_keep_reading
     }
 
-    fn may_continue(&self, permit: ReadPermit) -> bool {
+    fn may_keep_reading(&self, permit: ReadPermit) -> bool {
         let mut state = self.lock();
-        let in_flight = state.machine.in_flight();
-        let may_continue = state.reader_selector.may_continue(permit, in_flight);
+        let in_flight_count = state.machine.in_flight_count();
+        let may_keep_reading = state
+            .reader_selector
+            .may_keep_reading(permit, in_flight_count);
         wake_driver_if_it_must_read(state);
-        may_continue
+        may_keep_reading
     }
 
-    fn acquire_permit(&self) -> Option<ReadPermit> {
+    fn acquire_read_permit(&self) -> Option<ReadPermit> {
         // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, return `None`: the
         // caller may read from the socket itself only while the client is idle.
         let mut state = match self.state.try_lock() {
@@ -666,27 +673,27 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             Err(TryLockError::WouldBlock) => return None,
         };
-        let in_flight = state.machine.in_flight();
-        state.reader_selector.acquire_permit(in_flight)
+        let in_flight_count = state.machine.in_flight_count();
+        state.reader_selector.acquire_read_permit(in_flight_count)
     }
 
-    fn return_permit(&self, permit: ReadPermit) {
+    fn return_read_permit(&self, permit: ReadPermit) {
         let mut state = self.lock();
-        state.reader_selector.return_permit(permit);
+        state.reader_selector.return_read_permit(permit);
         wake_driver_if_it_must_read(state);
     }
 
     fn pause_reading(&self) -> bool {
         let mut state = self.lock();
         // Do not pause the driver while commands are waiting for the socket to become writable. Only the driver can send them.
-        let in_flight = match state.machine.needs_driver() {
+        let in_flight_count = match state.machine.needs_driver() {
             true => None,
-            false => state.machine.in_flight(),
+            false => state.machine.in_flight_count(),
         };
         let has_refused_waiters = state.machine.leases().has_refused_waiters();
         state
             .reader_selector
-            .pause_reading(in_flight, has_refused_waiters)
+            .pause_reading(in_flight_count, has_refused_waiters)
     }
 }
 

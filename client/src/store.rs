@@ -25,7 +25,7 @@ use crate::watchers;
 /// [`Runtime::may_block`](crate::runtime::Runtime::may_block) returns `true` or the driver has ended.
 pub trait Store: Send + Sync + 'static {
     /// Returns [`Error::Forked`] if this is a forked process, in which the client must not be used.
-    fn forked_error(&self) -> Option<Error> {
+    fn error_if_forked(&self) -> Option<Error> {
         None
     }
 
@@ -37,7 +37,7 @@ pub trait Store: Send + Sync + 'static {
     /// Requests the lock that is named in `lock_state`. The store writes the result into `lock_state`.
     fn acquire(&self, options: &LockOptions, lock_state: &Arc<LockState>);
 
-    /// Lets a waiting future read its reply directly from the connection, without the driver. `is_awaited` returns whether the future is
+    /// Lets a waiting future read its reply directly from the connection, without the driver. `is_waiting_for_reply` returns whether the future is
     /// still waiting for the reply.
     ///
     /// Returns whether the calling future is now waiting on the socket. If `true`, the future is woken when data arrives, and must call
@@ -48,11 +48,11 @@ pub trait Store: Send + Sync + 'static {
     /// forever.
     fn try_read_own_reply(
         &self,
-        is_awaited: &dyn Fn() -> bool,
+        is_waiting_for_reply: &dyn Fn() -> bool,
         cx: &mut Context<'_>,
     ) -> Result<bool, Error> {
-        let _ = (is_awaited, cx);
-        self.forked_error().map_or(Ok(false), Err)
+        let _ = (is_waiting_for_reply, cx);
+        self.error_if_forked().map_or(Ok(false), Err)
     }
 
     /// Sends all queued commands now, without waiting for the driver. An unfinished `release` future calls this when it is dropped, because

@@ -30,7 +30,7 @@ const MIN_SUSPENSION_US: u64 = 1_000;
 /// assert!(clock.now().saturating_since(before) >= Duration::from_millis(2));
 /// ```
 pub struct Clock<R = Instant> {
-    running: R,
+    running_clock: R,
     /// Returns the total time that the machine has spent suspended since a fixed starting point.
     suspended: Box<dyn Fn() -> Duration + Send + Sync>,
     /// The result of `suspended` when this clock was created, in microseconds.
@@ -38,7 +38,7 @@ pub struct Clock<R = Instant> {
     /// The total suspension time that this clock has detected so far, in microseconds. Never decreases.
     detected_suspension: AtomicU64,
     /// The highest time that this clock has returned, in microseconds.
-    latest: AtomicU64,
+    latest_reading_us: AtomicU64,
 }
 
 /// A clock that is allowed to stop while the machine is suspended. Examples are [`Instant`] and the clock of an async runtime, which tests
@@ -70,7 +70,7 @@ impl Clock {
     pub fn instant(&self, tick: Tick) -> Instant {
         // If the time is too far away for an `Instant`, use a month from now.
         let month = Duration::from_secs(30 * 24 * 3600);
-        let instant = self.running.checked_add(self.running_time_at(tick));
+        let instant = self.running_clock.checked_add(self.running_time_at(tick));
         instant.unwrap_or_else(|| Instant::now() + month)
     }
 }
@@ -84,22 +84,22 @@ impl Default for Clock {
 impl<R: RunningClock> Clock<R> {
     /// Creates a clock from a runtime's clock and a function that returns the total time spent suspended.
     pub fn with_clocks(
-        running: R,
+        running_clock: R,
         suspended: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> Clock<R> {
         Clock {
-            running,
+            running_clock,
             suspended_at_start: micros(suspended()),
             suspended: Box::new(suspended),
             detected_suspension: AtomicU64::new(0),
-            latest: AtomicU64::new(0),
+            latest_reading_us: AtomicU64::new(0),
         }
     }
 
     /// Returns the current time, including all suspensions.
     pub fn now(&self) -> Tick {
         // Call `elapsed` first and `suspended` second. If the computer sleeps between the two calls, the result then includes that time.
-        let elapsed = micros(self.running.elapsed());
+        let elapsed = micros(self.running_clock.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
         let suspension = if suspended >= detected + MIN_SUSPENSION_US {
@@ -115,17 +115,17 @@ impl<R: RunningClock> Clock<R> {
     /// Returns the current time, without checking whether the computer was suspended since the last call to [`now`](Clock::now). This
     /// method is faster than `now`. Use it to implement [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
     pub fn now_for_sending(&self) -> Tick {
-        let elapsed = micros(self.running.elapsed());
+        let elapsed = micros(self.running_clock.elapsed());
         self.to_monotonic_tick(elapsed + self.detected_suspension.load(Ordering::Relaxed))
     }
 
     /// Converts `now` to a [`Tick`]. The result never decreases, even if several threads read the clock at the same time.
     fn to_monotonic_tick(&self, now: u64) -> Tick {
-        let latest = self.latest.load(Ordering::Relaxed);
-        if now > latest {
-            self.latest.fetch_max(now, Ordering::Relaxed);
+        let latest_reading_us = self.latest_reading_us.load(Ordering::Relaxed);
+        if now > latest_reading_us {
+            self.latest_reading_us.fetch_max(now, Ordering::Relaxed);
         }
-        Tick::from_micros(now.max(latest))
+        Tick::from_micros(now.max(latest_reading_us))
     }
 
     /// Converts `tick` to a time on the runtime's clock. If you set a timer to the returned time, the timer can fire before `tick`. It
@@ -136,15 +136,15 @@ impl<R: RunningClock> Clock<R> {
     }
 
     /// Returns the runtime's clock.
-    pub fn running(&self) -> &R {
-        &self.running
+    pub fn running_clock(&self) -> &R {
+        &self.running_clock
     }
 }
 
 impl<R: RunningClock> fmt::Debug for Clock<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Clock")
-            .field("running", &self.running)
+            .field("running_clock", &self.running_clock)
             .finish_non_exhaustive()
     }
 }

@@ -97,7 +97,7 @@ pub(crate) struct Connector {
     name: ServerName<'static>,
     provider: Arc<CryptoProvider>,
     /// The system's root certificates, cached because reading them is slow. Empty if [`Tls::ca`] is set.
-    system_authorities: Arc<RootCertStore>,
+    system_root_certificates: Arc<RootCertStore>,
 }
 
 impl Connector {
@@ -114,7 +114,7 @@ impl Connector {
         let connector = Connector {
             name: server_name(tls, endpoint)?,
             provider: Arc::new(provider),
-            system_authorities: Arc::new(match tls.ca {
+            system_root_certificates: Arc::new(match tls.ca {
                 None => system_roots().map_err(Error::invalid_input)?,
                 Some(_) => RootCertStore::empty(),
             }),
@@ -141,8 +141,8 @@ impl Connector {
 
     fn config(&self) -> Result<ClientConfig, String> {
         let roots = match &self.tls.ca {
-            None => Arc::clone(&self.system_authorities),
-            Some(file) => Arc::new(read_roots(file)?),
+            None => Arc::clone(&self.system_root_certificates),
+            Some(file) => Arc::new(read_root_certificates(file)?),
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_safe_default_protocol_versions()
@@ -151,7 +151,7 @@ impl Connector {
         let mut config = match &self.tls.certificate {
             None => builder.with_no_client_auth(),
             Some((chain, key)) => builder
-                .with_client_auth_cert(read_certificates(chain)?, read_key(key)?)
+                .with_client_auth_cert(read_certificates(chain)?, read_private_key(key)?)
                 .map_err(|error| explain::invalid_client_certificate(chain, key, &error))?,
         };
         config.resumption = Resumption::disabled();
@@ -190,7 +190,7 @@ fn system_roots() -> Result<RootCertStore, String> {
     }
 }
 
-fn read_roots(file: &Path) -> Result<RootCertStore, String> {
+fn read_root_certificates(file: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in read_certificates(file)? {
         let add_result = roots.add(certificate);
@@ -209,7 +209,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     certificates.ok_or_else(|| format!("{} contains no certificate in PEM format", file.display()))
 }
 
-fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
+fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(&read_file(file)?).map_err(|_| {
         format!(
             "{} contains no unencrypted private key in PEM format",

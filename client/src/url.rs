@@ -10,8 +10,8 @@ use tenure_core::connection::ConnectionConfig;
 use crate::error::Error;
 use crate::runtime::Endpoint;
 use query::{
-    DATABASE_PARAMETERS, FILE_PARAMETERS, SERVER_PARAMETERS, TLS_PARAMETERS, UrlQuery, decode,
-    is_word, parse_database_number, parse_number,
+    DATABASE_PARAMETERS, FILE_URL_PARAMETERS, SERVER_PARAMETERS, TLS_PARAMETERS, UrlQuery, decode,
+    is_short_plain_word, parse_database_number, parse_number,
 };
 
 const SQLITE_SCHEME: &str = "sqlite:";
@@ -221,7 +221,7 @@ fn parse_sqlite_url(rest: &str) -> Result<(PathBuf, UrlQuery<'_>), Error> {
             "other processes cannot see an SQLite database in memory; for locks within this process, use `memory:`",
         ));
     }
-    Ok((path.into(), UrlQuery::parse(query, &[FILE_PARAMETERS])?))
+    Ok((path.into(), UrlQuery::parse(query, &[FILE_URL_PARAMETERS])?))
 }
 
 fn is_database_url(url: &str) -> bool {
@@ -237,7 +237,7 @@ fn is_database_url(url: &str) -> bool {
 /// Separates the parameters for Tenure from the parameters for the database driver.
 fn parse_database_url(url: &str) -> Result<(DatabaseUrl, UrlQuery<'_>), Error> {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    let (query, driver_parameters) = UrlQuery::split_known(query, DATABASE_PARAMETERS)?;
+    let (query, driver_parameters) = UrlQuery::parse_known_parameters(query, DATABASE_PARAMETERS)?;
     if driver_parameters.contains('@') {
         // In `postgres://user:abc?def@host`, the user probably meant the `?` as part of the password. Refuse such a URL, because error
         // messages would otherwise show `user:abc` as the address.
@@ -280,7 +280,9 @@ fn unknown_scheme_error(scheme: &str) -> Error {
 /// because text that looks like `scheme:path` could be `user:password`.
 fn missing_scheme_error(url: &str) -> Error {
     match url.split_once(':') {
-        Some((scheme, _)) if scheme.to_ascii_lowercase().starts_with("sql") && is_word(scheme) => {
+        Some((scheme, _))
+            if scheme.to_ascii_lowercase().starts_with("sql") && is_short_plain_word(scheme) =>
+        {
             unknown_scheme_error(scheme)
         }
         None if looks_like_a_path(url) => Error::invalid_input(format!(

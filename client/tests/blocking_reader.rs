@@ -27,18 +27,18 @@ const GRANTED_REPLY: &str = "_\r\n";
 #[test]
 fn caller_with_the_read_permit_receives_its_reply() {
     let mut client = TestClient::start();
-    let permit = client.acquire_permit();
+    let permit = client.acquire_read_permit();
     let mut acquiring = pin!(client.acquire("a"));
     assert!(poll(&mut acquiring).is_pending());
     // Only one thread at a time can have the permit.
-    assert_eq!(client.blocking_reader.acquire_permit(), None);
+    assert_eq!(client.blocking_reader.acquire_read_permit(), None);
     assert!(client.read_available(permit), "the reply is still missing");
     client.deliver(GRANTED_REPLY);
     assert!(!client.read_available(permit), "the caller has its reply");
     let result = poll(&mut acquiring);
     assert!(matches!(result, Poll::Ready(Ok(_))), "{result:?}");
     // The permit is available again.
-    client.acquire_permit();
+    client.acquire_read_permit();
 }
 
 /// Requests that are sent in one write share a system call for their secrets. No unused secret is kept for a later write.
@@ -77,15 +77,15 @@ fn s5_every_request_has_a_new_secret() {
 fn s17_a_request_that_sent_nothing_does_not_wait_on_the_connection() {
     let mut client = TestClient::start();
     let _lock = client.lock("a");
-    let permit = client.acquire_permit();
+    let permit = client.acquire_read_permit();
     let mut waiting = pin!(client.acquire("a"));
     assert!(poll(&mut waiting).is_pending());
-    assert!(!client.blocking_reader.may_continue(permit));
+    assert!(!client.blocking_reader.may_keep_reading(permit));
     // This request has sent a command, so its caller waits on the connection.
-    let permit = client.acquire_permit();
+    let permit = client.acquire_read_permit();
     let mut acquiring = pin!(client.acquire("b"));
     assert!(poll(&mut acquiring).is_pending());
-    assert!(client.blocking_reader.may_continue(permit));
+    assert!(client.blocking_reader.may_keep_reading(permit));
 }
 
 /// The reply to a renewal arrives in time, but no thread reads it until the time at which the client would report the lock as lost.
@@ -93,7 +93,7 @@ fn s17_a_request_that_sent_nothing_does_not_wait_on_the_connection() {
 fn s2_received_renewal_is_processed_before_the_lock_is_declared_lost() {
     let mut client = TestClient::start();
     let lock = client.lock("a");
-    let permit = client.acquire_permit();
+    let permit = client.acquire_read_permit();
     client.advance_clock(LEASE / 5);
     client.poll_driver();
     let renewal = client.last_command();
@@ -118,7 +118,7 @@ fn s17_driver_resumes_reading_at_once_when_a_permit_is_returned() {
     }
 
     let mut client = TestClient::start();
-    let permit = client.acquire_permit();
+    let permit = client.acquire_read_permit();
     let mut acquiring = pin!(client.acquire("a"));
     assert!(poll(&mut acquiring).is_pending());
     let wake_flag = Arc::new(WakeFlag(AtomicBool::new(false)));
@@ -127,7 +127,7 @@ fn s17_driver_resumes_reading_at_once_when_a_permit_is_returned() {
     assert!(Pin::new(&mut client.driver).poll(&mut cx).is_pending());
     assert!(client.blocking_reader.pause_reading());
     assert!(!wake_flag.0.load(Ordering::SeqCst));
-    client.blocking_reader.return_permit(permit);
+    client.blocking_reader.return_read_permit(permit);
     assert!(wake_flag.0.load(Ordering::SeqCst));
     assert!(!client.blocking_reader.pause_reading());
 }
@@ -159,7 +159,7 @@ fn s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
         client_was_available: AtomicBool::new(false),
     });
     let waker = Waker::from(Arc::clone(&client_probe));
-    let permit = client.acquire_permit();
+    let permit = client.acquire_read_permit();
     let mut acquiring = pin!(client.acquire("a"));
     let mut cx = Context::from_waker(&waker);
     assert!(acquiring.as_mut().poll(&mut cx).is_pending());
@@ -259,7 +259,9 @@ fn s18_request_for_a_read_permit_never_blocks() {
             while !is_writing.load(Ordering::SeqCst) {
                 thread::yield_now();
             }
-            sender.send(blocking_reader.acquire_permit().is_none()).ok();
+            sender
+                .send(blocking_reader.acquire_read_permit().is_none())
+                .ok();
         });
         let result = receiver.recv_timeout(TIMEOUT);
         drop(wire);
@@ -288,9 +290,9 @@ struct Wire {
 
 impl TestClient {
     /// Acquires the read permit, which must be available.
-    fn acquire_permit(&self) -> ReadPermit {
+    fn acquire_read_permit(&self) -> ReadPermit {
         self.blocking_reader
-            .acquire_permit()
+            .acquire_read_permit()
             .expect("the read permit is available")
     }
 

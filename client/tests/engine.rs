@@ -112,7 +112,7 @@ impl StoreState {
             Action::Swap {
                 old_attempt: old,
                 new_attempt: new,
-            } => ("adopt", holds(old).then_some(new)),
+            } => ("replace", holds(old).then_some(new)),
             Action::Release { attempts, .. } => {
                 let was_held = attempts.iter().any(|attempt| holds(*attempt));
                 if was_held {
@@ -213,7 +213,7 @@ impl Engine for TestStore {
     fn polling_settings(&self) -> PollingSettings {
         PollingSettings {
             interval_while_waiting: HOUR,
-            reports_all_keys: true,
+            reports_all_changed_keys: true,
             ..PollingSettings::default()
         }
     }
@@ -302,7 +302,7 @@ async fn queued_commands_are_executed_in_batches() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn s5_lock_with_an_unconfirmed_commit_is_adopted() -> Result<(), Error> {
+async fn s5_request_replaces_its_own_token_after_an_unconfirmed_commit() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store.connect().await?;
     store.fail_next(StoreFault::Io, true);
@@ -310,7 +310,7 @@ async fn s5_lock_with_an_unconfirmed_commit_is_adopted() -> Result<(), Error> {
     assert!(lock.is_held());
     let log = store.take_log();
     assert_eq!(log.first().map(String::as_str), Some("acquire lock:a"));
-    assert!(log.contains(&"adopt lock:a".to_owned()), "{log:?}");
+    assert!(log.contains(&"replace lock:a".to_owned()), "{log:?}");
     assert!(lock.release().await?.confirmed);
     // The store grants the lock, but reports an error. So `try_acquire` fails, and the client then releases the lock.
     store.fail_next(StoreFault::Io, true);

@@ -288,7 +288,7 @@ impl Process {
         match self.engine.changes(Duration::MAX) {
             Ok(changed) => {
                 for key in changed.unwrap_or_default() {
-                    self.leases.handle_changed(now, &key);
+                    self.leases.handle_key_changed(now, &key);
                 }
             }
             Err(_) => self.reopen(),
@@ -426,9 +426,9 @@ fn abandoned_session_lock_stays_taken_until_its_lease_ends() {
     let held = process.acquire("a");
     process.leases.abandon(process.now(), held);
     process.advance(LEASE - LEASE / 50);
-    assert!(server.is_locked(b"a") && process.engine.polling_settings().checks_while_idle);
+    assert!(server.is_locked(b"a") && process.engine.polling_settings().poll_while_idle);
     process.advance(LEASE / 50);
-    assert!(!server.is_locked(b"a") && !process.engine.polling_settings().checks_while_idle);
+    assert!(!server.is_locked(b"a") && !process.engine.polling_settings().poll_while_idle);
 }
 
 #[test]

@@ -45,8 +45,8 @@ pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
 pub use query_exchange::QueryExchange;
 pub use scripts::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD,
-    RENEW, RENEW_SHARED, Script, ScriptForm,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD, RENEW,
+    RENEW_SHARED, REPLACE_TOKEN, Script, ScriptForm,
 };
 use scripts::{CachedScripts, may_have_written};
 
@@ -68,14 +68,14 @@ pub enum CommandForm {
     /// `PTTL key`. Sent when an attempt has found the lock taken, and the reply has already shown the holder's token.
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
-    ReadType,
+    ReadKeyType,
     /// Two `GET` commands that check whether the lock is still held. The first reads the helper key that records a forced release. The
     /// second reads the lock's key.
     CheckForLoss,
     /// `GET key`. Subscribes the holder of a lock to changes of its key.
     ReadAndSubscribe,
     /// `ZRANK key token`. Checks whether the request still holds a shared lock.
-    ReadRank,
+    CheckSharedHolder,
     /// `GET` of the helper key that records a forced release. Sent after the lock was lost, to find out who released it.
     ReadForceReleaseNote(KeyLoss),
 }
@@ -166,7 +166,7 @@ impl Capabilities {
     /// Chooses the commands for an operation, based on what the server supports.
     pub fn form(&self, op: &Op) -> CommandForm {
         let native_form = match op.kind {
-            OpKind::Read { .. } if op.shared => Some(CommandForm::ReadRank),
+            OpKind::Read { .. } if op.shared => Some(CommandForm::CheckSharedHolder),
             _ if op.shared => None,
             OpKind::Read { .. } if !op.may_be_lost && self.is_tracking() => {
                 Some(CommandForm::ReadAndSubscribe)
@@ -174,10 +174,10 @@ impl Capabilities {
             OpKind::Read { .. } => Some(CommandForm::CheckForLoss),
             OpKind::Acquire { .. } if op.fair || op.fenced => None,
             OpKind::Acquire { .. } if !self.supports_set_nx_get => Some(CommandForm::Set),
-            OpKind::Adopt { .. } if op.fenced => None,
-            OpKind::Release if op.fair || op.keep_taken => None,
+            OpKind::ReplaceOldToken { .. } if op.fenced => None,
+            OpKind::Release if op.fair || op.keep_locked => None,
             OpKind::Release => self.native_release_command,
-            OpKind::Adopt { .. } | OpKind::Rotate { .. } | OpKind::Renew { .. }
+            OpKind::ReplaceOldToken { .. } | OpKind::RotateToken { .. } | OpKind::Renew { .. }
                 if !self.supports_set_ifeq =>
             {
                 None
@@ -203,7 +203,7 @@ impl Capabilities {
         maybe_executed: bool,
     ) -> ParsedReply {
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
-        let server_failure = |maybe_executed| failed_reply(Failure::Server(error), maybe_executed);
+        let server_failure = |maybe_executed| failure_reply(Failure::Server(error), maybe_executed);
         match (form, error) {
             (CommandForm::Script(ScriptForm::Sha), ServerError::NoScript) => {
                 return ParsedReply::Resend(CommandForm::Script(ScriptForm::Text));
@@ -239,10 +239,10 @@ impl Capabilities {
                 self.native_release_command = None;
             }
             (CommandForm::SetGet | CommandForm::Set, ServerError::WrongType) if is_acquire => {
-                return ParsedReply::Resend(CommandForm::ReadType);
+                return ParsedReply::Resend(CommandForm::ReadKeyType);
             }
             (CommandForm::ReadToken, ServerError::WrongType) => {
-                return ParsedReply::Resend(CommandForm::ReadType);
+                return ParsedReply::Resend(CommandForm::ReadKeyType);
             }
             // The key is no longer a string, so the holder's token is gone. Read the key again, and check whether the lock was released by
             // force.
@@ -257,7 +257,7 @@ impl Capabilities {
                 CommandForm::SetGet
                 | CommandForm::Set
                 | CommandForm::CheckForLoss
-                | CommandForm::ReadRank,
+                | CommandForm::CheckSharedHolder,
                 ServerError::WrongType,
             ) => {
                 return refused_reply(KeyHolder::Unknown);
@@ -282,7 +282,7 @@ impl CommandForm {
     fn reads_ttl(self) -> bool {
         matches!(
             self,
-            CommandForm::ReadToken | CommandForm::ReadTtl | CommandForm::ReadType
+            CommandForm::ReadToken | CommandForm::ReadTtl | CommandForm::ReadKeyType
         )
     }
 
@@ -316,7 +316,7 @@ fn released_reply(was_held: bool) -> ParsedReply {
     })
 }
 
-fn failed_reply(failure: Failure, maybe_executed: bool) -> ParsedReply {
+fn failure_reply(failure: Failure, maybe_executed: bool) -> ParsedReply {
     ParsedReply::Reply(Reply::Failed {
         failure,
         // The lease table has already received the error text, as a `ReplyPart`.

@@ -2,7 +2,7 @@
 //! does no I/O.
 //!
 //! To receive, read from the transport into [`Connection::recv_space`], then pass the number of bytes to [`Connection::received`]. To send,
-//! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::transmitted`].
+//! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::handle_transmitted`].
 //! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
 //! Read the clock before you call `transmit`. A request's send time is the `now` of the `transmit` call in which its first byte was
@@ -22,7 +22,7 @@
 //! let mut connection: Connection<&str> = Connection::new(ConnectionConfig::default());
 //! connection.open();
 //! let n = connection.transmit(now).len();       // HELLO 3
-//! connection.transmitted(n);
+//! connection.handle_transmitted(n);
 //! let receive = |connection: &mut Connection<_>, bytes: &[u8]| {
 //!     connection.recv_space().put_slice(bytes);
 //!     connection.received(bytes.len());
@@ -35,7 +35,7 @@
 //!     1
 //! });
 //! let n = connection.transmit(now).len();
-//! connection.transmitted(n);
+//! connection.handle_transmitted(n);
 //! receive(&mut connection, b"+PO");
 //! assert!(matches!(connection.poll(), Ok(None)));
 //! receive(&mut connection, b"NG\r\n");
@@ -205,7 +205,7 @@ impl<T: Copy> Connection<T> {
         &self.fault_text
     }
 
-    /// Returns when to call [`is_overdue`](Connection::is_overdue).
+    /// Returns when to call [`is_reply_overdue`](Connection::is_reply_overdue).
     pub fn deadline(&self) -> Deadline {
         self.requests.deadline()
     }
@@ -276,14 +276,14 @@ impl<T: Copy> Connection<T> {
     }
 
     /// Reports that the transport has accepted the first `n` bytes from the last call of [`transmit`](Connection::transmit).
-    pub fn transmitted(&mut self, n: usize) {
-        self.requests.transmitted(n);
+    pub fn handle_transmitted(&mut self, n: usize) {
+        self.requests.handle_transmitted(n);
     }
 
-    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call `is_overdue`, process all bytes that have arrived,
+    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call `is_reply_overdue`, process all bytes that have arrived,
     /// because they may contain the reply.
-    pub fn is_overdue(&mut self, now: Tick) -> bool {
-        self.requests.is_overdue(now)
+    pub fn is_reply_overdue(&mut self, now: Tick) -> bool {
+        self.requests.is_reply_overdue(now)
     }
 
     // ---- outputs ----

@@ -16,23 +16,23 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
         return 1;
     }
     if number < HUNDRED_MILLION {
-        return write_first_group(number as u32, out);
+        return write_leading_digits(number as u32, out);
     }
     let (high, low) = (number / HUNDRED_MILLION, (number % HUNDRED_MILLION) as u32);
     let len = if high < HUNDRED_MILLION {
-        write_first_group(high as u32, out)
+        write_leading_digits(high as u32, out)
     } else {
-        let len = write_first_group((high / HUNDRED_MILLION) as u32, out);
-        write_next_group((high % HUNDRED_MILLION) as u32, out, len)
+        let len = write_leading_digits((high / HUNDRED_MILLION) as u32, out);
+        append_eight_digits((high % HUNDRED_MILLION) as u32, out, len)
     };
-    write_next_group(low, out, len)
+    append_eight_digits(low, out, len)
 }
 
 /// Converts a number below 10^8 to ASCII digits, and returns the digits and their count. The digits are packed into a `u64`, with the first
 /// digit in the lowest byte. Unused bytes are zero.
 #[inline(always)]
 pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
-    let digits = eight_digits(number);
+    let digits = to_packed_digits(number);
     // Set a bit in the byte of the last digit, so that this digit is never removed as a leading zero. Otherwise, the number 0 would have no
     // digits.
     let leading_zeros = (digits | 1 << 56).trailing_zeros() / 8;
@@ -44,7 +44,7 @@ pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
 
 /// Writes the digits of a number below 10^8 to the start of `out`. Returns the number of digits.
 #[inline(always)]
-fn write_first_group(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
+fn write_leading_digits(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
     let (digits, len) = digits_of_small_number(number);
     out[..8].copy_from_slice(&digits.to_le_bytes());
     len
@@ -52,9 +52,9 @@ fn write_first_group(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
 
 /// Writes a number below 10^8 to `out[len..]` as exactly eight digits, with leading zeros. Returns the new length.
 #[inline(always)]
-fn write_next_group(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usize {
+fn append_eight_digits(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usize {
     if let Some(target) = out.get_mut(len..len + 8) {
-        target.copy_from_slice(&(eight_digits(number) | ASCII_ZEROS).to_le_bytes());
+        target.copy_from_slice(&(to_packed_digits(number) | ASCII_ZEROS).to_le_bytes());
     }
     len + 8
 }
@@ -68,7 +68,7 @@ const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 /// share one `u64`, so each step processes all of them at once. To divide by 100 or by 10, the code multiplies and shifts, which is exact
 /// for such small numbers.
 #[inline(always)]
-fn eight_digits(number: u32) -> u64 {
+fn to_packed_digits(number: u32) -> u64 {
     let four_digit_parts = u64::from(number / 10_000) | u64::from(number % 10_000) << 32;
     let hundreds = ((four_digit_parts * 10_486) >> 20) & 0x7f_0000_007f;
     let two_digit_parts = hundreds | (four_digit_parts - 100 * hundreds) << 16;

@@ -45,7 +45,7 @@ impl MemoryStore {
     }
 
     /// Executes the next step of a query, and passes the result to `queries`. If the step releases a lock, returns the key of the lock.
-    /// Pass that key to [`handle_changed`](crate::leases::LeaseTable::handle_changed).
+    /// Pass that key to [`handle_key_changed`](crate::leases::LeaseTable::handle_key_changed).
     pub fn execute_query_step(
         &mut self,
         now: Tick,
@@ -73,7 +73,7 @@ impl MemoryStore {
                 queries.handle_page(now, id, 0, keys.map(|(key, _)| &**key));
             }
             // This store has no settings to report.
-            QueryStep::StoreInfo => queries.handle_store_facts(id),
+            QueryStep::StoreInfo => queries.finish_store_info_query(id),
             QueryStep::ForceRelease {
                 key,
                 released_by,
@@ -239,7 +239,7 @@ mod tests {
         // The waiter prepares its next attempt to acquire the lock. Cancel the waiter before that attempt is sent.
         process.leases.poll_op(now).expect("it is its turn");
         process.leases.cancel(now, waiter);
-        while let Some(op) = process.leases.poll_cancelled() {
+        while let Some(op) = process.leases.poll_cancelled_op() {
             process.leases.handle_unsent(now, op);
         }
         process.execute(now);
@@ -251,7 +251,7 @@ mod tests {
         let (mut process, now) = (Process::new(), Tick::ZERO);
         let options = Options {
             sharing: Sharing::limited(2),
-            rotate: true,
+            rotate_token: true,
             ..Options::default()
         };
         let lease = Duration::from_secs(10);
@@ -261,7 +261,7 @@ mod tests {
             process.leases.renew_now(now, holder);
             process
                 .leases
-                .provide_random(Some([u8::from(is_answered); 16]));
+                .provide_random_bytes(Some([u8::from(is_answered); 16]));
             let (op, reply) = process.execute_next(now);
             let lost_reply = Reply::Unanswered {
                 maybe_executed: true,
@@ -270,7 +270,7 @@ mod tests {
             let reply = if is_answered { reply } else { lost_reply };
             process.leases.handle_reply(now, &op, now, reply);
         }
-        process.leases.provide_random(Some([2; 16]));
+        process.leases.provide_random_bytes(Some([2; 16]));
         process.execute(now);
         assert!(process.leases.is_held_at(holder, now));
         assert_eq!(process.holder_count(now), 1);

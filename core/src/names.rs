@@ -155,7 +155,7 @@ impl Names {
     /// of a lock never looks like a helper key.
     fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
-        HELPER_SUFFIXES.iter().any(|suffix| {
+        HELPER_KEY_SUFFIXES.iter().any(|suffix| {
             let key = after_brace.strip_suffix(suffix.as_bytes());
             let key = key.and_then(|key| key.strip_suffix(b"}:"));
             key.is_some_and(|key| key.starts_with(self.prefix.as_bytes()))
@@ -182,7 +182,7 @@ pub const FENCE_SUFFIX: &str = "fence";
 pub const QUEUE_SUFFIX: &str = "queue";
 /// The suffix of the helper key that stores the waiters, sorted by the expiry times of their queue entries.
 pub const WAITER_LEASES_SUFFIX: &str = "alive";
-const HELPER_SUFFIXES: [&str; 4] = [
+const HELPER_KEY_SUFFIXES: [&str; 4] = [
     FORCE_RELEASE_SUFFIX,
     FENCE_SUFFIX,
     QUEUE_SUFFIX,

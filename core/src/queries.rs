@@ -18,7 +18,7 @@
 //! let mut queries = Queries::new(Names::new("lock:", "doc")?, Duration::from_secs(10));
 //! let id = queries.start_query(now, &Query::Inspect { name: b"a" })?;
 //!
-//! assert_eq!(queries.poll_step(), Some(id));
+//! assert_eq!(queries.next_ready_query(), Some(id));
 //! assert!(matches!(queries.step(id), Some(QueryStep::Read { keys }) if keys[0] == b"lock:a"));
 //! let token = Token::new("web-1:4711", 0, &[7; 16], 1);
 //! queries.handle_token(id, Some(token.as_bytes()));
@@ -125,7 +125,7 @@ pub enum QueryStep<'a> {
         expected_token: Option<&'a [u8]>,
     },
     /// Read information about the store itself, and add it to [`store_facts`](Queries::store_facts). Then call
-    /// [`handle_store_facts`](Queries::handle_store_facts).
+    /// [`finish_store_info_query`](Queries::finish_store_info_query).
     StoreInfo,
 }
 
@@ -133,7 +133,7 @@ pub enum QueryStep<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ttl {
     /// The key does not exist.
-    Gone,
+    KeyNotFound,
     /// The key never expires.
     NeverExpires,
     /// The key has no fixed expiry time. It exists until the holder's session ends.
@@ -153,7 +153,7 @@ struct ActiveQuery {
     shared_holders: Vec<(Vec<u8>, u64)>,
     /// The time at which the query times out.
     deadline: Tick,
-    /// Whether the current step is in flight: [`Queries::poll_step`] has returned it, but its reply has not arrived.
+    /// Whether the current step is in flight: [`Queries::next_ready_query`] has returned it, but its reply has not arrived.
     is_sent: bool,
     /// Whether the caller has cancelled the query. If so, the result is discarded.
     is_cancelled: bool,
@@ -198,7 +198,7 @@ impl Queries {
         self.pending.is_empty()
     }
 
-    /// Returns whether any query is queued for [`poll_step`](Queries::poll_step). `poll_step` can still return `None`, because it skips
+    /// Returns whether any query is queued for [`next_ready_query`](Queries::next_ready_query). `next_ready_query` can still return `None`, because it skips
     /// queries that have ended in the meantime.
     pub(crate) fn has_ready_queries(&self) -> bool {
         !self.ready_queries.is_empty()
@@ -207,7 +207,7 @@ impl Queries {
     /// Returns when to call [`handle_timeout`](Queries::handle_timeout).
     pub fn timer(&self) -> Deadline {
         match self.deadlines.first() {
-            Some((deadline, _)) => Deadline::At(*deadline, DeadlineReason::WaitEnds),
+            Some((deadline, _)) => Deadline::At(*deadline, DeadlineReason::WaitTimeout),
             None => Deadline::Never,
         }
     }
@@ -264,7 +264,7 @@ impl Queries {
     // ---- outputs ----
 
     /// Returns the next query that has a [`step`](Queries::step) to execute. Call this only when the store can accept a step.
-    pub fn poll_step(&mut self) -> Option<QueryId> {
+    pub fn next_ready_query(&mut self) -> Option<QueryId> {
         loop {
             let id = self.ready_queries.pop_front()?;
             if let Some(pending) = self.pending.get_mut(&id) {
@@ -297,7 +297,7 @@ impl Queries {
             pending.last_fence = info.fence;
         }
         let ttl = match info.tokens.is_empty() {
-            true => Ttl::Gone,
+            true => Ttl::KeyNotFound,
             false => info.remaining.map_or(default_ttl, Ttl::Remaining),
         };
         self.handle_ttl(now, id, ttl);
@@ -311,7 +311,10 @@ impl Queries {
         self.handle_token(id, Some(tokens.next().unwrap_or_default()));
         let pending = self.pending.get_mut(&id);
         if let Some(lock_info) = pending.and_then(|pending| pending.lock_info.as_mut()) {
-            (lock_info.other_holders, lock_info.others_requested_at_ms) = tokens
+            (
+                lock_info.other_holders,
+                lock_info.other_holders_requested_at_ms,
+            ) = tokens
                 .filter_map(Token::parse)
                 .map(|token| (token.label.into(), token.requested_at_ms))
                 .unzip();
@@ -327,7 +330,7 @@ impl Queries {
     }
 
     /// Adds the holders of a shared lock to the result, unless their leases have expired.
-    fn add_live_holders(&mut self, id: QueryId, ttl: Ttl) {
+    fn add_unexpired_holders(&mut self, id: QueryId, ttl: Ttl) {
         let pending = self.pending.get_mut(&id);
         let holders = pending.map_or(Vec::new(), |pending| {
             core::mem::take(&mut pending.shared_holders)
@@ -357,7 +360,7 @@ impl Queries {
 
     /// Handles the TTL of the current key. This must be the last call for each key.
     pub fn handle_ttl(&mut self, now: Tick, id: QueryId, ttl: Ttl) {
-        self.add_live_holders(id, ttl);
+        self.add_unexpired_holders(id, ttl);
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
         };
@@ -410,14 +413,14 @@ impl Queries {
     }
 
     /// Ends a [`Query::StoreInfo`]. Call this after all facts were added to [`store_facts`](Queries::store_facts).
-    pub fn handle_store_facts(&mut self, id: QueryId) {
+    pub fn finish_store_info_query(&mut self, id: QueryId) {
         if let Some(store_facts) = self.store_facts(id).map(core::mem::take) {
             self.finish(id, Ok(Answer::StoreInfo(store_facts)));
         }
     }
 
     /// Ends a query with an error, because the store has refused the query and executed nothing.
-    pub fn handle_failed(&mut self, id: QueryId, failure: Failure, text: &[u8]) {
+    pub fn finish_with_error(&mut self, id: QueryId, failure: Failure, text: &[u8]) {
         self.finish(id, Err(error_report(failure, text)));
     }
 
@@ -437,7 +440,7 @@ impl Queries {
                 return self.schedule(id);
             }
         };
-        self.handle_failed(id, failure, &[]);
+        self.finish_with_error(id, failure, &[]);
     }
 
     /// Handles a new connection to the store.
@@ -486,7 +489,7 @@ impl Queries {
                 true => Failure::OutcomeUnknown,
                 false => Failure::Closed,
             };
-            self.handle_failed(id, failure, &[]);
+            self.finish_with_error(id, failure, &[]);
         }
     }
 

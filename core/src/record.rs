@@ -20,7 +20,7 @@ use crate::time::micros;
 
 /// The store remembers who released a lock by force. It keeps this information for the remaining time of the lease, clamped to this range:
 /// one minute to 30 days, in microseconds.
-const NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
+const FORCE_RELEASE_NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
 /// The maximum number of waiters that one command moves from the queue to the holders of a shared lock.
 const MAX_ADMITTED_WAITERS: usize = 100;
@@ -155,7 +155,10 @@ impl Record {
         let note = [released_by.as_bytes(), b".", removed_token].concat();
         self.force_release_note = Some((
             note.into(),
-            now + remaining.clamp(NOTE_TTL_RANGE_US.0, NOTE_TTL_RANGE_US.1),
+            now + remaining.clamp(
+                FORCE_RELEASE_NOTE_TTL_RANGE_US.0,
+                FORCE_RELEASE_NOTE_TTL_RANGE_US.1,
+            ),
         ));
         Some(first.token.clone())
     }
@@ -192,7 +195,7 @@ impl Record {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
             && self.fence.is_none_or(|fence| fence < now)
-            && self.unexpired_note(now).is_none()
+            && self.unexpired_force_release_note(now).is_none()
     }
 
     fn grant(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply<'static> {
@@ -255,7 +258,7 @@ impl Record {
             return reply;
         }
         if self.holders.is_empty() {
-            self.hand_over(now);
+            self.hand_over_to_first_waiter(now);
         }
         let state = self.state(now, None);
         let is_queued = self.queue.iter().any(|entry| *entry.token == *waiter_token);
@@ -318,7 +321,7 @@ impl Record {
         match after_release {
             AfterRelease::Delete if was_shared => {}
             AfterRelease::Delete => self.holders.retain(|holder| !has_own_token(holder)),
-            AfterRelease::KeepTaken(left) => {
+            AfterRelease::KeepLocked(left) => {
                 let placeholder = tokens.placeholder();
                 let is_placeholder = |holder: &HolderEntry| {
                     holder.until > now && *holder.token == *placeholder.as_bytes()
@@ -360,19 +363,19 @@ impl Record {
                 }
                 match self.holders.is_empty() {
                     false if was_shared => self.admit_waiters(now),
-                    true if was_shared || had_own_token => self.hand_over(now),
+                    true if was_shared || had_own_token => self.hand_over_to_first_waiter(now),
                     _ => {}
                 }
             }
         }
         Reply::Released {
             was_held,
-            force_release_note: self.unexpired_note(now),
+            force_release_note: self.unexpired_force_release_note(now),
         }
     }
 
     /// Hands the lock over to the first waiter, which leaves the queue. If nobody waits, nothing changes.
-    fn hand_over(&mut self, now: u64) {
+    fn hand_over_to_first_waiter(&mut self, now: u64) {
         let token = self.first_waiter().map(|waiter| waiter.token.clone());
         let Some(waiter) = token.and_then(|token| self.leave_queue(&token)) else {
             return;
@@ -437,7 +440,7 @@ impl Record {
             // Do not report the other holders of a shared lock. Otherwise, the client would wrongly conclude that another holder has
             // overwritten the client's token.
             true => KeyState {
-                force_release_note: self.unexpired_note(now),
+                force_release_note: self.unexpired_force_release_note(now),
                 ..KeyState::new(KeyHolder::Nobody)
             },
             false => self.state(now, None),
@@ -454,7 +457,7 @@ impl Record {
         let holder = match entry {
             None => KeyHolder::Nobody,
             Some(entry) if entry.sharing.is_shared() && own_index.is_none() => {
-                KeyHolder::SeveralRequests
+                KeyHolder::SharedHolders
             }
             Some(entry) => KeyHolder::Token(Cow::Owned(entry.token.to_vec())),
         };
@@ -465,12 +468,12 @@ impl Record {
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));
         KeyState {
             remaining: remaining.map(Duration::from_micros),
-            force_release_note: self.unexpired_note(now),
+            force_release_note: self.unexpired_force_release_note(now),
             ..KeyState::new(holder)
         }
     }
 
-    fn unexpired_note(&self, now: u64) -> Option<Cow<'static, [u8]>> {
+    fn unexpired_force_release_note(&self, now: u64) -> Option<Cow<'static, [u8]>> {
         let note = self
             .force_release_note
             .as_ref()

@@ -40,7 +40,7 @@
 //!             // A server that knows only two replies.
 //!             let reply: &[u8] = if bytes.starts_with(b"*2\r\n$5\r\nHELLO") { b"%1\r\n+proto\r\n:3\r\n" } else { b"_\r\n" };
 //!             let n = bytes.len();
-//!             redis.transmitted(now, n);
+//!             redis.handle_transmitted(now, n);
 //!             redis.recv_space()[..reply.len()].copy_from_slice(reply);
 //!             redis.received(now, reply.len());
 //!         }
@@ -102,7 +102,7 @@ pub enum Output<'a> {
     Disconnect,
     /// Connect, then call [`RedisClient::handle_connected`] or [`RedisClient::handle_connect_failed`].
     Connect,
-    /// Send as many of these bytes as the transport accepts, then call [`RedisClient::transmitted`].
+    /// Send as many of these bytes as the transport accepts, then call [`RedisClient::handle_transmitted`].
     Transmit(&'a [u8]),
     /// There is nothing to do until new input arrives or [`RedisClient::deadline`] is reached.
     Idle,
@@ -129,7 +129,7 @@ enum TrackingRetry {
 /// A client for Redis and Valkey. It does no I/O itself. The [module](self) describes how to drive it.
 ///
 /// A clone of the client holds the same locks with the same tokens, just like a process in a cloned virtual machine. If the original and
-/// the clone use the same server, [token rotation](crate::leases::Options::rotate) detects that the lock has two holders.
+/// the clone use the same server, [token rotation](crate::leases::Options::rotate_token) detects that the lock has two holders.
 #[derive(Clone, Debug)]
 pub struct RedisClient {
     config: RedisConfig,
@@ -212,9 +212,9 @@ impl RedisClient {
     }
 
     /// Whether the next call of [`poll_output`](RedisClient::poll_output) needs random bytes for a new token. If so, call
-    /// [`provide_random`](RedisClient::provide_random) first.
-    pub fn needs_random(&self) -> bool {
-        self.state == ConnectionState::Up && self.leases.needs_random()
+    /// [`provide_random_bytes`](RedisClient::provide_random_bytes) first.
+    pub fn needs_random_bytes(&self) -> bool {
+        self.state == ConnectionState::Up && self.leases.needs_random_bytes()
     }
 
     /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). Always call [`poll_output`](RedisClient::poll_output) before
@@ -336,13 +336,13 @@ impl RedisClient {
     /// Tells the client that the transport has accepted the first `n` bytes of the last [`Output::Transmit`]. After each write to the
     /// transport, call this before any other method. Until then, the client assumes that the bytes are unsent, and could discard a command
     /// that is already on its way.
-    pub fn transmitted(&mut self, _now: Tick, n: usize) {
-        self.connection.transmitted(n);
+    pub fn handle_transmitted(&mut self, _now: Tick, n: usize) {
+        self.connection.handle_transmitted(n);
     }
 
-    /// Provides the random bytes for the next token rotation. See [`LeaseTable::provide_random`].
-    pub fn provide_random(&mut self, fresh: Option<[u8; 16]>) {
-        self.leases.provide_random(fresh);
+    /// Provides the random bytes for the next token rotation. See [`LeaseTable::provide_random_bytes`].
+    pub fn provide_random_bytes(&mut self, fresh: Option<[u8; 16]>) {
+        self.leases.provide_random_bytes(fresh);
     }
 
     /// Handles every timeout that is due at `now`. Process all bytes that have arrived before you call this.
@@ -351,7 +351,7 @@ impl RedisClient {
             ConnectionState::Opening(until) if now >= until => {
                 self.handle_fault(now, ConnectionFault::ConnectTimedOut, &[])
             }
-            ConnectionState::Up if self.connection.is_overdue(now) => {
+            ConnectionState::Up if self.connection.is_reply_overdue(now) => {
                 self.handle_fault(now, ConnectionFault::ReplyOverdue, &[])
             }
             _ => {}
@@ -367,7 +367,7 @@ impl RedisClient {
     /// The [module documentation](self) shows the driver's whole loop.
     #[inline(always)] // Lets the compiler merge these branches with the caller's `match`, which avoids copying the `Output`.
     pub fn poll_output(&mut self, now: Tick) -> Output<'_> {
-        while let Some(op) = self.leases.poll_cancelled() {
+        while let Some(op) = self.leases.poll_cancelled_op() {
             self.withdraw(now, &op);
         }
         if let Some(event) = self.leases.poll_event() {
@@ -408,7 +408,7 @@ impl RedisClient {
         loop {
             match self.connection.poll() {
                 Ok(None) => return None,
-                Ok(Some(Incoming::Ready(info))) if self.config.refuse_eviction => {
+                Ok(Some(Incoming::Ready(info))) if self.config.refuse_evicting_server => {
                     self.check_eviction(info)
                 }
                 Ok(Some(Incoming::Ready(info))) => self.handle_ready(now, info),
@@ -535,7 +535,7 @@ impl RedisClient {
         if let Some(op) = self.leases.poll_op(now) {
             self.submit(&Exchange::new(&self.capabilities, op));
         } else if !self.submit_query_step() {
-            self.submit_check();
+            self.submit_next_server_check();
         }
     }
 
@@ -581,7 +581,7 @@ impl RedisClient {
             );
         }
         self.server_checks
-            .schedule(self.config.check_server_settings);
+            .schedule_if_enabled(self.config.check_server_settings);
         self.leases.handle_connection_up(now);
         self.queries.handle_connection_up();
     }

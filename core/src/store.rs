@@ -109,7 +109,7 @@ pub enum AfterRelease<'a> {
     Delete,
     /// Keeps other clients from acquiring the lock for this duration. The store replaces the holder's token with a dummy token
     /// ([`TokenFactory::placeholder`]). If the token in the key was left behind by an attempt that got no reply, the store deletes the key.
-    KeepTaken(Duration),
+    KeepLocked(Duration),
     /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. If this request is still in the queue, the store
     /// removes it first.
     HandOver {
@@ -218,7 +218,7 @@ pub enum KeyHolder<'a> {
     /// means that the token belongs to another holder, and that the store has already reported it in a [`ReplyPart::KeyHolder`].
     KnownToken(Option<u32>),
     /// Several requests share the lock.
-    SeveralRequests,
+    SharedHolders,
     /// The key is taken by an unknown holder. For example, the user has no permission to read the key, or the key is not a string.
     Unknown,
 }
@@ -272,7 +272,7 @@ impl<'a> TokenFactory<'a> {
 
     /// Returns the placeholder, which keeps the key taken until the minimum hold time ends.
     pub fn placeholder(&self) -> Token {
-        self.make_token(TokenKind::Placeholder, self.secret, 0)
+        self.make_token(TokenKind::MinHoldPlaceholder, self.secret, 0)
     }
 
     /// Returns the number of the attempt that wrote `token`, or `None` if the token belongs to another request.
@@ -372,7 +372,7 @@ impl Command<'_> {
                 owned_attempts = attempts.into();
                 let after_release = match after_release {
                     AfterRelease::Delete => AfterRelease::Delete,
-                    AfterRelease::KeepTaken(left) => AfterRelease::KeepTaken(left),
+                    AfterRelease::KeepLocked(left) => AfterRelease::KeepLocked(left),
                     AfterRelease::HandOver {
                         waiter_lease,
                         next_request,

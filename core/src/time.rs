@@ -145,17 +145,17 @@ pub enum DeadlineReason {
     /// The client gives up a held lock, because no renewal was confirmed in time.
     GiveUp,
     /// The key may have changed. A holder checks its key, and a waiter makes another attempt.
-    ReadDue,
+    KeyReadDue,
     /// A waiting request makes its next attempt.
     Retry,
     /// A waiting request times out.
-    WaitEnds,
+    WaitTimeout,
     /// The reply to a release is overdue, so the client reports the release as unconfirmed.
     ReleaseReplyOverdue,
     /// The client tries again to remove leftover tokens from the server.
     CleanUpRetry,
     /// Every token that the request may have left on the server has expired, so the client no longer needs to delete any.
-    CleanUpUnneeded,
+    AllTokensExpire,
     /// A reply is overdue, so the client closes the connection.
     ReplyOverdue,
     /// The client tries to connect again.

@@ -74,7 +74,7 @@ impl World {
                         }
                         sent_len += command_len;
                     }
-                    self.client.transmitted(self.now, sent_len);
+                    self.client.handle_transmitted(self.now, sent_len);
                     let mut unread = &replies[..replies_len];
                     while !unread.is_empty() {
                         let space = self.client.recv_space();

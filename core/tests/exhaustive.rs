@@ -353,7 +353,7 @@ impl World {
                 }
                 client
                     .lease
-                    .handle_round_trip(now.saturating_since(command.sent_at));
+                    .record_round_trip_time(now.saturating_since(command.sent_at));
                 client.lease.handle_outcome(now, command.seq, outcome);
                 self.run_driver(index, limits)
             }
@@ -489,8 +489,8 @@ impl World {
             }
             (OpKind::Acquire { .. }, Some(key)) => refused(key),
             (
-                OpKind::Adopt { .. }
-                | OpKind::Rotate { .. }
+                OpKind::ReplaceOldToken { .. }
+                | OpKind::RotateToken { .. }
                 | OpKind::Renew { .. }
                 | OpKind::Read { .. },
                 None,
@@ -501,9 +501,10 @@ impl World {
                 }
                 refused => refused,
             },
-            (OpKind::Adopt { attempt, old } | OpKind::Rotate { attempt, old }, Some(key))
-                if has_token(key, old) =>
-            {
+            (
+                OpKind::ReplaceOldToken { attempt, old } | OpKind::RotateToken { attempt, old },
+                Some(key),
+            ) if has_token(key, old) => {
                 *key = new_key(attempt);
                 granted
             }
@@ -513,9 +514,10 @@ impl World {
                 key.expires_at = now + LEASE;
                 granted
             }
-            (OpKind::Adopt { .. } | OpKind::Rotate { .. } | OpKind::Renew { .. }, Some(key)) => {
-                refused(key)
-            }
+            (
+                OpKind::ReplaceOldToken { .. } | OpKind::RotateToken { .. } | OpKind::Renew { .. },
+                Some(key),
+            ) => refused(key),
             (OpKind::Release, key) => {
                 let matching_index = key.as_ref().and_then(|key| {
                     command
@@ -541,7 +543,7 @@ impl World {
             while let Some(event) = client.lease.poll_event() {
                 client.record_event(event)?;
             }
-            if let Some(op) = client.lease.poll_cancelled() {
+            if let Some(op) = client.lease.poll_cancelled_op() {
                 let count_before = client.buffered.len();
                 client.buffered.retain(|command| command.seq != op.seq);
                 if client.buffered.len() < count_before
@@ -753,8 +755,8 @@ impl Client {
             _ if allows_only_cleanup => return Err(format!("{kind:?} after the end")),
             OpKind::Renew { attempt }
             | OpKind::Acquire { attempt }
-            | OpKind::Adopt { attempt, .. }
-            | OpKind::Rotate { attempt, .. }
+            | OpKind::ReplaceOldToken { attempt, .. }
+            | OpKind::RotateToken { attempt, .. }
                 if self.released_attempts.contains(&attempt) =>
             {
                 return Err(format!("{kind:?} writes what was cleared"));

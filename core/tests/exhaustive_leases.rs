@@ -491,8 +491,8 @@ impl World {
             }
             (OpKind::Acquire { .. }, Some(key)) => refused(key),
             (
-                OpKind::Adopt { .. }
-                | OpKind::Rotate { .. }
+                OpKind::ReplaceOldToken { .. }
+                | OpKind::RotateToken { .. }
                 | OpKind::Renew { .. }
                 | OpKind::Read { .. },
                 None,
@@ -503,9 +503,10 @@ impl World {
                 }
                 refused => refused,
             },
-            (OpKind::Adopt { attempt, old } | OpKind::Rotate { attempt, old }, Some(key))
-                if has_token(key, old) =>
-            {
+            (
+                OpKind::ReplaceOldToken { attempt, old } | OpKind::RotateToken { attempt, old },
+                Some(key),
+            ) if has_token(key, old) => {
                 *key = new_key(attempt);
                 granted
             }
@@ -513,9 +514,10 @@ impl World {
                 key.expires_at = now + LEASE;
                 granted
             }
-            (OpKind::Adopt { .. } | OpKind::Rotate { .. } | OpKind::Renew { .. }, Some(key)) => {
-                refused(key)
-            }
+            (
+                OpKind::ReplaceOldToken { .. } | OpKind::RotateToken { .. } | OpKind::Renew { .. },
+                Some(key),
+            ) => refused(key),
             (OpKind::Release, key) => {
                 let stored_key = key.as_ref();
                 let matching_index = stored_key.and_then(|key| {
@@ -560,7 +562,7 @@ impl World {
                 let request = request.ok_or("event for an unknown request")?;
                 callers[request].record_event(&kind)?;
             }
-            if let Some(op) = leases.poll_cancelled() {
+            if let Some(op) = leases.poll_cancelled_op() {
                 // All operations are sent immediately, so only a buggy driver reports an operation as unsent.
                 if remaining.bug == Some(Bug::SentReportedUnsent) {
                     leases.handle_unsent(now, op);

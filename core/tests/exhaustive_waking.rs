@@ -288,7 +288,7 @@ impl World {
     fn run_driver(&mut self) {
         let now = self.now;
         for process in &mut self.processes {
-            while process.leases.poll_cancelled().is_some() {}
+            while process.leases.poll_cancelled_op().is_some() {}
             while process.leases.poll_event().is_some() {}
             self.missed_notification |= process.leases.take_missed_notification();
             while process.is_connected {
@@ -343,8 +343,8 @@ impl World {
             b"EVAL" | b"EVALSHA" => match self.key.clone() {
                 Some(key) if key == arguments[4] => {
                     let is_renewal = arguments.len() == 6;
-                    let is_adoption = arguments.len() == 7;
-                    let new_value = if is_adoption {
+                    let is_token_replacement = arguments.len() == 7;
+                    let new_value = if is_token_replacement {
                         Some(argument(6))
                     } else {
                         is_renewal.then(|| argument(4))
@@ -410,7 +410,7 @@ impl World {
         let process = &mut self.processes[index];
         match process.to_client.pop_front().expect("a message") {
             Message::KeyChanged if bug == Some(Bug::IgnoresNotifications) => {}
-            Message::KeyChanged => process.leases.handle_changed(now, KEY),
+            Message::KeyChanged => process.leases.handle_key_changed(now, KEY),
             Message::Reply(exchange, remaining_replies, reply_value) => {
                 let value = match &reply_value {
                     ReplyValue::Null => Value::Null,
@@ -447,7 +447,7 @@ impl World {
         match self.processes[index].leases.timer() {
             Deadline::At(
                 at,
-                DeadlineReason::Retry | DeadlineReason::CleanUpRetry | DeadlineReason::ReadDue,
+                DeadlineReason::Retry | DeadlineReason::CleanUpRetry | DeadlineReason::KeyReadDue,
             ) if at <= self.now + MAX_TIMER_DELAY => Some(at),
             _ => None,
         }

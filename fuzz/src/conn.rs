@@ -85,7 +85,7 @@ pub fn conn_ops(data: &[u8]) {
                     255 => offered,
                     part => usize::from(part).min(offered),
                 };
-                connection.transmitted(taken);
+                connection.handle_transmitted(taken);
                 if connection.is_ready() {
                     let mut left = taken;
                     for request in &mut pending {
@@ -111,7 +111,7 @@ pub fn conn_ops(data: &[u8]) {
             }
             8 => {
                 now = now + Duration::from_micros(u64::from(bytes.word()));
-                let due = connection.is_overdue(now);
+                let due = connection.is_reply_overdue(now);
                 assert!(!due || connection.deadline().is_due(now));
                 if !due {
                     assert!(!connection.deadline().is_due(now));

@@ -114,8 +114,8 @@ pub fn lease_ops(data: &[u8]) {
                         end_hold(&mut models, *id);
                     }
                 }
-                _ if arg > 240 => leases.handle_flush(now),
-                _ => leases.handle_changed(
+                _ if arg > 240 => leases.handle_database_flush(now),
+                _ => leases.handle_key_changed(
                     now,
                     [b"lock:a", b"lock:b", b"lock:c"][usize::from(arg >> 5) % 3],
                 ),
@@ -147,7 +147,7 @@ pub fn lease_ops(data: &[u8]) {
             }
             _ => {}
         }
-        while let Some(op) = leases.poll_cancelled() {
+        while let Some(op) = leases.poll_cancelled_op() {
             // In half of the cases, the operation was not sent yet.
             let before = ops.len();
             if arg & 1 > 0 {

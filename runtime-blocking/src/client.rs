@@ -129,7 +129,7 @@ mod tests {
     /// Returns whether a waiting thread reads instead of the driver. Then no other thread can get the read permit.
     fn reads_by_itself(client: &SharedClient) -> bool {
         let reader = client.reader.as_ref().unwrap();
-        client.wait_for(async { reader.blocking_reader.acquire_permit().is_none() })
+        client.wait_for(async { reader.blocking_reader.acquire_read_permit().is_none() })
     }
 
     fn reads_in_a_copy(client: &SharedClient) -> bool {

@@ -42,7 +42,7 @@ impl Reader {
         let parker = Parker::current();
         let waker = Waker::from(Arc::clone(&parker));
         let mut cx = Context::from_waker(&waker);
-        let mut socket_wait = self.acquire_permit();
+        let mut socket_wait = self.acquire_read_permit();
         let mut has_begun = false;
         loop {
             if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
@@ -65,10 +65,10 @@ impl Reader {
         }
     }
 
-    fn acquire_permit(&self) -> Option<SocketWait<'_>> {
+    fn acquire_read_permit(&self) -> Option<SocketWait<'_>> {
         Some(SocketWait {
             reader: self,
-            permit: Some(self.blocking_reader.acquire_permit()?),
+            permit: Some(self.blocking_reader.acquire_read_permit()?),
             target: None,
         })
     }
@@ -92,7 +92,7 @@ impl SocketWait<'_> {
     fn has_reply(&mut self) -> bool {
         let blocking_reader = &self.reader.blocking_reader;
         self.permit
-            .take_if(|permit| !blocking_reader.may_continue(*permit));
+            .take_if(|permit| !blocking_reader.may_keep_reading(*permit));
         self.permit.is_some()
     }
 
@@ -131,7 +131,7 @@ impl SocketWait<'_> {
 impl Drop for SocketWait<'_> {
     fn drop(&mut self) {
         if let Some(permit) = self.permit {
-            self.reader.blocking_reader.return_permit(permit);
+            self.reader.blocking_reader.return_read_permit(permit);
         }
     }
 }

@@ -223,7 +223,7 @@ impl Stream for BlockingStream {
         self.socket.read(bytes)
     }
 
-    fn reads_without_runtime(&self) -> bool {
+    fn can_read_without_runtime(&self) -> bool {
         true
     }
 

@@ -75,7 +75,7 @@ impl Stream for SmolStream {
         (&*self.socket()).read(bytes)
     }
 
-    fn reads_without_runtime(&self) -> bool {
+    fn can_read_without_runtime(&self) -> bool {
         true
     }
 

@@ -65,7 +65,7 @@ impl Stream for TokioStream {
         read.map_ok(|()| buf.filled().len())
     }
 
-    fn wakes_last_reader(&self) -> bool {
+    fn wakes_most_recent_reader(&self) -> bool {
         true
     }
 
@@ -74,7 +74,7 @@ impl Stream for TokioStream {
         (&*self.socket()).read(bytes)
     }
 
-    fn reads_without_runtime(&self) -> bool {
+    fn can_read_without_runtime(&self) -> bool {
         true
     }
 

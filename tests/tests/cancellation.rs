@@ -363,7 +363,7 @@ fn cut(kind: ServerVersion, instants: usize) -> Outcome {
             events.wait_for(connections + 1, LONG, |event| *event == Observed::Connected)?;
         }
         test.assert_deleted(&name, &format!("cut after {span:?}, {number}"))?;
-        // A request that continued after the reset may have adopted its unanswered attempt, and confirmed it with a renewal.
+        // A request that continued after the reset may have replaced the token of its unanswered attempt, and then renewed it.
         let seen = test.command_log.commands_with_key(&key_of(&name))?;
         assert!(number % 3 != 0 || !seen.iter().any(is_renewal), "{seen:?}");
         test.command_log.clear()?;

@@ -228,7 +228,10 @@ fn s14_unanswered_attempt_gets_a_new_fence_that_renewals_keep() -> Outcome {
         proxy.release(Side::ToClient);
         let lock = tenure.wait(waiting)???;
         let token = String::from_utf8(client.get(&key_of("a"))?.ok_or("no key")?)?;
-        assert!(token.ends_with(".3"), "{kind}: the attempt was not adopted");
+        assert!(
+            token.ends_with(".3"),
+            "{kind}: the old token was not replaced"
+        );
         let fence = lock.fence().ok_or("no fence")?;
         assert!(fence > left, "{kind}: {fence} after {left}");
         tenure.wait(lock.renew_now())??;

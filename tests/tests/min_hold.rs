@@ -26,7 +26,7 @@ fn hourly(tenure: &TestClient) -> Request {
     tenure.locks().lock("a").lease(LEASE).min_hold(HOUR)
 }
 
-fn has_placeholder(client: &mut Client) -> Result<bool, Failure> {
+fn has_min_hold_placeholder(client: &mut Client) -> Result<bool, Failure> {
     let token = client.get(&key_of("a"))?.ok_or("no key")?;
     let left = client.pttl(&key_of("a"))?.ok_or("it does not expire")?;
     assert!(
@@ -55,7 +55,7 @@ fn s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends() ->
             if !eventually(SOON, is_replaced) {
                 return Err("no placeholder was written".into());
             }
-            assert!(has_placeholder(client)?);
+            assert!(has_min_hold_placeholder(client)?);
             let attempt = other.wait(other.locks().try_acquire("a"))??;
             let holder = attempt.holder().ok_or("granted")?;
             assert!(holder.released_early && holder.label.as_deref() == Some("me"));
@@ -100,7 +100,7 @@ fn s6_server_out_of_memory_keeps_the_token_for_the_minimum_hold_time() -> Outcom
         let lock = tenure.wait(hourly(tenure).acquire())??;
         client.config_set("maxmemory", "1")?;
         tenure.release(lock)?;
-        assert!(!has_placeholder(client)?);
+        assert!(!has_min_hold_placeholder(client)?);
         client.config_set("maxmemory", "0")?;
         Ok(())
     })
@@ -112,7 +112,7 @@ fn fenced_write_is_refused_after_release_during_the_minimum_hold_time() -> Outco
         let lock = tenure.wait(hourly(tenure).fenced().acquire())??;
         let fence = lock.fence().ok_or("no fence")?;
         tenure.release(lock)?;
-        assert!(has_placeholder(client)?);
+        assert!(has_min_hold_placeholder(client)?);
         let write = FencedWrite::new("lock:", b"a", fence, b"{lock:a}:data", b"too late")?;
         let mut words: Vec<&[u8]> = vec![b"EVAL", write.text.as_bytes(), b"3"];
         words.extend(write.keys.iter().map(Vec::as_slice));

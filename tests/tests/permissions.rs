@@ -47,7 +47,7 @@ fn rights(commands: &[&str]) -> Vec<String> {
     [KEYS.to_owned()].into_iter().chain(commands).collect()
 }
 
-/// Acquires, renews, releases and adopts a lock. Fails if the user lacks a right.
+/// Acquires, renews and releases a lock, and recovers from a lost reply. Fails if the user lacks a right.
 fn use_all_lock_commands(
     server: &Server,
     proxy: &Proxy,
@@ -72,7 +72,7 @@ fn use_all_lock_commands(
     let lock = other.hold(NAME, lease)?;
     other.release(lock)?;
 
-    // Lose the reply to an attempt, so that the client has to adopt it.
+    // Lose the reply to an attempt, so that the client has to replace its token.
     proxy.hold(Side::ToClient);
     let waiting = tenure.spawn(
         tenure

@@ -205,7 +205,7 @@ fn s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome {
         };
         assert!(changes(1));
         proxy.cut(Cut::Reset);
-        // The client adopts the attempt on the new connection. It then writes again, because that write is not confirmed either.
+        // The client replaces its token on the new connection. It then writes again, because that write is not confirmed either.
         assert!(changes(3));
         assert!(!waiting.is_finished());
         replica.thaw()?;

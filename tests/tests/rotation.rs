@@ -96,9 +96,9 @@ impl Process {
         }
         self.redis.handle_timeout(now);
         loop {
-            if self.redis.needs_random() {
+            if self.redis.needs_random_bytes() {
                 self.entropy += 1;
-                self.redis.provide_random(Some([self.entropy; 16]));
+                self.redis.provide_random_bytes(Some([self.entropy; 16]));
             }
             let now = self.now();
             match self.redis.poll_output(now) {
@@ -114,7 +114,7 @@ impl Process {
                     let n = bytes.len();
                     let socket = self.socket.as_mut().ok_or("no socket")?;
                     socket.write_all(bytes)?;
-                    self.redis.transmitted(now, n);
+                    self.redis.handle_transmitted(now, n);
                 }
                 Output::Idle => return Ok(()),
                 Output::Query(_) | Output::Connection(_) => {}
@@ -152,7 +152,7 @@ fn a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
                 timing,
                 wait: Wait::Forever,
                 options: Options {
-                    rotate: true,
+                    rotate_token: true,
                     ..Options::default()
                 },
                 secret: [7; 16],

@@ -311,7 +311,7 @@ fn run_all_outcomes(
     client.ok(&["ACL", "SETUSER", "app", "-set"])?;
     assert!(me.attempt(SHORT).is_none());
     client.ok(&["ACL", "SETUSER", "app", "+set"])?;
-    // A reply is lost, and the attempt is adopted.
+    // A reply is lost, and the client replaces the token of that attempt.
     proxy.hold(Side::ToClient);
     let waiting = me.runtime.spawn(me.locks.acquire(NAME));
     if !eventually(SOON, || client.exists(KEY).unwrap_or(false)) {
@@ -558,7 +558,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
                 Output::Transmit(bytes) => {
                     let taken = if half { bytes.len() / 2 } else { bytes.len() };
                     sent.extend_from_slice(&bytes[..taken]);
-                    redis.transmitted(now, taken);
+                    redis.handle_transmitted(now, taken);
                     break;
                 }
                 Output::Idle => break,

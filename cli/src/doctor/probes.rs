@@ -88,7 +88,7 @@ impl<'a> Probe<'a> {
         let mut checks = match self.request().acquire() {
             Ok(lock) => self.check_renew_and_release(lock),
             Err(error) => {
-                let fix = advice_for(&error, self.lock_permissions());
+                let fix = advice_for(&error, self.required_acl_permissions());
                 let check = Check::fail("acquire", message(&error), fix);
                 // Continue only after a permission error from Redis or Valkey. A database requires the same permissions for all operations,
                 // so it would refuse the remaining checks too.
@@ -105,7 +105,7 @@ impl<'a> Probe<'a> {
 
     /// Checks that a lock can be renewed and released.
     fn check_renew_and_release(&self, lock: Lock) -> Vec<Check> {
-        let permissions = self.lock_permissions();
+        let permissions = self.required_acl_permissions();
         let renew_check = match lock.renew_now() {
             Ok(()) => Check::ok("renew", "allowed"),
             Err(error) => Check::fail("renew", message(&error), advice_for(&error, permissions)),
@@ -172,7 +172,7 @@ impl<'a> Probe<'a> {
     }
 
     /// Returns the ACL permissions that are needed to acquire, renew and release a lock on this server.
-    fn lock_permissions(&self) -> &'static str {
+    fn required_acl_permissions(&self) -> &'static str {
         let has_version = |minimum| {
             self.server
                 .version

@@ -55,7 +55,7 @@ pub(super) fn spawn(
     };
     command.env(
         inherited_locks::LOCK_LIST_VARIABLE,
-        inherited_locks::lock_list_for_command(
+        inherited_locks::held_locks_env_value(
             extra_locks.iter().chain([lock]),
             args.holder_limit(),
         ),

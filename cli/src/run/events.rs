@@ -75,9 +75,9 @@ impl EventLog {
     pub(super) fn report_exit(&self, result: &RunResult) {
         self.report("exit", |object| {
             let object = object
-                .number("status", result.ending.status())
+                .number("status", result.process_end.status())
                 .text("reason", result.reason);
-            match result.ending.signal() {
+            match result.process_end.signal() {
                 None => object,
                 Some(signal) => object.text("signal", &signals::short_name(signal)),
             }

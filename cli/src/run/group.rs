@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, getpgid, getpid, kill_process, kill_process_g
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Group {
     /// The whole process group: the guard process (its leader), the command, and the processes that the command has started.
-    Whole(Pid),
+    AllProcesses(Pid),
     /// With `--foreground`, `tenure` sends signals only to the command.
     CommandOnly,
 }
@@ -18,16 +18,16 @@ impl Group {
     /// have reused its ID.
     pub(super) fn send_signal(self, command: Option<Pid>, signal: Signal) {
         // An error only means that the process has already ended.
-        if let Group::Whole(group) = self {
+        if let Group::AllProcesses(group) = self {
             let _ = kill_process_group(group, signal);
         }
         let Some(command) = command else { return };
         let current_group = getpgid(Some(command)).ok();
         let _ = match self {
-            Group::Whole(group) if current_group == Some(group) => return,
+            Group::AllProcesses(group) if current_group == Some(group) => return,
             // The command has created its own process group, for example with `setsid`. Signal that whole group, to reach the command's
             // child processes too.
-            Group::Whole(_) if current_group == Some(command) => {
+            Group::AllProcesses(_) if current_group == Some(command) => {
                 kill_process_group(command, signal)
             }
             _ => kill_process(command, signal),
@@ -36,8 +36,8 @@ impl Group {
 
     /// Returns whether all processes of the group have ended, except for the guard process. Returns `None` if `--foreground` is set or
     /// `/proc` cannot be used.
-    pub(super) fn have_all_ended(self) -> Option<bool> {
-        let Group::Whole(group) = self else {
+    pub(super) fn have_all_processes_ended(self) -> Option<bool> {
+        let Group::AllProcesses(group) = self else {
             return None;
         };
         // If /proc belongs to another PID namespace, its process IDs do not match ours, so do not use it.

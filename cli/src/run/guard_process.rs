@@ -100,7 +100,7 @@ fn executable_path() -> io::Result<PathBuf> {
     env::current_exe()
 }
 
-/// If this process was started as the guard process, calls [`run_guard`] and exits. Otherwise returns at once.
+/// If this process was started as the guard process, calls [`guard_process_main`] and exits. Otherwise returns at once.
 pub(crate) fn run_if_guard_process() {
     let mut arguments = env::args_os();
     if arguments
@@ -110,13 +110,13 @@ pub(crate) fn run_if_guard_process() {
             .next()
             .is_some_and(|argument| argument == GUARD_PROCESS_NAME)
     {
-        run_guard();
+        guard_process_main();
         std::process::exit(0);
     }
 }
 
 /// Waits until `tenure` has died, and then kills the command.
-fn run_guard() {
+fn guard_process_main() {
     close_inherited_files();
     ignore_signals();
     #[cfg(target_os = "linux")]

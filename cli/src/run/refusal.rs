@@ -17,7 +17,7 @@ use crate::args::RunArgs;
 use crate::exit::{ExitError, ProcessEnd, UNAVAILABLE};
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
-use crate::text::{escape_unprintable, raw_label, readable_label};
+use crate::text::{escape_unprintable, readable_label, unescaped_label};
 
 /// How long to wait for the store's reply about the current holder.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -106,7 +106,7 @@ impl Refusal {
         }
         event_log.report("refused", |object| {
             let object = match &holder_info.label {
-                Some(label) => object.text("holder", &raw_label(label)),
+                Some(label) => object.text("holder", &unescaped_label(label)),
                 None => object,
             };
             let object = match holder_info.since {
@@ -129,7 +129,7 @@ impl Refusal {
                 false => object,
             }
         });
-        Ok(refused_result(args))
+        Ok(result_after_refusal(args))
     }
 }
 
@@ -146,7 +146,7 @@ pub(super) fn report_nested_run(
     );
     print_refusal(args, messages, &text);
     event_log.report("refused", |object| object.boolean("nested", true));
-    refused_result(args)
+    result_after_refusal(args)
 }
 
 /// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and `Some(None)` if it is free.
@@ -169,9 +169,9 @@ fn print_refusal(args: &RunArgs, messages: &Messages, text: &str) {
     }
 }
 
-fn refused_result(args: &RunArgs) -> RunResult {
+fn result_after_refusal(args: &RunArgs) -> RunResult {
     RunResult {
-        ending: ProcessEnd::Status(args.conflict_exit_code),
+        process_end: ProcessEnd::Status(args.conflict_exit_code),
         reason: "refused",
         should_lead_again: false,
     }

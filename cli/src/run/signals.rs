@@ -21,7 +21,7 @@ const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, 
 ///
 /// A parent process such as `nohup` can start `tenure` with some of the [`FORWARDED_SIGNALS`] ignored. On Linux, these signals stay
 /// ignored, both in `tenure` and in the command.
-pub(super) fn start_receiving(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::Result<()> {
+pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED_SIGNALS
         .into_iter()

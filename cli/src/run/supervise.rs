@@ -19,9 +19,9 @@ use super::group::Group;
 use super::guard_process::GuardProcess;
 use super::messages::Messages;
 use super::release::{release_all, release_all_unused, report_releases};
-use super::terminal::{Terminal, can_be_resumed};
+use super::terminal::{Terminal, shell_can_resume_this_process};
 use super::{
-    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_start_error, run_cleanup, signals,
+    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, cannot_spawn_error, run_cleanup, signals,
 };
 use crate::args::{OnLost, RunArgs};
 use crate::exit::{ExitError, ProcessEnd};
@@ -44,7 +44,7 @@ pub(super) struct Supervisor<'a> {
 
 /// How a command ended.
 struct FinishedCommand {
-    ending: ProcessEnd,
+    process_end: ProcessEnd,
     /// `false` if a signal arrived or a lock was lost before the command could start.
     was_started: bool,
     /// The locks that were already reported as lost.
@@ -121,12 +121,12 @@ impl Supervisor<'_> {
             self.messages.print_verbose(&format!("acquired `{name}`"));
         }
         let mut guard_process =
-            GuardProcess::start().map_err(|error| process_start_error(&error))?;
+            GuardProcess::start().map_err(|error| cannot_spawn_error(&error))?;
         // When `terminal` is dropped, `tenure` moves back to the foreground of the terminal.
         let mut terminal = Terminal::open();
         let finished = self.run_command(store, &mut guard_process, &mut terminal);
         if let Some(terminal) = &mut terminal {
-            terminal.take_back();
+            terminal.take_back_from_command();
         }
         guard_process.kill();
         finished
@@ -154,7 +154,7 @@ impl Supervisor<'_> {
                 RunEvent::Signal(signal) => {
                     return Ok(FinishedCommand {
                         was_started: false,
-                        ending: ProcessEnd::Signal(signal),
+                        process_end: ProcessEnd::Signal(signal),
                         lost_names: Vec::new(),
                         shutdown_requested: true,
                     });
@@ -163,7 +163,7 @@ impl Supervisor<'_> {
                     self.report_loss(&name, &lost, None, "the command was not started");
                     return Ok(FinishedCommand {
                         was_started: false,
-                        ending: ProcessEnd::Status(self.args.lost_exit_code),
+                        process_end: ProcessEnd::Status(self.args.lost_exit_code),
                         lost_names: vec![name],
                         shutdown_requested: false,
                     });
@@ -183,7 +183,7 @@ impl Supervisor<'_> {
             guard_process,
             terminal,
             command,
-            group: command_group.map_or(Group::CommandOnly, Group::Whole),
+            group: command_group.map_or(Group::CommandOnly, Group::AllProcesses),
             sent_signals: Vec::new(),
             command_end: None,
             lost_names: Vec::new(),
@@ -194,7 +194,7 @@ impl Supervisor<'_> {
             killed_at: None,
         };
         Ok(FinishedCommand {
-            ending: running.supervise(),
+            process_end: running.supervise(),
             was_started: true,
             lost_names: running.lost_names,
             shutdown_requested: running.shutdown_requested,
@@ -204,7 +204,7 @@ impl Supervisor<'_> {
     /// Releases the locks, reports the result, and returns how the run ended.
     fn release_locks(self, finished: FinishedCommand) -> RunResult {
         let FinishedCommand {
-            ending,
+            process_end,
             was_started,
             lost_names,
             shutdown_requested,
@@ -259,15 +259,15 @@ impl Supervisor<'_> {
         }
         if lock_was_lost || found_loss_at_release {
             return RunResult {
-                ending: ProcessEnd::Status(args.lost_exit_code),
+                process_end: ProcessEnd::Status(args.lost_exit_code),
                 reason: "lost",
                 // Do not restart the command if the loss was noticed only during the release: the command had already finished.
                 should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
             };
         }
         RunResult {
-            ending,
-            reason: match ending.signal() {
+            process_end,
+            reason: match process_end.signal() {
                 None => "command",
                 Some(_) => "signal",
             },
@@ -313,13 +313,13 @@ impl RunningCommand<'_> {
     /// other processes of the group have ended.
     fn supervise(&mut self) -> ProcessEnd {
         loop {
-            if let Some(ending) = self.command_end
-                && self.can_stop_waiting()
+            if let Some(process_end) = self.command_end
+                && self.can_stop_waiting_for_group()
             {
-                return ending;
+                return process_end;
             }
             match self.next_event() {
-                Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_changes(),
+                Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_status_changes(),
                 Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
                 Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_command_and_self(),
                 Ok(RunEvent::Signal(signal)) => self.forward_signal(signal),
@@ -346,11 +346,15 @@ impl RunningCommand<'_> {
     }
 
     /// Returns whether `tenure` can stop waiting for the other processes of the group. Call this only after the command itself has ended.
-    fn can_stop_waiting(&mut self) -> bool {
+    fn can_stop_waiting_for_group(&mut self) -> bool {
         if self.kill_at.is_none() && self.killed_at.is_none() {
             return true;
         }
-        match (self.group, self.group.have_all_ended(), self.killed_at) {
+        match (
+            self.group,
+            self.group.have_all_processes_ended(),
+            self.killed_at,
+        ) {
             (Group::CommandOnly, ..) => true,
             // The group looks empty, but the scan of `/proc` can miss a process that was just forked. Send KILL to the group to be safe.
             (_, Some(true), None) => {
@@ -364,16 +368,16 @@ impl RunningCommand<'_> {
         }
     }
 
-    fn handle_child_changes(&mut self) {
+    fn handle_child_status_changes(&mut self) {
         while let Some(change) = command::next_change(self.command) {
             match change {
-                ProcessChange::Ended(process, ending) if process == self.command => {
-                    let ending = self.choose_how_to_exit(ending);
-                    self.command_end = Some(ending);
-                    self.shutdown_requested |= matches!(ending, ProcessEnd::KeyboardSignal(_));
+                ProcessChange::Ended(process, process_end) if process == self.command => {
+                    let process_end = self.choose_how_to_exit(process_end);
+                    self.command_end = Some(process_end);
+                    self.shutdown_requested |= matches!(process_end, ProcessEnd::KeyboardSignal(_));
                     // If the command was ended by `tenure` or from the keyboard (Ctrl-C), end the rest of its process group too. The other
                     // processes received the same signal, but may have ignored it.
-                    let ended_on_request = match ending {
+                    let ended_on_request = match process_end {
                         ProcessEnd::Signal(signal) => self.sent_signals.contains(&signal),
                         ProcessEnd::KeyboardSignal(_) => true,
                         ProcessEnd::Status(_) => false,
@@ -381,7 +385,7 @@ impl RunningCommand<'_> {
                     if self.supervisor.args.end_group || ended_on_request || self.kill_at.is_some()
                     {
                         let grace = self.supervisor.args.grace;
-                        self.terminate(match self.group.have_all_ended() {
+                        self.terminate(match self.group.have_all_processes_ended() {
                             Some(_) => grace,
                             // Without /proc, `tenure` cannot check whether the rest of the group has exited, so it has to wait for the
                             // whole grace period. Limit the grace period to keep this wait short.
@@ -400,15 +404,15 @@ impl RunningCommand<'_> {
         }
     }
 
-    /// Decides how `tenure` itself ends. Normally, it uses the command's exit status or signal (`ending`). There are two exceptions:
+    /// Decides how `tenure` itself ends. Normally, it uses the command's exit status or signal (`process_end`). There are two exceptions:
     ///
     /// - If the command was ended from the keyboard (Ctrl-C), `tenure` also sends the signal to its own process group.
     /// - If the command survived an INT from `tenure`, and `tenure` later ended it with KILL, `tenure` terminates itself with INT.
-    fn choose_how_to_exit(&self, ending: ProcessEnd) -> ProcessEnd {
+    fn choose_how_to_exit(&self, process_end: ProcessEnd) -> ProcessEnd {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
         let command_has_terminal = terminal.is_some_and(Terminal::is_given_to_command);
-        match ending {
+        match process_end {
             ProcessEnd::Signal(SIGINT) if command_has_terminal && !was_sent(SIGINT) => {
                 ProcessEnd::KeyboardSignal(Signal::INT)
             }
@@ -418,7 +422,7 @@ impl RunningCommand<'_> {
             ProcessEnd::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
                 ProcessEnd::Signal(SIGINT)
             }
-            _ => ending,
+            _ => process_end,
         }
     }
 
@@ -531,21 +535,21 @@ impl RunningCommand<'_> {
         let Some(terminal) = self.terminal.as_mut() else {
             return;
         };
-        if let (SIGTTIN | SIGTTOU, Group::Whole(group), true) =
+        if let (SIGTTIN | SIGTTOU, Group::AllProcesses(group), true) =
             (signal, self.group, terminal.is_tenure_in_foreground())
         {
             // The command was suspended because it tried to use the terminal from the background. Move the command to the foreground.
             terminal.hand_over(group);
             return self.send_signal(Signal::CONT);
         }
-        if !can_be_resumed() {
+        if !shell_can_resume_this_process() {
             // No shell could resume the command later. So if the terminal has suspended the command (as with Ctrl-Z), resume it now.
             if is_stopped_by_terminal {
                 self.send_signal(Signal::CONT);
             }
             return;
         }
-        terminal.take_back();
+        terminal.take_back_from_command();
         self.suspend_command();
         // Suspend the process group of `tenure` too, because a shell expects all processes of a job to stop together.
         let _ = kill_current_process_group(Signal::STOP);
@@ -557,11 +561,11 @@ impl RunningCommand<'_> {
         // once the command is suspended.
         let waits_for_command_to_suspend =
             self.supervisor.args.foreground && self.terminal.is_some();
-        if waits_for_command_to_suspend || !can_be_resumed() {
+        if waits_for_command_to_suspend || !shell_can_resume_this_process() {
             return;
         }
         if let Some(terminal) = self.terminal.as_mut() {
-            terminal.take_back();
+            terminal.take_back_from_command();
         }
         self.suspend_command();
         let _ = low_level::raise(SIGSTOP);
@@ -598,7 +602,7 @@ impl RunningCommand<'_> {
         if self.killed_at.is_some() {
             return;
         }
-        if let (Some(terminal), Group::Whole(group), true) = (
+        if let (Some(terminal), Group::AllProcesses(group), true) = (
             self.terminal.as_mut(),
             self.group,
             Terminal::has_terminal_input_and_output(),

@@ -54,7 +54,7 @@ impl Terminal {
     }
 
     /// Moves `tenure` back to the foreground of the terminal. Does nothing unless `tenure` has given the terminal to the command.
-    pub(super) fn take_back(&mut self) {
+    pub(super) fn take_back_from_command(&mut self) {
         if !self.is_given_to_command {
             return;
         }
@@ -69,12 +69,12 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        self.take_back();
+        self.take_back_from_command();
     }
 }
 
 /// Returns whether a shell could resume this process if it were suspended. This is assumed to be true if the session leader, usually a
 /// shell, is alive and in a different process group than this process.
-pub(super) fn can_be_resumed() -> bool {
+pub(super) fn shell_can_resume_this_process() -> bool {
     getsid(None).is_ok_and(|shell| shell != getpgrp() && getpgid(Some(shell)).is_ok())
 }

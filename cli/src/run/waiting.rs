@@ -13,8 +13,8 @@ use tenure::blocking::{Attempt, Lock, Locks, Request};
 
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
-use super::terminal::can_be_resumed;
-use super::{RunEvent, lock_options, process_start_error};
+use super::terminal::shell_can_resume_this_process;
+use super::{RunEvent, cannot_spawn_error, lock_options};
 use crate::args::{RunArgs, WaitLimit};
 use crate::exit::ExitError;
 use crate::inherited_locks;
@@ -34,12 +34,12 @@ pub(super) enum WaitResult {
 }
 
 /// The delay before `tenure` prints the message "waiting for NAME".
-const MESSAGE_DELAY: Duration = Duration::from_millis(50);
+const WAITING_MESSAGE_DELAY: Duration = Duration::from_millis(50);
 /// The suffix for the name of a test lock. If a request keeps waiting although its lock is free, the store may be refusing all writes.
 /// `tenure` then tries to acquire `NAME:probe`, to get the store's error message.
-const TEST_LOCK_SUFFIX: &[u8] = b":probe";
+const PROBE_LOCK_SUFFIX: &[u8] = b":probe";
 /// The lease of the test lock.
-const TEST_LOCK_LEASE: Duration = Duration::from_secs(5);
+const PROBE_LOCK_LEASE: Duration = Duration::from_secs(5);
 /// How often to ask the store who holds the lock.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before `--wait forever` repeats a request that failed because the store was unavailable.
@@ -104,7 +104,7 @@ fn acquire_one(
     messages: &Messages,
 ) -> Result<Result<Lock, WaitResult>, ExitError> {
     send_request(args.wait_limit(), request, sender.clone())
-        .map_err(|error| process_start_error(&error))?;
+        .map_err(|error| cannot_spawn_error(&error))?;
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
     let mut holder_poller = None;
     // `tenure` looks up the holder only to show it in messages, or to detect a deadlock. Waiting would deadlock if this process was started
@@ -113,7 +113,7 @@ fn acquire_one(
     let may_deadlock =
         inherited_locks::has_inherited_locks() && args.wait_limit() != WaitLimit::NoWait;
     let mut first_holder_query_at =
-        (shows_messages || may_deadlock).then(|| Instant::now() + MESSAGE_DELAY);
+        (shows_messages || may_deadlock).then(|| Instant::now() + WAITING_MESSAGE_DELAY);
     let mut last_holder = None;
     let (mut store_problem, mut reason_not_granted) = (None, None);
     // Store problems are normally reported when the wait times out. With `--wait forever` there is no timeout, so report them at once.
@@ -166,7 +166,7 @@ fn acquire_one(
             Ok(RunEvent::Signal(SIGCHLD | SIGCONT)) => {}
             Ok(RunEvent::Signal(SIGTSTP)) => {
                 // Suspend this process only if a shell can resume it.
-                if can_be_resumed() {
+                if shell_can_resume_this_process() {
                     let _ = emulate_default_handler(SIGTSTP);
                 }
             }
@@ -234,16 +234,16 @@ fn start_polling_holder(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free. Skip the write test below, because the name would be too long with `TEST_LOCK_SUFFIX`.
-                        None if name.len() + TEST_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
+                        // The lock is free. Skip the write test below, because the name would be too long with `PROBE_LOCK_SUFFIX`.
+                        None if name.len() + PROBE_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }
                         // The lock is free, yet our request is still waiting. The store may be refusing all writes. Request a test lock to
                         // see which error the store returns.
                         None => {
-                            let test_lock_name = [name.as_bytes(), TEST_LOCK_SUFFIX].concat();
-                            let test_lock = locks.lock(test_lock_name).lease(TEST_LOCK_LEASE);
-                            test_lock.try_acquire().map(|_| None)
+                            let probe_lock_name = [name.as_bytes(), PROBE_LOCK_SUFFIX].concat();
+                            let probe_lock = locks.lock(probe_lock_name).lease(PROBE_LOCK_LEASE);
+                            probe_lock.try_acquire().map(|_| None)
                         }
                     });
             let _ = match inspection {

@@ -10,20 +10,20 @@ use nix::unistd::{User, geteuid};
 
 use crate::exit::{CANNOT_CREATE_STORE, ExitError};
 
-const ADVICE: &str = "or use --store URL, for example sqlite:PATH or redis://localhost/";
+const STORE_OPTION_HINT: &str = "or use --store URL, for example sqlite:PATH or redis://localhost/";
 
 /// Creates the file and its folders if they do not exist, and returns the URL of the file.
 pub(super) fn create_and_get_url() -> Result<String, ExitError> {
     let failure = |text| ExitError::new(CANNOT_CREATE_STORE, "no-file", text);
     let path = path().ok_or_else(|| {
         failure(format!(
-            "there is no home directory for the default store; set XDG_STATE_HOME, {ADVICE}"
+            "there is no home directory for the default store; set XDG_STATE_HOME, {STORE_OPTION_HINT}"
         ))
     })?;
     create(&path).map_err(|error| {
         let path = path.display();
         failure(format!(
-            "cannot create the default store {path}: {error}; set XDG_STATE_HOME, {ADVICE}"
+            "cannot create the default store {path}: {error}; set XDG_STATE_HOME, {STORE_OPTION_HINT}"
         ))
     })?;
     let path = path.as_os_str().as_encoded_bytes();

@@ -29,7 +29,7 @@ pub(super) enum StoreSource {
 const MACHINE_SETTINGS_FOLDER: &str = "/etc/tenure";
 
 /// Returns the URL of the store and where it is configured, or `None` if no store is configured.
-pub(super) fn find_setting(args: &StoreArgs) -> Result<Option<(String, StoreSource)>, ExitError> {
+pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSource)>, ExitError> {
     if let Some(url) = &args.store {
         return match url.is_empty() {
             true => Err(ExitError::usage(

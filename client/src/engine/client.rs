@@ -16,12 +16,12 @@ use tenure_core::store::{Reply, ReplyPart};
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Bytes, Engine, PollingSettings, StoreError};
-use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob, SHORT_LEASE_JOB_TIMEOUT};
+use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob, SHORT_JOB_TIMEOUT};
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
 use crate::error::Error;
 use crate::locks::Locks;
-use crate::machine::{JobRunner, Machine, MachineEvent, Received, end_lease};
+use crate::machine::{JobRunner, Machine, MachineEvent, ReceiveResult, end_lease};
 use crate::open::open;
 use crate::runtime::Runtime;
 use crate::shared_state::create_shared_state;
@@ -79,7 +79,7 @@ pub(super) struct EngineClient<E: Engine> {
     /// The requests that are waiting because their lock was taken. The client uses this set only if the store cannot report exactly which
     /// keys have changed. Whenever another client changes any key, all these requests try again.
     refused_waiters: HashSet<LeaseId>,
-    /// When the client last checked for changes by other clients. `None` while a [`Job::CheckChanges`] is queued or running.
+    /// When the client last checked for changes by other clients. `None` while a [`Job::CheckForChanges`] is queued or running.
     last_checked_at: Option<Tick>,
     /// The shortest `give_up_after` setting among the granted locks. The value is reset when the client acquires a lock while it holds no
     /// other lock.
@@ -142,11 +142,11 @@ impl<E: Engine> EngineClient<E> {
             }
             EngineState::Open => {}
             EngineState::Closed(_) | EngineState::Opening => {
-                return self.withdraw_cancelled(now);
+                return self.remove_cancelled_jobs(now);
             }
         }
         loop {
-            self.withdraw_cancelled(now);
+            self.remove_cancelled_jobs(now);
             let Some(op) = self.leases.poll_op(now) else {
                 break;
             };
@@ -157,7 +157,7 @@ impl<E: Engine> EngineClient<E> {
         }
         // If the connection to the store has failed, hold back the queries until the client has reconnected.
         while self.connection == EngineState::Open || self.failures == 0 {
-            let Some(id) = self.queries.poll_step() else {
+            let Some(id) = self.queries.next_ready_query() else {
                 break;
             };
             if let Some(job) = create_query_job(&self.queries, id) {
@@ -166,7 +166,7 @@ impl<E: Engine> EngineClient<E> {
         }
         if self.next_change_check_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
-            self.jobs.push(Job::CheckChanges, self.job_timeout());
+            self.jobs.push(Job::CheckForChanges, self.job_timeout());
         }
     }
 
@@ -175,7 +175,7 @@ impl<E: Engine> EngineClient<E> {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
             // This call to the store may block the caller's own thread. Limit the timeout to how long the caller can still wait for the
             // lock.
-            Some(Deadline::At(at, DeadlineReason::WaitEnds)) => at.saturating_since(now),
+            Some(Deadline::At(at, DeadlineReason::WaitTimeout)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
         let timeout = time_left
@@ -187,15 +187,15 @@ impl<E: Engine> EngineClient<E> {
     /// Returns the longest time that any call to the store may take. These calls run one at a time, so one that hangs delays all renewals.
     fn job_timeout(&self) -> Duration {
         let timeout = match self.leases.holds_any_lock() {
-            true => (self.shortest_give_up_after / 3).max(SHORT_LEASE_JOB_TIMEOUT),
+            true => (self.shortest_give_up_after / 3).max(SHORT_JOB_TIMEOUT),
             false => Duration::MAX,
         };
         timeout.min(self.settings.reply_timeout)
     }
 
     /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
-    fn withdraw_cancelled(&mut self, now: Tick) {
-        while let Some(op) = self.leases.poll_cancelled() {
+    fn remove_cancelled_jobs(&mut self, now: Tick) {
+        while let Some(op) = self.leases.poll_cancelled_op() {
             let is_cancelled = |job: &Job<E>| matches!(job, Job::Execute(queued, _) if queued.id == op.id && queued.seq == op.seq);
             if !self.jobs.withdraw(is_cancelled).is_empty() {
                 self.leases.handle_unsent(now, op);
@@ -205,13 +205,13 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
     fn next_change_check_at(&self) -> Option<Tick> {
-        // If `checks_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
+        // If `poll_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
         // `Engine::changes` even if notifications are disabled.
-        let is_enabled = self.settings.notifications || self.polling_settings.checks_while_idle;
+        let is_enabled = self.settings.notifications || self.polling_settings.poll_while_idle;
         let can_check = is_enabled && self.connection == EngineState::Open;
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
         let checks_without_waiters =
-            self.leases.holds_any_lock() || self.polling_settings.checks_while_idle;
+            self.leases.holds_any_lock() || self.polling_settings.poll_while_idle;
         let interval = match (self.leases.has_refused_waiters(), checks_without_waiters) {
             (true, _) => self.polling_settings.interval_while_waiting,
             (false, true) => self
@@ -233,7 +233,7 @@ impl<E: Engine> EngineClient<E> {
         self.polling_settings = polling_settings;
         let sent_at = clock_readings.0;
         let margin = || self.leases.shortest_margin();
-        if let Some(step) = self.clock_comparison.compare(clock_readings, margin) {
+        if let Some(step) = self.clock_comparison.detect_step(clock_readings, margin) {
             self.unreported_events
                 .push_back(MachineEvent::ClockStepped(step));
             // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
@@ -254,10 +254,10 @@ impl<E: Engine> EngineClient<E> {
                 match changed {
                     Ok(Some(changed)) => {
                         for id in std::mem::take(&mut self.refused_waiters) {
-                            self.leases.handle_changed_by_id(now, id);
+                            self.leases.handle_key_changed_by_id(now, id);
                         }
                         for key in changed {
-                            self.leases.handle_changed(now, &key);
+                            self.leases.handle_key_changed(now, &key);
                         }
                     }
                     Ok(None) => {}
@@ -288,7 +288,7 @@ impl<E: Engine> EngineClient<E> {
                     }
                     _ => self
                         .queries
-                        .handle_failed(id, Failure::Connection(fault), text),
+                        .finish_with_error(id, Failure::Connection(fault), text),
                 }
                 self.handle_fault(now, error);
             }
@@ -306,7 +306,7 @@ impl<E: Engine> EngineClient<E> {
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
             key_state.will_notify = self.settings.notifications;
             if op.waits
-                && !self.polling_settings.reports_all_keys
+                && !self.polling_settings.reports_all_changed_keys
                 && matches!(op.kind, OpKind::Acquire { .. })
             {
                 self.refused_waiters.insert(op.id);
@@ -371,7 +371,7 @@ impl<E: Engine> EngineClient<E> {
                     self.leases.handle_reply(now, &op, now, reply);
                 }
                 Job::Query(id, _) => self.queries.handle_no_reply(id, false, fault),
-                Job::Open | Job::CheckChanges => {}
+                Job::Open | Job::CheckForChanges => {}
             }
         }
         // This call sets each lock's deadline for retrying a release. The call is needed even if the store failed to open. The client may
@@ -394,7 +394,7 @@ impl<E: Engine> EngineClient<E> {
 }
 
 /// Returns the first option of the request that session locks do not support.
-fn first_unsupported_session_option(request: &LeaseRequest<'_>) -> Option<&'static str> {
+fn first_option_unsupported_by_session_locks(request: &LeaseRequest<'_>) -> Option<&'static str> {
     let options = &request.options;
     let options = [
         ("shared", options.sharing.is_shared()),
@@ -457,7 +457,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
                         // A request of this client may hold the released lock or wait for it. Tell that request that the key has changed.
-                        leases.handle_changed(now, &key);
+                        leases.handle_key_changed(now, &key);
                     }
                     queries
                         .handle_force_released(id, token.map(|token| LockInfo::of(Some(&token))));
@@ -471,7 +471,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                 if let Some(store_facts) = queries.store_facts(id) {
                     store_facts.add_facts(facts);
                 }
-                queries.handle_store_facts(id);
+                queries.finish_store_info_query(id);
             }))
         }),
     })
@@ -487,7 +487,7 @@ impl<E: Engine> Machine for EngineClient<E> {
             return Err(ConfigError::NoReplicas);
         }
         if let Some(option) =
-            first_unsupported_session_option(request).filter(|_| self.has_session_locks)
+            first_option_unsupported_by_session_locks(request).filter(|_| self.has_session_locks)
         {
             return Err(ConfigError::SessionLock { option });
         }
@@ -515,12 +515,12 @@ impl<E: Engine> Machine for EngineClient<E> {
             .cancel_query(id, withdraw_query(&self.jobs, id));
     }
 
-    fn needs_random(&self) -> bool {
-        self.connection == EngineState::Open && self.leases.needs_random()
+    fn needs_random_bytes(&self) -> bool {
+        self.connection == EngineState::Open && self.leases.needs_random_bytes()
     }
 
-    fn provide_random(&mut self, random_bytes: Option<[u8; 16]>) {
-        self.leases.provide_random(random_bytes);
+    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>) {
+        self.leases.provide_random_bytes(random_bytes);
     }
 
     fn close(&mut self, now: Tick) {
@@ -554,19 +554,19 @@ impl<E: Engine> Machine for EngineClient<E> {
             .or_else(|| self.unreported_events.pop_front())
     }
 
-    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Received {
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> ReceiveResult {
         self.jobs.register_driver_waker(cx);
         self.receive()
     }
 
-    fn receive(&mut self) -> Received {
+    fn receive(&mut self) -> ReceiveResult {
         let mut received_at = None;
         while let Some(job) = self.jobs.next_finished() {
             let now = self.jobs.now();
             received_at = Some(now);
             self.handle_finished(now, job);
         }
-        Received {
+        ReceiveResult {
             received_at,
             may_have_more: false,
         }

@@ -83,7 +83,7 @@ pub trait Engine: Send + 'static {
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
     /// that nothing has changed. Default: always `None`.
     ///
-    /// The returned list must always include the key of every lock that was released by force. If [`PollingSettings::reports_all_keys`] is
+    /// The returned list must always include the key of every lock that was released by force. If [`PollingSettings::reports_all_changed_keys`] is
     /// `true`, the list must also include every other key that has changed.
     ///
     /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
@@ -128,7 +128,7 @@ pub struct PollingSettings {
     pub interval_while_waiting: Duration,
     /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
     /// attempt after each change. Default: `false`.
-    pub reports_all_keys: bool,
+    pub reports_all_changed_keys: bool,
     /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. If `interval_while_waiting` is longer,
     /// the client uses that value. Default: 500 ms.
     ///
@@ -137,16 +137,16 @@ pub struct PollingSettings {
     pub interval_while_held: Duration,
     /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Use this if your implementation of
     /// `changes` also releases expired locks. Default: `false`.
-    pub checks_while_idle: bool,
+    pub poll_while_idle: bool,
 }
 
 impl Default for PollingSettings {
     fn default() -> PollingSettings {
         PollingSettings {
             interval_while_waiting: Duration::from_millis(25),
-            reports_all_keys: false,
+            reports_all_changed_keys: false,
             interval_while_held: Duration::from_millis(500),
-            checks_while_idle: false,
+            poll_while_idle: false,
         }
     }
 }

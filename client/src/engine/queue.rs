@@ -26,7 +26,7 @@ use crate::watchers;
 /// While the client holds a lock with a short lease, it reduces the timeout of each call to the store, but never below this value. A higher
 /// value would let a hanging call delay renewals for longer. With a lower value, the client could mistake a wait for a row lock for a
 /// broken connection.
-pub(super) const SHORT_LEASE_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
+pub(super) const SHORT_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
@@ -35,7 +35,7 @@ pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 pub(super) enum Job<E> {
     Open,
     /// Check whether other clients have changed anything.
-    CheckChanges,
+    CheckForChanges,
     Execute(Op, Box<OwnedCommand>),
     Query(QueryId, QueryJob<E>),
 }
@@ -201,7 +201,7 @@ impl<E: Engine> JobQueue<E> {
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match job {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),
-            Job::CheckChanges => {
+            Job::CheckForChanges => {
                 self.was_notified.store(false, Ordering::Release);
                 JobResult::ChangesChecked(catch_panic(|| engine.changes(timeout)))
             }
@@ -302,7 +302,7 @@ impl<E> Drop for JobQueue<E> {
     }
 }
 
-/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckChanges`] and wakes the
+/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckForChanges`] and wakes the
 /// driver. The driver then makes sure that the client asks the store what has changed.
 fn create_change_notifier<E: Engine>(
     state: &Arc<Mutex<QueueState<E>>>,
@@ -314,7 +314,7 @@ fn create_change_notifier<E: Engine>(
             let mut state = lock(&state);
             state
                 .jobs
-                .push_back((Job::CheckChanges, SHORT_LEASE_JOB_TIMEOUT));
+                .push_back((Job::CheckForChanges, SHORT_JOB_TIMEOUT));
             let driver_waker = state.driver_waker.clone();
             drop(state);
             driver_waker.into_iter().for_each(Waker::wake);

@@ -11,7 +11,7 @@ pub struct ServerClock {
     /// The local clock, which keeps counting while this machine is suspended.
     local: Clock,
     /// The time at which the last statement was sent, in microseconds.
-    sent_us: Cell<i64>,
+    last_sent_at_us: Cell<i64>,
     offset: Cell<ClockOffset>,
 }
 
@@ -28,15 +28,15 @@ struct ClockOffset {
 
 impl ServerClock {
     /// Records that a statement is about to be sent.
-    pub fn handle_sent(&self) {
-        self.sent_us.set(self.local_us());
+    pub fn record_send_time(&self) {
+        self.last_sent_at_us.set(self.local_us());
     }
 
     /// Updates the estimate with the timestamp from a reply. The server must have read its clock after the last call of
-    /// [`handle_sent`](ServerClock::handle_sent).
+    /// [`record_send_time`](ServerClock::record_send_time).
     pub fn handle_reply(&self, server_us: i64) {
         let least = server_us - self.local_us();
-        let most = server_us - self.sent_us.get();
+        let most = server_us - self.last_sent_at_us.get();
         self.offset
             .set(self.offset.get().with_measurement((least, most)));
     }

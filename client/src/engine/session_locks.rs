@@ -23,7 +23,7 @@ const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 const AWAITED_KEY_LIFETIME: Duration = Duration::from_secs(5);
 /// How long [`Engine::changes`] keeps returning the keys of lost locks after a session has ended. The client checks each returned key,
 /// finds that the lock is lost, and notifies the holder.
-const LOSS_REPORT_PERIOD: Duration = Duration::from_secs(5);
+const LOST_KEY_RETENTION: Duration = Duration::from_secs(5);
 
 /// An [`Engine`] whose locks belong to one [`Session`].
 ///
@@ -98,12 +98,12 @@ impl<S: Session> SessionLocks<S> {
     /// Executes a group of commands in which no lock name occurs twice. All commands of the same kind share one statement.
     fn execute_group(
         &mut self,
-        named_commands: &[CommandWithLockName<'_, S::Name>],
+        commands_with_names: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
-        let known_replies = named_commands
+        let known_replies = commands_with_names
             .iter()
-            .map(|named_command| self.reply_from_local_state(named_command).map(Ok));
+            .map(|command_with_name| self.reply_from_local_state(command_with_name).map(Ok));
         let mut replies: Vec<Option<Result<_, StoreError>>> = known_replies.collect();
         // Release locks first, so that waiting clients can acquire them earlier.
         for kind in [
@@ -113,15 +113,17 @@ impl<S: Session> SessionLocks<S> {
         ] {
             let has_this_kind = |index: &usize| {
                 replies[*index].is_none()
-                    && StatementKind::of(&named_commands[*index].1.action) == kind
+                    && StatementKind::of(&commands_with_names[*index].1.action) == kind
             };
-            let indices: Vec<usize> = (0..named_commands.len()).filter(has_this_kind).collect();
+            let indices: Vec<usize> = (0..commands_with_names.len())
+                .filter(has_this_kind)
+                .collect();
             if indices.is_empty() {
                 continue;
             }
             let group: Vec<CommandWithLockName<'_, S::Name>> = indices
                 .iter()
-                .map(|index| named_commands[*index].clone())
+                .map(|index| commands_with_names[*index].clone())
                 .collect();
             let group_replies = match kind {
                 StatementKind::Release => self.release(&group, timeout),
@@ -137,7 +139,7 @@ impl<S: Session> SessionLocks<S> {
 
     /// Returns whether attempt number `attempt` may have acquired the lock `name`. This is the case if `self.locked` contains the token of
     /// that attempt for `name`. This method does not ask the server.
-    fn may_be_locked_by_attempt(
+    fn attempt_may_hold_lock(
         &self,
         (name, command): &CommandWithLockName<'_, S::Name>,
         attempt: u32,
@@ -150,19 +152,19 @@ impl<S: Session> SessionLocks<S> {
     /// Answers a command from local state. Returns `None` if the command has to go to the server.
     fn reply_from_local_state(
         &self,
-        named_command: &CommandWithLockName<'_, S::Name>,
+        command_with_name: &CommandWithLockName<'_, S::Name>,
     ) -> Option<Reply<'static>> {
-        let (name, command) = named_command;
+        let (name, command) = command_with_name;
         let locked = self.locked.get(name);
         match command.action {
             Action::Acquire { .. } if locked.is_none() => None,
             Action::Swap {
                 old_attempt: old, ..
-            } if self.may_be_locked_by_attempt(named_command, old) => None,
+            } if self.attempt_may_hold_lock(command_with_name, old) => None,
             Action::Release { attempts, .. } => {
                 match attempts
                     .iter()
-                    .any(|attempt| self.may_be_locked_by_attempt(named_command, *attempt))
+                    .any(|attempt| self.attempt_may_hold_lock(command_with_name, *attempt))
                 {
                     true => None,
                     false => Some(released_reply(false)),
@@ -180,14 +182,14 @@ impl<S: Session> SessionLocks<S> {
 
     fn acquire(
         &mut self,
-        named_commands: &[CommandWithLockName<'_, S::Name>],
+        commands_with_names: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
         if let Some(error) = self.session_error() {
-            return vec![Err(error); named_commands.len()];
+            return vec![Err(error); commands_with_names.len()];
         }
         let (now, had_no_locks) = (self.session.now(), self.locked.is_empty());
-        for (name, command) in named_commands {
+        for (name, command) in commands_with_names {
             // Record the name before locking it, so that the client unlocks it later even if the server's reply is lost. The entry counts
             // as expired (`held_until: now`) until the server confirms the lock.
             let locked = LockedName {
@@ -199,12 +201,12 @@ impl<S: Session> SessionLocks<S> {
             self.locked.insert(name.clone(), locked);
         }
         self.set_idle_timeout();
-        let granted = match self.lock(&names(named_commands), had_no_locks, timeout) {
+        let granted = match self.lock(&names(commands_with_names), had_no_locks, timeout) {
             Ok(granted) => granted,
-            Err(error) => return vec![Err(self.handle_error(error)); named_commands.len()],
+            Err(error) => return vec![Err(self.handle_error(error)); commands_with_names.len()],
         };
         let mut refused = Vec::new();
-        for ((name, command), is_granted) in named_commands.iter().zip(&granted) {
+        for ((name, command), is_granted) in commands_with_names.iter().zip(&granted) {
             match self.locked.get_mut(name) {
                 Some(locked) if *is_granted => locked.held_until = now + command.ttl,
                 _ => {
@@ -252,16 +254,16 @@ impl<S: Session> SessionLocks<S> {
     /// Renews locks by asking the server whether this session still has them.
     fn renew(
         &mut self,
-        named_commands: &[CommandWithLockName<'_, S::Name>],
+        commands_with_names: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
         let now = self.session.now();
         self.set_idle_timeout();
-        let owners = match self.session.owners(&names(named_commands), timeout) {
+        let owners = match self.session.owners(&names(commands_with_names), timeout) {
             Ok(owners) => owners,
-            Err(error) => return self.replies_after_error(named_commands, error),
+            Err(error) => return self.replies_after_error(commands_with_names, error),
         };
-        let renewed = named_commands
+        let renewed = commands_with_names
             .iter()
             .zip(owners)
             .map(|((name, command), owner)| match self.locked.get_mut(name) {
@@ -280,25 +282,25 @@ impl<S: Session> SessionLocks<S> {
 
     fn release(
         &mut self,
-        named_commands: &[CommandWithLockName<'_, S::Name>],
+        commands_with_names: &[CommandWithLockName<'_, S::Name>],
         timeout: Duration,
     ) -> Replies {
-        let was_held = named_commands
+        let was_held = commands_with_names
             .iter()
-            .map(|named_command| match named_command.1.action {
+            .map(|command_with_name| match command_with_name.1.action {
                 Action::Release {
                     attempts,
                     holder_token_count,
                     ..
                 } => attempts[..holder_token_count]
                     .iter()
-                    .any(|attempt| self.may_be_locked_by_attempt(named_command, *attempt)),
+                    .any(|attempt| self.attempt_may_hold_lock(command_with_name, *attempt)),
                 _ => false,
             });
         let was_held: Vec<bool> = was_held.collect();
-        match self.unlock(&names(named_commands), timeout) {
+        match self.unlock(&names(commands_with_names), timeout) {
             Ok(()) => was_held.into_iter().map(released_reply).map(Ok).collect(),
-            Err(error) => self.replies_after_error(named_commands, error),
+            Err(error) => self.replies_after_error(commands_with_names, error),
         }
     }
 
@@ -323,15 +325,15 @@ impl<S: Session> SessionLocks<S> {
     /// lock is no longer held. Otherwise, each command fails with the error.
     fn replies_after_error(
         &mut self,
-        named_commands: &[CommandWithLockName<'_, S::Name>],
+        commands_with_names: &[CommandWithLockName<'_, S::Name>],
         error: StoreError,
     ) -> Replies {
         let error = self.handle_error(error);
-        let reply = |named_command| {
-            self.reply_from_local_state(named_command)
+        let reply = |command_with_name| {
+            self.reply_from_local_state(command_with_name)
                 .ok_or_else(|| error.clone())
         };
-        named_commands.iter().map(reply).collect()
+        commands_with_names.iter().map(reply).collect()
     }
 
     /// Decides whether to keep the session after an error, and returns the error for the client.
@@ -355,7 +357,7 @@ impl<S: Session> SessionLocks<S> {
         let locked = self.locked.drain().map(|(_, locked)| locked);
         let held_locks = locked.filter(|locked| locked.held_until > now);
         self.lost_keys.extend(held_locks.map(|locked| locked.key));
-        self.loss_report_deadline = now + LOSS_REPORT_PERIOD;
+        self.loss_report_deadline = now + LOST_KEY_RETENTION;
         self.session_error = Some(StoreError {
             fault: match error.fault {
                 StoreFault::Busy | StoreFault::Full => StoreFault::Io,
@@ -463,12 +465,13 @@ impl<S: Session> Engine for SessionLocks<S> {
         while replies.len() < commands.len() {
             let mut names_in_group = HashSet::new();
             let remaining_commands = commands[replies.len()..].iter();
-            let named_commands =
+            let commands_with_names =
                 remaining_commands.map(|command| (self.session.name(command.key), command));
-            let named_commands =
-                named_commands.take_while(|(name, _)| names_in_group.insert(name.clone()));
-            let named_commands: Vec<CommandWithLockName<'_, S::Name>> = named_commands.collect();
-            replies.extend(self.execute_group(&named_commands, timeout));
+            let commands_with_names =
+                commands_with_names.take_while(|(name, _)| names_in_group.insert(name.clone()));
+            let commands_with_names: Vec<CommandWithLockName<'_, S::Name>> =
+                commands_with_names.collect();
+            replies.extend(self.execute_group(&commands_with_names, timeout));
         }
         let now = self.session.now();
         for (command, reply) in commands.iter().zip(&replies) {
@@ -567,9 +570,9 @@ impl<S: Session> Engine for SessionLocks<S> {
 
     fn polling_settings(&self) -> PollingSettings {
         PollingSettings {
-            reports_all_keys: true,
+            reports_all_changed_keys: true,
             interval_while_held: S::CHECK_INTERVAL,
-            checks_while_idle: self.session_error.is_some() || !self.locked.is_empty(),
+            poll_while_idle: self.session_error.is_some() || !self.locked.is_empty(),
             ..PollingSettings::default()
         }
     }
@@ -595,8 +598,8 @@ impl<S: Session> Drop for SessionLocks<S> {
     }
 }
 
-fn names<N: Clone>(named_commands: &[CommandWithLockName<'_, N>]) -> Vec<N> {
-    named_commands
+fn names<N: Clone>(commands_with_names: &[CommandWithLockName<'_, N>]) -> Vec<N> {
+    commands_with_names
         .iter()
         .map(|(name, _)| name.clone())
         .collect()

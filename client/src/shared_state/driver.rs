@@ -21,7 +21,7 @@ use crate::watchers::{self, WaitReason};
 /// alone could report an expiry much too late.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of rounds (read, handle timeouts, write) before the driver yields to other tasks.
-const MAX_ROUNDS: usize = 32;
+const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 
 /// At shutdown, how long the client waits for each reply to a release.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
@@ -57,13 +57,13 @@ pub struct Driver {
 impl Driver {
     pub(crate) fn new<M: Machine, R: Runtime>(
         shared: Arc<Shared<M, R>>,
-        shared_for_replicated_locks: Option<Arc<Shared<M, R>>>,
+        shared_state_for_replicated_locks: Option<Arc<Shared<M, R>>>,
         blocking_reader: BlockingReader,
     ) -> Driver {
         Driver {
             main_driver: create_driver_future(shared),
             has_main_driver_ended: false,
-            second_driver: shared_for_replicated_locks.map(create_driver_future),
+            second_driver: shared_state_for_replicated_locks.map(create_driver_future),
             second_driver_waker: None,
             blocking_reader,
         }
@@ -165,7 +165,7 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
         wakers: &mut Vec<Waker>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        for _ in 0..MAX_ROUNDS {
+        for _ in 0..MAX_ROUNDS_BEFORE_YIELD {
             let mut received = state.machine.poll_receive(cx);
             let mut now = received.received_at.unwrap_or_else(|| shared.runtime.now());
             if !received.may_have_more && state.machine.deadline(now).is_some_and(|at| at <= now) {
@@ -177,7 +177,7 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
                 }
             }
             if received.received_at.is_some() {
-                state.reader_selector.invalidate_permit();
+                state.reader_selector.invalidate_read_permit();
             }
             if received.may_have_more {
                 // Process all received data before checking for timeouts. The data could contain the reply to a renewal that would

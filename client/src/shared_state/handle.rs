@@ -100,7 +100,7 @@ impl<M: Machine, R: Runtime> Drop for Handle<M, R> {
 }
 
 impl<M: Machine, R: Runtime> Store for Handle<M, R> {
-    fn forked_error(&self) -> Option<Error> {
+    fn error_if_forked(&self) -> Option<Error> {
         self.is_forked().then(|| Error::Forked {
             process: self.shared.owner_process.id(),
         })
@@ -114,7 +114,7 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
     }
 
     fn acquire(&self, options: &LockOptions, lock_state: &Arc<LockState>) {
-        if let Some(error) = self.forked_error() {
+        if let Some(error) = self.error_if_forked() {
             return lock_state.fail(error);
         }
         self.shared.report_request_start(options, lock_state);
@@ -130,12 +130,12 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
 
     fn try_read_own_reply(
         &self,
-        is_awaited: &dyn Fn() -> bool,
+        is_waiting_for_reply: &dyn Fn() -> bool,
         cx: &mut Context<'_>,
     ) -> Result<bool, Error> {
-        match self.forked_error() {
+        match self.error_if_forked() {
             Some(error) => Err(error),
-            None => Ok(is_awaited() && self.shared.try_read_own_reply(cx)),
+            None => Ok(is_waiting_for_reply() && self.shared.try_read_own_reply(cx)),
         }
     }
 
@@ -146,7 +146,7 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
     }
 
     fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction) -> Result<(), Error> {
-        if let Some(error) = self.forked_error() {
+        if let Some(error) = self.error_if_forked() {
             return Err(error);
         }
         let Some(id) = lock_state.id() else {
@@ -225,7 +225,7 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
     }
 
     fn start_query(&self, query: &Query<'_>, pending: &Arc<PendingQuery>) {
-        let error = self.forked_error().or_else(|| {
+        let error = self.error_if_forked().or_else(|| {
             self.shared.change_state(|state, now, _| {
                 if state.is_closed || state.driver_ended {
                     return Some(Error::Closed);
@@ -271,7 +271,7 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
         watcher_id: &mut Option<u32>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Error>> {
-        if let Some(error) = self.forked_error() {
+        if let Some(error) = self.error_if_forked() {
             return Poll::Ready(Err(error));
         }
         let _dropped_after_unlock;

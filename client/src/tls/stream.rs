@@ -191,8 +191,8 @@ impl<S: Stream> Stream for TlsStream<S> {
         }
     }
 
-    fn reads_without_runtime(&self) -> bool {
-        self.stream.reads_without_runtime()
+    fn can_read_without_runtime(&self) -> bool {
+        self.stream.can_read_without_runtime()
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -8,7 +8,7 @@ use crate::error::Error;
 pub(super) const SERVER_PARAMETERS: &str =
     "db, prefix, client_name, connect_timeout, reply_timeout, max_reconnect_delay";
 pub(super) const TLS_PARAMETERS: &str = "ca, cert, key, server_name";
-pub(super) const FILE_PARAMETERS: &str = "prefix, label, reply_timeout, table";
+pub(super) const FILE_URL_PARAMETERS: &str = "prefix, label, reply_timeout, table";
 pub(super) const DATABASE_PARAMETERS: &str =
     "prefix, label, connect_timeout, reply_timeout, max_reconnect_delay, mode";
 
@@ -32,10 +32,11 @@ impl<'a> UrlQuery<'a> {
                 name_and_value.map_or((pair, None), |(name, value)| (name, Some(value)));
             let mut known_names = known.iter().flat_map(|list| list.split(", "));
             if !known_names.any(|known_name| known_name == name) {
-                let shown_name = match is_word(name) && value.is_some() && !text.contains('@') {
-                    true => format!("`{name}`"),
-                    false => position.to_string(),
-                };
+                let shown_name =
+                    match is_short_plain_word(name) && value.is_some() && !text.contains('@') {
+                        true => format!("`{name}`"),
+                        false => position.to_string(),
+                    };
                 let allowed_names = known.join(", and with rediss:// or valkeys:// ");
                 return Err(Error::invalid_input(format!(
                     "query parameter {shown_name} of the URL is not known; allowed are {allowed_names}"
@@ -47,7 +48,10 @@ impl<'a> UrlQuery<'a> {
     }
 
     /// Parses the parameters that `known` lists. Returns them together with a query string of all other parameters.
-    pub(super) fn split_known(text: &'a str, known: &str) -> Result<(UrlQuery<'a>, String), Error> {
+    pub(super) fn parse_known_parameters(
+        text: &'a str,
+        known: &str,
+    ) -> Result<(UrlQuery<'a>, String), Error> {
         let (mut query, mut unknown) = (UrlQuery::default(), Vec::new());
         // Both Tenure and some database drivers have a `connect_timeout` parameter. A value with a unit (`5s`) is for Tenure. A plain
         // number (`5`) is for the driver.
@@ -125,7 +129,7 @@ fn parse_duration(name: &str, value: &str) -> Result<Duration, Error> {
 }
 
 /// Returns whether the text is a short, plain word, which is safe to show in an error message.
-pub(super) fn is_word(text: &str) -> bool {
+pub(super) fn is_short_plain_word(text: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphabetic() || b == b'_';
     !text.is_empty() && text.len() <= 32 && text.bytes().all(is_plain)
 }
@@ -173,7 +177,7 @@ mod tests {
     }
 
     fn parse_file_query(text: &str) -> Result<UrlQuery<'_>, Error> {
-        UrlQuery::parse(text, &[FILE_PARAMETERS])
+        UrlQuery::parse(text, &[FILE_URL_PARAMETERS])
     }
 
     #[test]

@@ -57,14 +57,14 @@ impl Exchange {
                 }
             }
             (CommandForm::CheckForLoss | CommandForm::ReadForceReleaseNote(_), _) => {
-                let note_key = tokens
+                let force_release_key = tokens
                     .names
                     .helper_key_parts(command.key, FORCE_RELEASE_SUFFIX);
-                on_command(&[get, Arg::Parts(&note_key)]);
+                on_command(&[get, Arg::Parts(&force_release_key)]);
             }
             (CommandForm::ReadToken, _) => on_command(&[get, key]),
-            (CommandForm::ReadType, _) => on_command(&["TYPE".into(), key]),
-            (CommandForm::ReadRank, Action::Read { attempt }) => {
+            (CommandForm::ReadKeyType, _) => on_command(&["TYPE".into(), key]),
+            (CommandForm::CheckSharedHolder, Action::Read { attempt }) => {
                 let token = tokens.token(attempt);
                 on_command(&["ZRANK".into(), key, Arg::Bytes(token.as_bytes())]);
             }
@@ -102,7 +102,7 @@ impl Exchange {
             on_command(&CLIENT_CACHING);
         }
         match form {
-            CommandForm::ReadTtl | CommandForm::ReadToken | CommandForm::ReadType => {
+            CommandForm::ReadTtl | CommandForm::ReadToken | CommandForm::ReadKeyType => {
                 on_command(&["PTTL".into(), key])
             }
             CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe => on_command(&[get, key]),
@@ -111,7 +111,7 @@ impl Exchange {
         }
         // `WAIT` comes last, because it blocks the connection until the replicas have confirmed.
         if let Some(replicas) = self.replicas {
-            confirm::wait_command(replicas, on_command);
+            confirm::build_wait_command(replicas, on_command);
         }
         count
     }
@@ -246,7 +246,7 @@ fn script_arguments(
             let mut args = Vec::with_capacity(10 + released_tokens.len());
             args.extend([eval, text]);
             match after_release {
-                AfterRelease::KeepTaken(left) => {
+                AfterRelease::KeepLocked(left) => {
                     placeholder = tokens.placeholder();
                     let placeholder = Arg::Bytes(placeholder.as_bytes());
                     args.extend([key_count(1), key, placeholder, ms_rounded_up(left)]);

@@ -5,7 +5,7 @@ use crate::replicas::{Confirmed, Replicas, ReplicasFault};
 use crate::resp::{Arg, Value};
 
 /// Passes the arguments of `WAIT n ms` or `WAITAOF 1 n ms` to `on_command`.
-pub(super) fn wait_command(replicas: Replicas, mut on_command: impl FnMut(&[Arg<'_>])) {
+pub(super) fn build_wait_command(replicas: Replicas, mut on_command: impl FnMut(&[Arg<'_>])) {
     let (count, ms) = (
         Arg::Int(u64::from(replicas.count)),
         Arg::Int(u64::from(replicas.within_ms)),

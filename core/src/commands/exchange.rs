@@ -6,7 +6,7 @@ mod tests;
 use core::time::Duration;
 
 use super::{
-    Capabilities, CommandForm, ParsedReply, Script, ScriptForm, Tracking, confirm, failed_reply,
+    Capabilities, CommandForm, ParsedReply, Script, ScriptForm, Tracking, confirm, failure_reply,
     refused_reply, released_reply,
 };
 use crate::connection::Response;
@@ -39,7 +39,7 @@ use crate::time::Tick;
 /// let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
 /// leases.acquire(now, &LeaseRequest { name: b"a", timing, wait: Wait::Now, options: Options::default(), secret: [7; 16], requested_at_ms: 0 })?;
 /// // Both values are valid for one connection.
-/// let (mut capabilities, mut partial) = (Capabilities::of(&ServerInfo::default()), PartialReply::default());
+/// let (mut capabilities, mut partial_reply) = (Capabilities::of(&ServerInfo::default()), PartialReply::default());
 ///
 /// let op = leases.poll_op(now).expect("the first attempt");
 /// let mut next = Some(Exchange::new(&capabilities, op));
@@ -51,7 +51,7 @@ use crate::time::Tick;
 ///     for remaining_replies in (0..replies).rev() {
 ///         let value = values.next().unwrap();
 ///         let reply = Response { tag: exchange, value, sent_at: now, remaining_replies };
-///         next = Exchange::handle_reply(&reply, now, &mut leases, &mut capabilities, &mut partial);
+///         next = Exchange::handle_reply(&reply, now, &mut leases, &mut capabilities, &mut partial_reply);
 ///     }
 /// }
 /// assert!(matches!(leases.poll_event().unwrap().kind, EventKind::Acquired { .. }));
@@ -126,7 +126,7 @@ impl Exchange {
     /// Handles the reply to one command of a lock operation. `reply.tag` is the `Exchange` that the command belongs to. If the operation
     /// needs more commands, this function returns a new `Exchange`, whose commands you must send next.
     ///
-    /// An `Exchange` can consist of several commands, and `partial` collects their replies. Use one [`PartialReply`] for each connection.
+    /// An `Exchange` can consist of several commands, and `partial_reply` collects their replies. Use one [`PartialReply`] for each connection.
     #[must_use = "the operation is not complete before the returned exchange was sent"]
     #[inline(always)]
     pub fn handle_reply(
@@ -134,7 +134,7 @@ impl Exchange {
         now: Tick,
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
-        partial: &mut PartialReply,
+        partial_reply: &mut PartialReply,
     ) -> Option<Exchange> {
         let exchange = &reply.tag;
         // Fast path: most operations need only one command, which succeeds, so there are no replies to combine.
@@ -145,12 +145,13 @@ impl Exchange {
                 return None;
             }
         }
-        let next_form = exchange.next_form(reply, now, leases, capabilities, partial);
+        let next_command_form =
+            exchange.next_command_form(reply, now, leases, capabilities, partial_reply);
         if reply.remaining_replies == 0 {
-            partial.details = ReplyDetails::default();
+            partial_reply.details = ReplyDetails::default();
         }
         // Send no follow-up commands if the lease is no longer waiting for this operation.
-        let form = next_form.filter(|_| leases.awaits_reply(&exchange.op))?;
+        let form = next_command_form.filter(|_| leases.awaits_reply(&exchange.op))?;
         let fair = leases.lease(exchange.op.id).is_some_and(Lease::is_fair);
         Some(Exchange::with_form(
             capabilities,
@@ -165,28 +166,29 @@ impl Exchange {
     /// Ends the operation because the connection was lost before all replies arrived. Pass `false` for `maybe_executed` only if no byte of
     /// the commands in this `Exchange` was sent.
     ///
-    /// Call this once for each `Exchange` that is still waiting for a reply. Start with the oldest one, because the replies in `partial`
+    /// Call this once for each `Exchange` that is still waiting for a reply. Start with the oldest one, because the replies in `partial_reply`
     /// belong to it. After the last one, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
         now: Tick,
         leases: &mut LeaseTable,
-        partial: &mut PartialReply,
+        partial_reply: &mut PartialReply,
         maybe_executed: bool,
         failure: Failure,
     ) {
         let Exchange { op, form, .. } = *self;
-        let earlier_reply = core::mem::take(partial)
-            .parsed_reply
-            .filter(|(parsed_reply, _)| {
-                // If the lock requires replicas, a `Granted` reply counts only after `WAIT` has confirmed the write. The reply to `WAIT`
-                // will never arrive now, so ignore the `Granted` reply.
-                let is_granted = matches!(
-                    parsed_reply,
-                    ParsedReply::Reply(store::Reply::Granted { .. })
-                );
-                !(is_granted && self.replicas.is_some())
-            });
+        let earlier_reply =
+            core::mem::take(partial_reply)
+                .parsed_reply
+                .filter(|(parsed_reply, _)| {
+                    // If the lock requires replicas, a `Granted` reply counts only after `WAIT` has confirmed the write. The reply to `WAIT`
+                    // will never arrive now, so ignore the `Granted` reply.
+                    let is_granted = matches!(
+                        parsed_reply,
+                        ParsedReply::Reply(store::Reply::Granted { .. })
+                    );
+                    !(is_granted && self.replicas.is_some())
+                });
         let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
             // The result of the operation is known. Only replies to additional commands are missing.
             Some((ParsedReply::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
@@ -223,7 +225,7 @@ impl Exchange {
 
     /// Whether a single script releases all tokens of the request. Otherwise the client sends one command for each token.
     pub(super) fn releases_with_one_script(&self) -> bool {
-        self.op.fair || self.op.keep_taken
+        self.op.fair || self.op.keep_locked
     }
 
     /// Returns the first two arguments of the command that runs the operation's script: `EVAL <source>` or `EVALSHA <hash>`.
@@ -238,13 +240,13 @@ impl Exchange {
     /// Handles a reply, and returns the commands to send next. Returns `None` if the operation is complete, or is still waiting for more
     /// replies.
     #[inline(never)] // Inlining would slow down the fast path in `handle_reply`.
-    fn next_form(
+    fn next_command_form(
         &self,
         reply: &Response<'_, Exchange>,
         now: Tick,
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
-        partial: &mut PartialReply,
+        partial_reply: &mut PartialReply,
     ) -> Option<CommandForm> {
         let (op, value) = (self.op, &reply.value);
         let confirmation_replies = u8::from(self.replicas.is_some());
@@ -253,18 +255,20 @@ impl Exchange {
             match value.error().map(ServerError::of) {
                 None => {}
                 // The server is busy or is still loading its data. The next attempt tries to subscribe again.
-                Some(error) if error.is_temporary() => partial.details.subscription_failed = true,
+                Some(error) if error.is_temporary() => {
+                    partial_reply.details.subscription_failed = true
+                }
                 Some(_) => capabilities.set_tracking(false),
             }
             return None;
         }
         let reads_ttl = self.form.reads_ttl();
         let parsed_reply =
-            if let Some((parsed_reply, _)) = partial.parsed_reply.take_if(|_| !reads_ttl) {
+            if let Some((parsed_reply, _)) = partial_reply.parsed_reply.take_if(|_| !reads_ttl) {
                 // An earlier reply contained the result of the operation. This reply answers either `WAIT` or the `GET` that subscribes to
                 // changes of the key.
                 if self.subscribes && reply.remaining_replies == confirmation_replies {
-                    let details = &mut partial.details;
+                    let details = &mut partial_reply.details;
                     self.handle_subscription_reply(
                         value,
                         now,
@@ -275,7 +279,7 @@ impl Exchange {
                     );
                 }
                 match reply.remaining_replies {
-                    0 => self.handle_confirmation(parsed_reply, value, leases),
+                    0 => self.handle_replica_confirmation(parsed_reply, value, leases),
                     _ => parsed_reply,
                 }
             } else {
@@ -284,16 +288,18 @@ impl Exchange {
                 }
                 match reads_ttl && reply.remaining_replies == 0 {
                     true => self.handle_ttl(
-                        partial.parsed_reply.take(),
+                        partial_reply.parsed_reply.take(),
                         value,
                         capabilities,
-                        partial.details,
+                        partial_reply.details,
                     ),
-                    false => self.parse_reply(reply, leases, capabilities, &mut partial.details)?,
+                    false => {
+                        self.parse_reply(reply, leases, capabilities, &mut partial_reply.details)?
+                    }
                 }
             };
         if reply.remaining_replies == 0 {
-            let (sent_at, details) = (reply.sent_at, partial.details);
+            let (sent_at, details) = (reply.sent_at, partial_reply.details);
             return self.apply_reply(now, sent_at, leases, capabilities, parsed_reply, details);
         }
         // Report a loss of the lock immediately, without waiting for the last reply.
@@ -302,7 +308,7 @@ impl Exchange {
                 leases.handle_key_loss(now, op.id, loss);
             }
         }
-        partial.parsed_reply = Some((parsed_reply, reply.sent_at));
+        partial_reply.parsed_reply = Some((parsed_reply, reply.sent_at));
         None
     }
 
@@ -322,7 +328,7 @@ impl Exchange {
             (CommandForm::Set, Value::Simple(b"OK")) => None,
             (CommandForm::Script(_), Value::Int(fence @ 1..)) if op.kind != OpKind::Release => {
                 capabilities.scripts.handle_reply(Script::of(op), None);
-                (op.fenced && !renews(op.kind)).then_some(fence.unsigned_abs())
+                (op.fenced && !is_renewal(op.kind)).then_some(fence.unsigned_abs())
             }
             _ => return None,
         };
@@ -333,7 +339,7 @@ impl Exchange {
     /// Holders of a shared lock do not subscribe, because every renewal by another holder would cause a notification.
     fn subscribe_later(&self, leases: &mut LeaseTable, capabilities: &Capabilities) {
         if !self.op.shared && !self.subscribes && capabilities.is_tracking() {
-            leases.request_first_read(self.op.id);
+            leases.schedule_first_key_read(self.op.id);
         }
     }
 
@@ -377,35 +383,34 @@ impl Exchange {
                 capabilities.tracking = Tracking::Off;
                 refused_reply(KeyHolder::Unknown)
             }
-            (CommandForm::Set, Value::Null) if renews(op.kind) => {
+            (CommandForm::Set, Value::Null) if is_renewal(op.kind) => {
                 self.guess_holder_after_mismatch(leases)
             }
-            (CommandForm::Script(_) | CommandForm::ReadRank, Value::Null | Value::Bool(false))
-                if op.shared =>
-            {
-                self.guess_holder_after_mismatch(leases)
-            }
-            (CommandForm::ReadType, Value::Simple(b"none")) => refused_reply(KeyHolder::Nobody),
+            (
+                CommandForm::Script(_) | CommandForm::CheckSharedHolder,
+                Value::Null | Value::Bool(false),
+            ) if op.shared => self.guess_holder_after_mismatch(leases),
+            (CommandForm::ReadKeyType, Value::Simple(b"none")) => refused_reply(KeyHolder::Nobody),
             // A sorted set means that the lock is shared. Join the queue, because otherwise a steady stream of new shared holders could
             // keep this request waiting forever.
-            (CommandForm::ReadType, Value::Simple(b"zset")) if op.waits && !op.fair => {
+            (CommandForm::ReadKeyType, Value::Simple(b"zset")) if op.waits && !op.fair => {
                 leases.make_fair(op.id);
                 ParsedReply::Resend(capabilities.form(&Op { fair: true, ..op }))
             }
             // The key has a type that locks use: a string or a sorted set. Assume that an unknown client holds the lock.
-            (CommandForm::ReadType, Value::Simple(b"zset" | b"string")) => {
+            (CommandForm::ReadKeyType, Value::Simple(b"zset" | b"string")) => {
                 refused_reply(KeyHolder::Unknown)
             }
-            (CommandForm::ReadType, _) => {
-                failed_reply(Failure::Server(ServerError::WrongType), false)
+            (CommandForm::ReadKeyType, _) => {
+                failure_reply(Failure::Server(ServerError::WrongType), false)
             }
-            (CommandForm::ReadRank, Value::Int(_)) => {
-                refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind)))
+            (CommandForm::CheckSharedHolder, Value::Int(_)) => {
+                refused_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
             }
             (CommandForm::ReadAndSubscribe, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
-                refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind)))
+                refused_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
             }
             // The key no longer contains this request's token. Read the key again, and also check for a forced release.
             (CommandForm::ReadAndSubscribe, _) => ParsedReply::Resend(CommandForm::CheckForLoss),
@@ -416,12 +421,14 @@ impl Exchange {
             {
                 match capabilities.is_tracking() {
                     true => ParsedReply::Resend(CommandForm::ReadAndSubscribe),
-                    false => refused_reply(KeyHolder::KnownToken(expected_attempt(op.kind))),
+                    false => {
+                        refused_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
+                    }
                 }
             }
             // An acquire script returns 0 if the key has the wrong Redis data type. Ask the server which type the key has.
             (CommandForm::Script(_), Value::Int(0)) if is_acquire => {
-                ParsedReply::Resend(CommandForm::ReadType)
+                ParsedReply::Resend(CommandForm::ReadKeyType)
             }
             (CommandForm::Script(_), Value::Int(0)) => refused_reply(KeyHolder::Unknown),
             (CommandForm::Script(_), Value::Int(-1)) => {
@@ -435,7 +442,7 @@ impl Exchange {
             }
             (CommandForm::Script(_), Value::Array(items)) => {
                 let (Some(Value::Bulk(token)), Some(ttl)) = (items.get(0), items.get(1)) else {
-                    return Some(failed_reply(Failure::Server(ServerError::Other), true));
+                    return Some(failure_reply(Failure::Server(ServerError::Other), true));
                 };
                 let mut key_state = KeyState::new(self.identify_holder(token, leases));
                 key_state.remaining = parse_ttl(&ttl);
@@ -458,7 +465,7 @@ impl Exchange {
                 refused_reply(KeyHolder::Nobody)
             }
             // The reply has an unexpected type, so the client cannot tell whether the server executed the command.
-            _ => failed_reply(Failure::Server(ServerError::Other), self.writes()),
+            _ => failure_reply(Failure::Server(ServerError::Other), self.writes()),
         })
     }
 
@@ -479,7 +486,7 @@ impl Exchange {
                     let lease = leases.lease(op.id)?;
                     Some(
                         usize::from(details.release_reply_count)
-                            < lease.attempts_to_clean_up().held_lock_attempts().len(),
+                            < lease.attempts_to_clean_up().holder_token_attempts().len(),
                     )
                 };
                 // If the release is sent as one script, a positive reply always means that the request still held the lock.
@@ -586,7 +593,7 @@ impl Exchange {
     }
 
     /// Handles the reply to `WAIT`. The reply matters only if the operation has succeeded.
-    fn handle_confirmation(
+    fn handle_replica_confirmation(
         &self,
         parsed_reply: ParsedReply,
         value: &Value<'_>,
@@ -601,13 +608,13 @@ impl Exchange {
         leases.handle_reply_part(self.op.id, ReplyPart::ErrorText(text));
         match confirm::parse_confirmation(replicas, value) {
             None => parsed_reply,
-            Some(failure) => failed_reply(failure, true),
+            Some(failure) => failure_reply(failure, true),
         }
     }
 
     /// Whether the operation expects to find this token in the key.
     fn expects_token(&self, token: &[u8], leases: &LeaseTable) -> bool {
-        let expected_token = expected_attempt(self.op.kind)
+        let expected_token = attempt_of_expected_token(self.op.kind)
             .and_then(|attempt| Some(leases.tokens(self.op.id)?.token(attempt)));
         expected_token.is_some_and(|expected_token| expected_token.as_bytes() == token)
     }
@@ -630,7 +637,7 @@ impl Exchange {
     fn guess_holder_after_mismatch(&self, leases: &LeaseTable) -> ParsedReply {
         let rotated_attempt = leases
             .lease(self.op.id)
-            .and_then(Lease::oldest_unanswered_rotation);
+            .and_then(Lease::oldest_unanswered_token_rotation);
         refused_reply(
             rotated_attempt.map_or(KeyHolder::Nobody, |rotated_attempt| {
                 KeyHolder::KnownToken(Some(rotated_attempt))
@@ -676,7 +683,10 @@ impl Exchange {
         if let store::Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
             // If another request holds the lock, read the key's TTL next, to learn when that lease ends.
-            let requests_lock = matches!(op.kind, OpKind::Acquire { .. } | OpKind::Adopt { .. });
+            let requests_lock = matches!(
+                op.kind,
+                OpKind::Acquire { .. } | OpKind::ReplaceOldToken { .. }
+            );
             if key_state.holder == KeyHolder::KnownToken(None)
                 && requests_lock
                 && !is_follow_up
@@ -703,28 +713,29 @@ impl Exchange {
             store::Reply::Refused(_) if is_free => self.subscribes,
             store::Reply::Granted { .. } | store::Reply::Refused(_) => {
                 // The client reads the key before `WAIT` waits for the replicas. The key may have changed during that wait.
-                let was_notified =
-                    self.subscribes && self.replicas.is_some() && leases.is_notified(op.id);
+                let was_notified = self.subscribes
+                    && self.replicas.is_some()
+                    && leases.has_pending_notification(op.id);
                 was_notified || details.key_has_changed
             }
             _ => false,
         };
         leases.handle_reply(now, &op, sent_at, reply);
         if may_have_changed {
-            leases.handle_changed_by_id(now, op.id);
+            leases.handle_key_changed_by_id(now, op.id);
         }
         None
     }
 }
 
-fn renews(kind: OpKind) -> bool {
-    matches!(kind, OpKind::Renew { .. } | OpKind::Rotate { .. })
+fn is_renewal(kind: OpKind) -> bool {
+    matches!(kind, OpKind::Renew { .. } | OpKind::RotateToken { .. })
 }
 
 /// Returns the number of the attempt whose token the operation expects in the key.
-fn expected_attempt(kind: OpKind) -> Option<u32> {
+fn attempt_of_expected_token(kind: OpKind) -> Option<u32> {
     match kind {
-        OpKind::Adopt { old, .. } | OpKind::Rotate { old, .. } => Some(old),
+        OpKind::ReplaceOldToken { old, .. } | OpKind::RotateToken { old, .. } => Some(old),
         OpKind::Renew { attempt } | OpKind::Read { attempt } => Some(attempt),
         OpKind::Acquire { .. } | OpKind::Release => None,
     }

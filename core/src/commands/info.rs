@@ -111,15 +111,15 @@ pub(super) fn handle_info_reply(
     {
         None => match parse_time(value) {
             Some(us) => store_facts.clock_us = Some(us),
-            None => store_facts.add_refusal("TIME", text),
+            None => store_facts.add_refused_section("TIME", text),
         },
         Some(section) => match value.as_bytes() {
             Some(text) => store_facts.add_facts(fields(text)),
-            None => store_facts.add_refusal(section, text),
+            None => store_facts.add_refused_section(section, text),
         },
     }
     if remaining_replies == 0 {
-        queries.handle_store_facts(id);
+        queries.finish_store_info_query(id);
     }
 }
 

@@ -20,7 +20,7 @@ const TOKEN_RANGE_END: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
 /// The end index for the `GETRANGE` that reads the fence counter.
-const COUNTER_RANGE_END: u64 = 19;
+const FENCE_COUNTER_RANGE_END: u64 = 19;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
 /// connection ends before the last reply, call [`Queries::handle_no_reply`].
@@ -39,7 +39,7 @@ const COUNTER_RANGE_END: u64 = 19;
 /// let mut capabilities = Capabilities::of(&ServerInfo::default());
 /// queries.start_query(now, &Query::ForceRelease { name: b"a" })?;
 ///
-/// while let Some(id) = queries.poll_step() {
+/// while let Some(id) = queries.next_ready_query() {
 ///     let query_exchange = QueryExchange::new(&capabilities, id);
 ///     let replies = query_exchange.commands(&queries, |args| assert_eq!(args[0].to_vec(), b"EVAL"));
 ///     assert_eq!(replies, 1);
@@ -95,7 +95,12 @@ impl QueryExchange {
                         holders,
                         "WITHSCORES".into(),
                     ]);
-                    on_command(&[getrange, fence_counter, start, Arg::Int(COUNTER_RANGE_END)]);
+                    on_command(&[
+                        getrange,
+                        fence_counter,
+                        start,
+                        Arg::Int(FENCE_COUNTER_RANGE_END),
+                    ]);
                     on_command(&["PTTL".into(), key]);
                 }
             }
@@ -123,21 +128,26 @@ impl QueryExchange {
                 released_by,
                 expected_token,
             }) => {
-                let note_key = queries.names().helper_key_parts(key, FORCE_RELEASE_SUFFIX);
+                let force_release_key = queries.names().helper_key_parts(key, FORCE_RELEASE_SUFFIX);
                 let ([eval, script], key_count) = (
                     FORCE_RELEASE.eval_command_prefix(self.script_form),
                     Arg::Int(2),
                 );
-                let (key, note_key, released_by) =
-                    (Arg::Bytes(key), Arg::Parts(&note_key), released_by.into());
+                let (key, force_release_key, released_by) = (
+                    Arg::Bytes(key),
+                    Arg::Parts(&force_release_key),
+                    released_by.into(),
+                );
                 match expected_token {
-                    None => on_command(&[eval, script, key_count, key, note_key, released_by]),
+                    None => {
+                        on_command(&[eval, script, key_count, key, force_release_key, released_by])
+                    }
                     Some(expected_token) => on_command(&[
                         eval,
                         script,
                         key_count,
                         key,
-                        note_key,
+                        force_release_key,
                         released_by,
                         expected_token.into(),
                     ]),
@@ -161,11 +171,11 @@ impl QueryExchange {
         let remaining_replies = usize::from(reply.remaining_replies);
         match (queries.step(reply.tag.id), &reply.value) {
             (Some(QueryStep::ForceRelease { key, .. }), Value::Bulk(_) | Value::Int(_)) => {
-                leases.handle_changed(now, key);
+                leases.handle_key_changed(now, key);
             }
             (Some(QueryStep::Read { keys }), Value::Int(-2)) if remaining_replies % 4 == 0 => {
                 if let Some(key) = keys.iter().rev().nth(remaining_replies / 4) {
-                    leases.handle_changed(now, key);
+                    leases.handle_key_changed(now, key);
                 }
             }
             // The server deletes any expired key that a query reads. In these two cases, the client cannot tell which keys were deleted.
@@ -197,7 +207,7 @@ impl QueryExchange {
                 (2, _) => queries.handle_shared_holders(id, members_with_scores(value)),
                 // If the counter cannot be read, the fence is unknown.
                 (1, _) => queries.handle_last_fence(id, value.as_bytes()),
-                (0, Value::Int(-2)) => queries.handle_ttl(now, id, Ttl::Gone),
+                (0, Value::Int(-2)) => queries.handle_ttl(now, id, Ttl::KeyNotFound),
                 (0, Value::Int(ms)) => {
                     let remaining = u64::try_from(*ms).ok().map(Duration::from_millis);
                     queries.handle_ttl(
@@ -206,7 +216,7 @@ impl QueryExchange {
                         remaining.map_or(Ttl::NeverExpires, Ttl::Remaining),
                     );
                 }
-                _ => queries.handle_failed(id, failure, text),
+                _ => queries.finish_with_error(id, failure, text),
             },
             Some(QueryStep::Scan { .. }) => {
                 // The reply consists of the cursor for the next page, and an array of keys.
@@ -217,7 +227,7 @@ impl QueryExchange {
                         let keys = keys.iter().filter_map(|key| key.as_bytes());
                         queries.handle_page(now, id, cursor, keys);
                     }
-                    _ => queries.handle_failed(id, failure, text),
+                    _ => queries.finish_with_error(id, failure, text),
                 }
             }
             Some(QueryStep::StoreInfo) => {
@@ -237,7 +247,7 @@ impl QueryExchange {
                     Value::Bulk(token) => {
                         queries.handle_force_released(id, Some(LockInfo::of(Some(token))))
                     }
-                    _ => queries.handle_failed(id, failure, text),
+                    _ => queries.finish_with_error(id, failure, text),
                 }
             }
         }

@@ -58,15 +58,15 @@ impl Script {
     pub(super) fn of(op: &Op) -> &'static Script {
         match op.kind {
             OpKind::Acquire { .. } if op.fair => &ACQUIRE_FAIR,
-            OpKind::Adopt { .. } if op.shared => &ACQUIRE_FAIR,
-            OpKind::Acquire { .. } | OpKind::Adopt { .. } if op.fenced => &ACQUIRE_FENCED,
+            OpKind::ReplaceOldToken { .. } if op.shared => &ACQUIRE_FAIR,
+            OpKind::Acquire { .. } | OpKind::ReplaceOldToken { .. } if op.fenced => &ACQUIRE_FENCED,
             // This arm also matches fair locks. `HAND_OVER` would give the lock to the first waiter before the minimum hold time ends.
-            OpKind::Release if op.keep_taken => &RELEASE_WITH_MIN_HOLD,
+            OpKind::Release if op.keep_locked => &RELEASE_WITH_MIN_HOLD,
             OpKind::Release if op.fair => &HAND_OVER,
             OpKind::Release => &RELEASE,
             _ if op.shared => &RENEW_SHARED,
             OpKind::Renew { .. } => &RENEW,
-            _ => &ADOPT,
+            _ => &REPLACE_TOKEN,
         }
     }
 
@@ -240,7 +240,7 @@ pub const RENEW: Script = Script {
 /// Otherwise returns the token that the key contains.
 ///
 /// Arguments: the old token, the TTL in milliseconds, and the new token.
-pub const ADOPT: Script = Script {
+pub const REPLACE_TOKEN: Script = Script {
     text: concat!(
         read_token!(),
         "if v==ARGV[1] then redis.call('SET',KEYS[1],ARGV[3],'PX',ARGV[2]) return 1 end return v"

@@ -20,7 +20,7 @@ pub(super) struct Requests<T> {
     /// The bytes that the transport has not accepted yet.
     pub(super) unsent: Buffer,
     /// The offset of the first unsent byte in the outgoing stream.
-    unsent_position: u64,
+    first_unsent_offset: u64,
     /// The time of the last call of [`transmit`](Requests::transmit).
     last_transmit_at: Tick,
     /// The earliest time at which a reply can become overdue. `None` if no reply is expected.
@@ -55,7 +55,7 @@ impl<T: Copy> Requests<T> {
             started_request_count: 0,
             end_of_started_requests: 0,
             unsent: Buffer::new(),
-            unsent_position: 0,
+            first_unsent_offset: 0,
             last_transmit_at: Tick::ZERO,
             earliest_reply_deadline: None,
         }
@@ -83,25 +83,25 @@ impl<T: Copy> Requests<T> {
         }
         self.queue.push_back(QueuedRequest {
             tag,
-            end_position: self.unsent_position + self.unsent.remaining() as u64,
+            end_position: self.first_unsent_offset + self.unsent.remaining() as u64,
             sent_at: self.last_transmit_at,
             timeout,
             remaining_replies,
         });
     }
 
-    /// Returns the bytes to send. Also saves `now`, so that the method `transmitted` can record it as the send time of the requests.
+    /// Returns the bytes to send. Also saves `now`, so that the method `handle_transmitted` can record it as the send time of the requests.
     pub(super) fn transmit(&mut self, now: Tick) -> &[u8] {
         self.last_transmit_at = now;
         self.unsent.chunk()
     }
 
     /// Removes the first `count` bytes from the send buffer. Call this when the transport has accepted them.
-    pub(super) fn transmitted(&mut self, count: usize) {
+    pub(super) fn handle_transmitted(&mut self, count: usize) {
         let count = count.min(self.unsent.remaining());
         self.unsent.advance(count);
-        self.unsent_position += count as u64;
-        while self.end_of_started_requests < self.unsent_position {
+        self.first_unsent_offset += count as u64;
+        while self.end_of_started_requests < self.first_unsent_offset {
             let Some(entry) = self.queue.get_mut(self.started_request_count) else {
                 return;
             };
@@ -122,7 +122,7 @@ impl<T: Copy> Requests<T> {
     /// reply, however, can arrive only after the whole request was sent.
     pub(super) fn expects_reply(&self) -> bool {
         let can_be_answered = |first: &QueuedRequest<T>| {
-            first.end_position <= self.unsent_position || first.remaining_replies > 1
+            first.end_position <= self.first_unsent_offset || first.remaining_replies > 1
         };
         self.started_request_count > 0 && self.queue.front().is_some_and(can_be_answered)
     }
@@ -156,7 +156,7 @@ impl<T: Copy> Requests<T> {
             let end = self.queue[index].end_position;
             if is_match(&self.queue[index].tag) {
                 self.queue.remove(index);
-                let start_in_buffer = (start - self.unsent_position) as usize;
+                let start_in_buffer = (start - self.first_unsent_offset) as usize;
                 self.unsent.remove(start_in_buffer, (end - start) as usize);
                 for later in self.queue.iter_mut().skip(index) {
                     later.end_position -= end - start;
@@ -168,7 +168,7 @@ impl<T: Copy> Requests<T> {
         false
     }
 
-    /// Returns when to call [`is_overdue`](Requests::is_overdue).
+    /// Returns when to call [`is_reply_overdue`](Requests::is_reply_overdue).
     pub(super) fn deadline(&self) -> Deadline {
         match self.earliest_reply_deadline {
             Some(at) => Deadline::At(at, DeadlineReason::ReplyOverdue),
@@ -177,7 +177,7 @@ impl<T: Copy> Requests<T> {
     }
 
     /// Whether a reply is overdue.
-    pub(super) fn is_overdue(&mut self, now: Tick) -> bool {
+    pub(super) fn is_reply_overdue(&mut self, now: Tick) -> bool {
         if self.earliest_reply_deadline.is_none_or(|at| now < at) {
             return false;
         }
@@ -204,7 +204,7 @@ impl<T: Copy> Requests<T> {
         (
             self.started_request_count,
             self.end_of_started_requests,
-            self.unsent_position,
+            self.first_unsent_offset,
         ) = (0, 0, 0);
         self.earliest_reply_deadline = None;
     }

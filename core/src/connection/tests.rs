@@ -38,7 +38,7 @@ fn feed(connection: &mut Connection<u32>, bytes: &[u8]) {
 /// Sends all unsent bytes, and returns them as text.
 fn send_all(connection: &mut Connection<u32>) -> String {
     let text = String::from_utf8_lossy(connection.transmit(NOW)).into_owned();
-    connection.transmitted(text.len());
+    connection.handle_transmitted(text.len());
     let words = text
         .split("\r\n")
         .filter(|word| !word.is_empty() && !word.starts_with(['*', '$']));
@@ -255,7 +255,7 @@ fn unexpected_reply_ends_the_connection() {
     let mut connection = ready_connection();
     submit(&mut connection, 1, TIMEOUT);
     let half_len = connection.transmit(NOW).len() / 2;
-    connection.transmitted(half_len);
+    connection.handle_transmitted(half_len);
     feed(&mut connection, b"+OK\r\n");
     assert_eq!(
         connection.poll().unwrap_err(),
@@ -308,7 +308,7 @@ fn request_counts_as_maybe_executed_after_its_first_byte_was_sent() {
             while unsent_len > 0 {
                 let n = write_len.min(unsent_len);
                 assert!(connection.transmit(NOW).len() >= n);
-                connection.transmitted(n);
+                connection.handle_transmitted(n);
                 unsent_len -= n;
             }
             // A request can be withdrawn until its first byte is sent.
@@ -334,15 +334,15 @@ fn send_time_of_a_request_is_the_time_of_its_first_byte() {
     submit(&mut connection, 1, TIMEOUT);
     let command_len = connection.transmit(at(2_000)).len();
     let _ = connection.transmit(at(3_000));
-    connection.transmitted(command_len - 1);
+    connection.handle_transmitted(command_len - 1);
     submit(&mut connection, 2, TIMEOUT);
     // Send the last byte of the first request, then the first byte of the second request, then the remaining bytes.
     let _ = connection.transmit(at(4_000));
-    connection.transmitted(1);
+    connection.handle_transmitted(1);
     let _ = connection.transmit(at(5_000));
-    connection.transmitted(1);
+    connection.handle_transmitted(1);
     let _ = connection.transmit(at(6_000));
-    connection.transmitted(command_len - 1);
+    connection.handle_transmitted(command_len - 1);
     feed(&mut connection, b"+PONG\r\n+PONG\r\n");
     for expected in [(1, at(3_000)), (2, at(5_000))] {
         let Ok(Some(Incoming::Response(reply))) = connection.poll() else {
@@ -362,14 +362,14 @@ fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
     assert_eq!(connection.deadline(), Deadline::Never);
     send_all(&mut connection);
     assert_eq!(connection.deadline().at(NOW), Some(NOW + ms(100)));
-    assert!(!connection.is_overdue(NOW + ms(99)));
-    assert!(connection.is_overdue_checked_twice(NOW + ms(100)));
+    assert!(!connection.is_reply_overdue(NOW + ms(99)));
+    assert!(connection.check_twice_if_reply_is_overdue(NOW + ms(100)));
     // Answer requests 1 and 2. The deadline must then move from request 2 to request 3.
     feed(&mut connection, b"+1\r\n+2\r\n");
     while let Ok(Some(_)) = connection.poll() {}
-    assert!(!connection.is_overdue(NOW + ms(100)));
+    assert!(!connection.is_reply_overdue(NOW + ms(100)));
     assert_eq!(connection.deadline().at(NOW), Some(NOW + ms(900)));
-    assert!(connection.is_overdue(NOW + ms(900)));
+    assert!(connection.is_reply_overdue(NOW + ms(900)));
     feed(&mut connection, b"+3\r\n");
     while let Ok(Some(_)) = connection.poll() {}
     assert_eq!(connection.deadline(), Deadline::Never);
@@ -377,10 +377,10 @@ fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
 
 impl Connection<u32> {
     /// Returns whether a reply is overdue. Also checks that a second call has the same result.
-    fn is_overdue_checked_twice(&mut self, now: Tick) -> bool {
-        let is_overdue = self.is_overdue(now);
-        assert_eq!(is_overdue, self.is_overdue(now));
-        is_overdue
+    fn check_twice_if_reply_is_overdue(&mut self, now: Tick) -> bool {
+        let is_reply_overdue = self.is_reply_overdue(now);
+        assert_eq!(is_reply_overdue, self.is_reply_overdue(now));
+        is_reply_overdue
     }
 }
 
@@ -407,7 +407,7 @@ fn send_buffer_stays_small_when_every_write_is_partial() {
     for tag in 1..50_000 {
         submit(&mut connection, tag, TIMEOUT);
         let n = connection.transmit(NOW).len() - 5;
-        connection.transmitted(n);
+        connection.handle_transmitted(n);
         feed(&mut connection, b"+PONG\r\n");
         let Ok(Some(Incoming::Response(reply))) = connection.poll() else {
             panic!("{tag}")
@@ -474,7 +474,7 @@ proptest! {
                     let bytes = connection.transmit(NOW);
                     let n = amount.min(bytes.len());
                     sent_bytes.extend_from_slice(&bytes[..n]);
-                    connection.transmitted(n);
+                    connection.handle_transmitted(n);
                 }
                 2 => {
                     let tag = 100 + amount as u32 % 40;
@@ -530,7 +530,7 @@ fn oversized_string_is_skipped_no_matter_how_it_is_split() {
         submit(&mut connection, 1, Duration::from_secs(1));
         submit(&mut connection, 2, Duration::from_secs(1));
         let n = connection.transmit(Tick::ZERO).len();
-        connection.transmitted(n);
+        connection.handle_transmitted(n);
         let (mut replies, mut largest_buffer) = (std::vec::Vec::new(), 0);
         for chunk in bytes.chunks(chunk_len) {
             feed(&mut connection, chunk);
@@ -553,7 +553,7 @@ fn first_reply_can_arrive_before_the_second_command_is_sent() {
         2
     });
     let n = connection.transmit(Tick::ZERO).len();
-    connection.transmitted(n / 2);
+    connection.handle_transmitted(n / 2);
     feed(&mut connection, b"+A\r\n");
     let Ok(Some(Incoming::Response(first))) = connection.poll() else {
         panic!("no reply");

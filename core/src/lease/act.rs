@@ -3,9 +3,9 @@
 
 use core::mem::{replace, take};
 
-use super::hold::Hold;
-use super::rotation::Rotation;
-use super::table::{self, Act, Input, State};
+use super::hold::HoldState;
+use super::rotation::TokenRotation;
+use super::table::{self, Input, LeaseAction, State};
 use super::waiting::{ChangeDetection, KnownHolder};
 use super::watch::Notification;
 use super::{
@@ -30,7 +30,7 @@ impl Lease {
             Outcome::Refused {
                 own_attempt: Some(seen_attempt),
                 ..
-            } if matches!(self.state, State::Acquiring | State::Adopting) => {
+            } if matches!(self.state, State::Acquiring | State::ReplacingOldToken) => {
                 self.confirmed_attempt = seen_attempt;
                 // The key contains the token of `seen_attempt`, and the next operation will try to replace it. If that fails, the client
                 // must delete the token when the request ends, so remember the attempt.
@@ -52,19 +52,19 @@ impl Lease {
                 // lock with token rotation. There, a clone of this process may have written the token, and deleting it would take the lock
                 // away from the clone.
                 if let Some(seen_attempt) =
-                    own_attempt.filter(|_| !(self.rotates() && self.state.is_held()))
+                    own_attempt.filter(|_| !(self.rotates_tokens() && self.state.is_held()))
                 {
                     self.attempts_to_clean_up.push(seen_attempt);
                 }
                 if let OpKind::Acquire { .. } = kind {
-                    self.remember_queue_place();
+                    self.mark_maybe_in_queue();
                 }
                 self.last_failure = None;
                 let valid_until = remaining.map(|remaining| now + remaining);
                 self.handle_refused(KeyLoss::Replaced, valid_until, will_notify)
             }
             // The lock is free now, but this request has already used its only attempt.
-            Outcome::Gone if self.state == State::Adopting && self.is_single_attempt() => {
+            Outcome::Gone if self.state == State::ReplacingOldToken && self.is_single_attempt() => {
                 self.last_failure = Some(Failure::NoReply);
                 Input::FinalFailure
             }
@@ -104,12 +104,12 @@ impl Lease {
                 // The server refused the attempt because its memory is full, but this request may be in the server's queue anyway. When
                 // this process releases a lock, the release command can add the next local waiter to that queue, even if memory is full.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
-                    self.remember_queue_place();
+                    self.mark_maybe_in_queue();
                 }
                 match kind {
                     // A server without free memory cannot store a new token, but it can still renew the lease with the current token.
-                    OpKind::Rotate { .. } if is_out_of_memory => {
-                        self.rotation = Rotation::Paused;
+                    OpKind::RotateToken { .. } if is_out_of_memory => {
+                        self.rotation = TokenRotation::Paused;
                         Input::Unsent
                     }
                     _ if can_continue && failure.is_temporary() => Input::Failed,
@@ -128,7 +128,7 @@ impl Lease {
             return Input::Granted;
         };
         let holder = take(&mut wait.holder);
-        if holder.change_detection == ChangeDetection::EarlyPoll
+        if holder.change_detection == ChangeDetection::NotificationAndEarlyPoll
             && holder.valid_until.is_some_and(|end| now < end)
         {
             // The previous holder released the lock before its lease ended, and the client noticed this only by polling. So a notification
@@ -147,7 +147,7 @@ impl Lease {
             wait.last_held_at = Some(sent_at);
             return Input::GrantedLate;
         }
-        self.phase = LeasePhase::Granted(Hold::new(sent_at, now));
+        self.phase = LeasePhase::Granted(HoldState::new(sent_at, now));
         Input::Granted
     }
 
@@ -187,20 +187,23 @@ impl Lease {
         self.last_failure = Some(failure);
         match kind {
             OpKind::Release => self.attempts_to_clean_up.may_have_been_removed |= maybe_executed,
-            OpKind::Rotate { attempt, .. } if maybe_executed => {
-                self.attempts_to_clean_up.push_unanswered_rotation(attempt);
+            OpKind::RotateToken { attempt, .. } if maybe_executed => {
+                self.attempts_to_clean_up
+                    .push_unanswered_token_rotation(attempt);
             }
             // The primary has replaced the old token, although the replicas have not confirmed this write. So the client no longer has to
             // delete the old token.
-            OpKind::Adopt { old, .. } if failure.is_unconfirmed_write() => {
+            OpKind::ReplaceOldToken { old, .. } if failure.is_unconfirmed_write() => {
                 self.attempts_to_clean_up.remove(old)
             }
             _ => {}
         }
         match self.state {
-            State::Acquiring | State::Adopting if !maybe_executed => !self.is_single_attempt(),
+            State::Acquiring | State::ReplacingOldToken if !maybe_executed => {
+                !self.is_single_attempt()
+            }
             // The current attempt may have left its token on the server, so remember to delete that token.
-            State::Acquiring | State::Adopting | State::Confirming => {
+            State::Acquiring | State::ReplacingOldToken | State::Confirming => {
                 self.remember_attempt(self.attempt) && !self.is_single_attempt()
             }
             _ => true,
@@ -226,24 +229,25 @@ impl Lease {
         table::transitions::count(self.state, input);
         self.cancel_current_op(input, rule.next);
         let from = replace(&mut self.state, rule.next);
-        for act in rule.acts {
+        for act in rule.actions {
             self.perform(*act, (from, input), now);
         }
-        if self.state == State::Ending {
+        if self.state == State::CleaningUp {
             self.clean_up_or_end(now);
         }
     }
 
-    /// Cancels the current operation before a change to the state `next`. Does nothing if `input` is `OperationTaken`. A clean-up also
-    /// continues if `next` is `State::Ending`.
+    /// Cancels the current operation before a change to the state `next`. Does nothing if `input` is `OperationDispatched`. A clean-up also
+    /// continues if `next` is `State::CleaningUp`.
     fn cancel_current_op(&mut self, input: Input, next: State) {
         let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Taken(kind) if kind == OpKind::Release);
-        if input == Input::OperationTaken || (is_clean_up && next == State::Ending) {
+        if input == Input::OperationDispatched || (is_clean_up && next == State::CleaningUp) {
             return;
         }
         if let CurrentOp::Taken(kind) = self.current_op {
-            if let OpKind::Rotate { attempt, .. } = kind {
-                self.attempts_to_clean_up.push_unanswered_rotation(attempt);
+            if let OpKind::RotateToken { attempt, .. } = kind {
+                self.attempts_to_clean_up
+                    .push_unanswered_token_rotation(attempt);
             }
             let seq = self.seq;
             self.cancelled_op = Some(LeaseOp { seq, kind });
@@ -262,82 +266,86 @@ impl Lease {
         }
     }
 
-    fn perform(&mut self, act: Act, (from, input): (State, Input), now: Tick) {
+    fn perform(&mut self, act: LeaseAction, (from, input): (State, Input), now: Tick) {
         let (confirmed_attempt, new_attempt) = (self.confirmed_attempt, self.attempt + 1);
         match act {
             // Cancel the timer for the next attempt. Otherwise the client would wait for the timer before deleting this request's tokens.
-            Act::Nothing if self.state == State::Ending => self.next_action_at = None,
-            Act::Nothing => {}
-            Act::MakeAttempt => self.make_attempt(now),
-            Act::ReplaceOldToken => {
-                self.current_op = CurrentOp::Due(OpKind::Adopt {
+            LeaseAction::Nothing if self.state == State::CleaningUp => self.next_action_at = None,
+            LeaseAction::Nothing => {}
+            LeaseAction::MakeAttempt => self.make_attempt(now),
+            LeaseAction::ReplaceOldToken => {
+                self.current_op = CurrentOp::Due(OpKind::ReplaceOldToken {
                     attempt: new_attempt,
                     old: confirmed_attempt,
                 })
             }
-            Act::RenewBeforeGrant => {
+            LeaseAction::RenewBeforeGrant => {
                 self.current_op = CurrentOp::Due(OpKind::Renew {
                     attempt: confirmed_attempt,
                 })
             }
-            Act::ReportAcquired | Act::ReportRenewed => self.report_and_schedule_renewal(act),
-            Act::RenewLease => {
+            LeaseAction::ReportAcquired | LeaseAction::ReportRenewed => {
+                self.report_and_schedule_renewal(act)
+            }
+            LeaseAction::RenewLease => {
                 self.next_action_at = None;
                 self.current_op = CurrentOp::Due(self.next_renewal_op());
             }
-            Act::ReadKey => {
-                self.watch.begin_read(now);
+            LeaseAction::ReadKey => {
+                self.watch.mark_read_started(now);
                 self.current_op = CurrentOp::Due(OpKind::Read {
                     attempt: confirmed_attempt,
                 });
             }
-            Act::ReadKeyLater => {
+            LeaseAction::ReadKeyLater => {
                 let next_read = now + self.retry_delay();
                 self.watch.schedule_read(next_read);
             }
-            Act::RenewLater => {
+            LeaseAction::RenewLater => {
                 let failure = self.last_failure.unwrap_or(Failure::NoReply);
                 self.report(LeaseEvent::RenewalFailed(failure));
                 self.next_action_at = Some(now + self.retry_delay());
             }
-            Act::AttemptLater => self.schedule_attempt(now),
-            Act::RememberAttempt => self.attempts_to_clean_up.push(self.attempt),
-            Act::ReportHeldByOther => {
+            LeaseAction::AttemptLater => self.schedule_attempt(now),
+            LeaseAction::MarkAttemptForCleanUp => self.attempts_to_clean_up.push(self.attempt),
+            LeaseAction::ReportHeldByOther => {
                 let end = self.waiting().and_then(|wait| wait.holder.valid_until);
                 let remaining = end.map(|end| end.saturating_since(now));
                 self.end_with(LeaseEvent::HeldByOther { remaining });
             }
-            Act::ReportTimedOut => self.time_out(now),
-            Act::ReportFailed => self.end_with_failure(),
-            Act::ReportSlowReplies => self.end_with(LeaseEvent::Failed(Failure::SlowReplies)),
-            Act::ReportClosed => self.end_with(LeaseEvent::Failed(Failure::Closed)),
-            Act::ReportLost => self.report_loss(from, input, now),
-            Act::RememberToken => {
+            LeaseAction::ReportTimedOut => self.time_out(now),
+            LeaseAction::ReportFailed => self.end_with_failure(),
+            LeaseAction::ReportSlowReplies => {
+                self.end_with(LeaseEvent::Failed(Failure::SlowReplies))
+            }
+            LeaseAction::ReportClosed => self.end_with(LeaseEvent::Failed(Failure::Closed)),
+            LeaseAction::ReportLost => self.report_loss(from, input, now),
+            LeaseAction::RememberToken => {
                 self.attempts_to_clean_up.push_confirmed(confirmed_attempt);
                 let limit = self.reply_timeout().min(self.timing().lease());
                 if let LeasePhase::Granted(hold) = &mut self.phase {
                     hold.reply_deadline = Some(now + limit);
                 }
             }
-            Act::CleanUp => {
+            LeaseAction::CleanUp => {
                 self.next_action_at = None;
                 self.current_op = CurrentOp::Due(OpKind::Release);
             }
-            Act::CleanUpLater => {
+            LeaseAction::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
                 // Set `all_tokens_expire_at`, so that the retries stop once all tokens have expired. `handle_connection_down` does nothing
                 // else, so it is safe to call even if the connection is still open.
                 self.handle_connection_down(now);
             }
-            Act::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),
-            Act::ReportUnconfirmed => {
+            LeaseAction::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),
+            LeaseAction::ReportUnconfirmedRelease => {
                 let (cause, stop_by) = (Cause::Gone, now);
                 self.end_event = Some(match self.hold().and_then(|hold| hold.key_loss) {
                     Some(_) => LeaseEvent::Lost(Loss { cause, stop_by }),
                     None => LeaseEvent::Released { confirmed: false },
                 });
             }
-            Act::ReportLossBeforeRelease => {
+            LeaseAction::ReportLossBeforeRelease => {
                 // If the lease has already run out, report that the lock expired, not that it was deleted.
                 let valid_until = self.validity_end().unwrap_or(now);
                 let late_by = now.saturating_since(valid_until);
@@ -348,7 +356,7 @@ impl Lease {
                 let stop_by = now.min(valid_until);
                 self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));
             }
-            Act::ReportAbandoned => self.end_with(LeaseEvent::Abandoned),
+            LeaseAction::ReportAbandoned => self.end_with(LeaseEvent::Abandoned),
         }
     }
 

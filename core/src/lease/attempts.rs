@@ -25,14 +25,14 @@ pub struct AttemptsToCleanUp {
 }
 
 impl AttemptsToCleanUp {
-    /// Returns all attempts, starting with those in [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
+    /// Returns all attempts, starting with those in [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts).
     pub fn as_slice(&self) -> &[u32] {
         &self.attempts[..usize::from(self.len)]
     }
 
     /// Returns the attempt numbers of the tokens that the holder may currently have on the server. The request holds the lock as long as
     /// the key contains one of these tokens.
-    pub fn held_lock_attempts(&self) -> &[u32] {
+    pub fn holder_token_attempts(&self) -> &[u32] {
         &self.attempts[..usize::from(self.holder_token_count)]
     }
 
@@ -59,18 +59,18 @@ impl AttemptsToCleanUp {
         }
     }
 
-    /// Adds `attempt` at the front of [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts). `attempt` must be the latest attempt
+    /// Adds `attempt` at the front of [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts). `attempt` must be the latest attempt
     /// whose token the server has confirmed.
     pub(super) fn push_confirmed(&mut self, attempt: u32) {
         self.insert(0, attempt);
     }
 
-    /// Adds a token rotation that got no reply. It becomes the last entry of [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
-    pub(super) fn push_unanswered_rotation(&mut self, attempt: u32) {
+    /// Adds a token rotation that got no reply. It becomes the last entry of [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts).
+    pub(super) fn push_unanswered_token_rotation(&mut self, attempt: u32) {
         self.insert(usize::from(self.holder_token_count), attempt);
     }
 
-    /// Removes all attempts in [`held_lock_attempts`](AttemptsToCleanUp::held_lock_attempts).
+    /// Removes all attempts in [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts).
     pub(super) fn remove_held_lock_attempts(&mut self) {
         self.attempts
             .rotate_left(usize::from(self.holder_token_count));

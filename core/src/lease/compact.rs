@@ -2,15 +2,15 @@
 
 use core::time::Duration;
 
-use super::hold::Hold;
-use super::watch::{KeyRead, Watch};
+use super::hold::HoldState;
+use super::watch::{KeyReadSchedule, KeyWatch};
 use super::{CurrentOp, Lease, LeasePhase, LeaseSettings, State};
 use crate::config::Wait;
 use crate::time::{Tick, micros};
 
 /// A held lock with no operation in progress. The settings are stored separately, so that locks with the same settings can share them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CompactHold {
+pub(crate) struct CompactHeldLease {
     validity_start: Tick,
     next_action_at: Option<Tick>,
     /// The earliest time for the next read of the key, in microseconds after `validity_start`.
@@ -26,20 +26,20 @@ impl Lease {
     }
 
     /// Returns the compact form, or `None` if the compact form cannot represent the state of the lease.
-    pub(crate) fn to_compact(&self) -> Option<CompactHold> {
+    pub(crate) fn to_compact(&self) -> Option<CompactHeldLease> {
         let hold = self.hold().filter(|_| self.state == State::Held)?;
         let is_busy = self.current_op != CurrentOp::Idle
             || self.cancelled_op.is_some()
             || self.has_events()
             || !self.attempts_to_clean_up.is_empty();
-        let may_have_changed = self.watch.key_read != KeyRead::NotDue
+        let may_have_changed = self.watch.key_read_schedule != KeyReadSchedule::NotDue
             || self.may_be_lost()
             || hold.key_loss.is_some()
             || self.last_failure.is_some()
             || self.all_tokens_expire_at.is_some();
         // The compact form has no fields for rarely used options, because such fields would make it larger for every lock.
         let timing = &self.settings.timing;
-        let has_rare_options = self.rotates()
+        let has_rare_options = self.rotates_tokens()
             || self.is_fair()
             || timing.max_hold().is_some()
             || !timing.min_hold().is_zero();
@@ -48,7 +48,7 @@ impl Lease {
         }
         let earliest_read_at = self.watch.earliest_read_at.unwrap_or(hold.validity_start);
         let earliest_read_offset = earliest_read_at.saturating_since(hold.validity_start);
-        Some(CompactHold {
+        Some(CompactHeldLease {
             validity_start: hold.validity_start,
             next_action_at: self.next_action_at,
             earliest_read_offset_us: u32::try_from(micros(earliest_read_offset)).ok()?,
@@ -59,7 +59,7 @@ impl Lease {
     }
 
     /// Restores a lease from its compact form.
-    pub(crate) fn from_compact(compact: &CompactHold, settings: &LeaseSettings) -> Lease {
+    pub(crate) fn from_compact(compact: &CompactHeldLease, settings: &LeaseSettings) -> Lease {
         // The compact form does not store the random generator, so create a new one. Seed it with the time of the next renewal, which
         // differs between locks. With equal seeds, all locks would get the same delays and renew at the same moment.
         let next_action_at = compact.next_action_at.unwrap_or(Tick::MAX);
@@ -68,9 +68,9 @@ impl Lease {
             Tick::ZERO,
             Duration::from_micros(u64::from(compact.earliest_read_offset_us)),
         );
-        // `CompactHold` does not store when the lock was granted, so use `validity_start` as the grant time. Only locks with a minimum or
-        // maximum hold time need the real grant time, and such locks are never converted to a `CompactHold`.
-        let hold = Hold::new(compact.validity_start, compact.validity_start);
+        // `CompactHeldLease` does not store when the lock was granted, so use `validity_start` as the grant time. Only locks with a minimum or
+        // maximum hold time need the real grant time, and such locks are never converted to a `CompactHeldLease`.
+        let hold = HoldState::new(compact.validity_start, compact.validity_start);
         Lease {
             phase: LeasePhase::Granted(hold),
             settings: *settings,
@@ -79,9 +79,9 @@ impl Lease {
             seq: compact.seq,
             attempt: compact.attempt,
             confirmed_attempt: compact.confirmed_attempt,
-            watch: Watch {
+            watch: KeyWatch {
                 earliest_read_at: Some(compact.validity_start + earliest_read_offset),
-                ..Watch::default()
+                ..KeyWatch::default()
             },
             state: State::Held,
             ..Lease::new(start, settings.timing, Wait::Forever, Duration::ZERO, seed)
@@ -119,7 +119,7 @@ mod tests {
     fn s1_information_from_other_requests_does_not_change_a_held_lock() {
         let mut lease = granted_lease(1);
         let valid_until = lease.valid_until();
-        lease.handle_known_holder(None, None);
+        lease.learn_from_other_request(None, None);
         let restored = Lease::from_compact(&lease.to_compact().unwrap(), &lease.settings());
         assert_eq!(restored.valid_until(), valid_until);
     }

@@ -2,14 +2,14 @@
 
 use core::time::Duration;
 
-use super::table::{Act, Input};
+use super::table::{Input, LeaseAction};
 use super::{Cause, KeyLoss, Lease, LeaseEvent, LeasePhase, Loss, State};
 use crate::error::Failure;
 use crate::time::Tick;
 
 /// The state of a granted lock. It is kept until the lock has been removed from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Hold {
+pub(super) struct HoldState {
     /// When the client sent the last command that acquired or renewed the lock. The lock's validity is counted from this time.
     pub(super) validity_start: Tick,
     /// The time at which the grant was reported. `None` if the caller never got the lock.
@@ -21,9 +21,9 @@ pub(super) struct Hold {
     pub(super) reply_deadline: Option<Tick>,
 }
 
-impl Hold {
-    pub(super) const fn new(validity_start: Tick, granted_at: Tick) -> Hold {
-        Hold {
+impl HoldState {
+    pub(super) const fn new(validity_start: Tick, granted_at: Tick) -> HoldState {
+        HoldState {
             validity_start,
             granted_at: Some(granted_at),
             key_loss: None,
@@ -33,7 +33,7 @@ impl Hold {
 }
 
 impl Lease {
-    pub(super) fn hold(&self) -> Option<&Hold> {
+    pub(super) fn hold(&self) -> Option<&HoldState> {
         match &self.phase {
             LeasePhase::Granted(hold) => Some(hold),
             LeasePhase::Waiting(_) => None,
@@ -86,11 +86,11 @@ impl Lease {
     /// left, or if the lock was never granted.
     ///
     /// When the holder releases the lock, the store must block other clients for the duration that this method returns. This applies only
-    /// if the key contains [the holder's token](super::AttemptsToCleanUp::held_lock_attempts). If the key contains a token from a failed
+    /// if the key contains [the holder's token](super::AttemptsToCleanUp::holder_token_attempts). If the key contains a token from a failed
     /// attempt, the store deletes that token at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
-        (end > now && !self.attempts_to_clean_up.held_lock_attempts().is_empty())
+        (end > now && !self.attempts_to_clean_up.holder_token_attempts().is_empty())
             .then(|| end.saturating_since(now))
     }
 
@@ -124,11 +124,11 @@ impl Lease {
     }
 
     /// Reports that the lock was acquired or renewed, and schedules the next renewal.
-    pub(super) fn report_and_schedule_renewal(&mut self, act: Act) {
+    pub(super) fn report_and_schedule_renewal(&mut self, act: LeaseAction) {
         let Some(&hold) = self.hold() else { return };
         let valid_until = hold.validity_start + self.timing().validity();
         self.report(match act {
-            Act::ReportAcquired => LeaseEvent::Acquired { valid_until },
+            LeaseAction::ReportAcquired => LeaseEvent::Acquired { valid_until },
             _ => LeaseEvent::Renewed { valid_until },
         });
         self.last_failure = None;

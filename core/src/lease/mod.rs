@@ -64,14 +64,14 @@ use crate::time::{Deadline, DeadlineReason, Tick};
 
 pub use attempts::AttemptsToCleanUp;
 #[cfg(feature = "alloc")]
-pub(crate) use compact::CompactHold;
-use hold::Hold;
-use rotation::Rotation;
+pub(crate) use compact::CompactHeldLease;
+use hold::HoldState;
+use rotation::TokenRotation;
 use table::Input;
 pub use table::State;
 pub use types::{Cause, KeyLoss, LeaseEvent, LeaseOp, Loss, OpKind, Outcome, Seq};
 use waiting::Waiting;
-use watch::{KeyRead, Watch};
+use watch::{KeyReadSchedule, KeyWatch};
 
 /// The settings of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub(crate) struct LeaseSettings {
 #[derive(Clone, Copy, Debug)]
 enum LeasePhase {
     Waiting(Waiting),
-    Granted(Hold),
+    Granted(HoldState),
 }
 
 /// The operation that a `Lease` needs the driver to send (`Due`), or that the driver has already taken (`Taken`).
@@ -126,8 +126,8 @@ pub struct Lease {
     /// The number of the attempt whose token was last confirmed by the server.
     confirmed_attempt: u32,
     attempts_to_clean_up: AttemptsToCleanUp,
-    rotation: Rotation,
-    watch: Watch,
+    rotation: TokenRotation,
+    watch: KeyWatch,
     /// The next event for the driver. While this field is set, `report` discards new events. The final event is not affected, because it is
     /// stored in `end_event`.
     next_event: Option<LeaseEvent>,
@@ -168,8 +168,8 @@ impl Lease {
             attempt: 0,
             confirmed_attempt: 0,
             attempts_to_clean_up: AttemptsToCleanUp::default(),
-            rotation: Rotation::Off,
-            watch: Watch::default(),
+            rotation: TokenRotation::Off,
+            watch: KeyWatch::default(),
             next_event: None,
             end_event: None,
             rng: Rng::new(seed),
@@ -194,17 +194,17 @@ impl Lease {
     ///
     /// The store must maintain the queue of waiters. On [`OpKind::Acquire`], the store grants the lock only if the request is first in
     /// line, and otherwise adds the request to the queue. On [`OpKind::Release`], the store also removes the request from the queue.
-    pub fn with_fair(mut self, waiter_lease: Option<Duration>) -> Lease {
+    pub fn with_fairness(mut self, waiter_lease: Option<Duration>) -> Lease {
         self.settings.waiter_lease_ms =
             waiter_lease.and_then(|lease| NonZeroU32::new(millis(lease)));
         self
     }
 
-    /// Turns a request that is already waiting into a [fair](Lease::with_fair) request. After each attempt, the waiter keeps its place in
+    /// Turns a request that is already waiting into a [fair](Lease::with_fairness) request. After each attempt, the waiter keeps its place in
     /// the queue for [`DEFAULT_WAITER_LEASE`], 5 s.
     pub fn make_fair(&mut self) {
         self.settings.waiter_lease_ms = NonZeroU32::new(millis(DEFAULT_WAITER_LEASE));
-        self.remember_queue_place();
+        self.mark_maybe_in_queue();
     }
 
     /// Remembers that this request may be in the store's queue for a fair lock. If the request ends without the lock, the client removes it
@@ -212,7 +212,7 @@ impl Lease {
     ///
     /// A request can be in the store's queue even before its first attempt. This happens when another request in the same process releases
     /// the lock: the release command adds that process's next waiting request to the queue.
-    fn remember_queue_place(&mut self) {
+    fn mark_maybe_in_queue(&mut self) {
         self.attempts_to_clean_up.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
 
@@ -316,18 +316,18 @@ impl Lease {
         let at = |tick: Option<Tick>, reason| {
             tick.map_or(Deadline::Never, |tick| Deadline::At(tick, reason))
         };
-        let key_read_deadline = || match self.watch.key_read {
-            KeyRead::Due => at(self.watch.earliest_read_at, DeadlineReason::ReadDue),
+        let key_read_deadline = || match self.watch.key_read_schedule {
+            KeyReadSchedule::Due => at(self.watch.earliest_read_at, DeadlineReason::KeyReadDue),
             _ => Deadline::Never,
         };
         let wait_deadline = || {
             at(
                 self.waiting().and_then(Waiting::end),
-                DeadlineReason::WaitEnds,
+                DeadlineReason::WaitTimeout,
             )
         };
         let clean_up_deadline = || {
-            at(self.all_tokens_expire_at, DeadlineReason::CleanUpUnneeded)
+            at(self.all_tokens_expire_at, DeadlineReason::AllTokensExpire)
                 .or_earlier(at(self.next_action_at, DeadlineReason::CleanUpRetry))
         };
         match self.state {
@@ -344,8 +344,8 @@ impl Lease {
                     .or_earlier(clean_up_deadline())
             }
             // After a loss, the lease waits until the guard is dropped. There is no deadline for this, unless the client is closing.
-            State::Lost => at(self.next_action_at, DeadlineReason::CleanUpUnneeded),
-            State::Ending => clean_up_deadline(),
+            State::Lost => at(self.next_action_at, DeadlineReason::AllTokensExpire),
+            State::CleaningUp => clean_up_deadline(),
             State::Done => Deadline::Never,
             _ => wait_deadline(),
         }
@@ -359,8 +359,8 @@ impl Lease {
             return None;
         };
         if let OpKind::Acquire { attempt }
-        | OpKind::Adopt { attempt, .. }
-        | OpKind::Rotate { attempt, .. }
+        | OpKind::ReplaceOldToken { attempt, .. }
+        | OpKind::RotateToken { attempt, .. }
         | OpKind::Renew { attempt } = kind
         {
             // Advance the attempt counter only when the driver takes the operation. If the operation is cancelled before that, the next
@@ -370,7 +370,7 @@ impl Lease {
         }
         self.current_op = CurrentOp::Taken(kind);
         if self.state == State::Ready {
-            self.apply(Input::OperationTaken, Tick::ZERO);
+            self.apply(Input::OperationDispatched, Tick::ZERO);
         }
         let seq = self.seq.wrapping_add(1);
         self.seq = seq;
@@ -390,7 +390,7 @@ impl Lease {
     /// Returns a cancelled operation. The driver has already received this operation from `poll_op`, but it is no longer needed.
     ///
     /// If no byte of the operation has been sent, do not send it, and call [`handle_unsent`](Lease::handle_unsent).
-    pub fn poll_cancelled(&mut self) -> Option<LeaseOp> {
+    pub fn poll_cancelled_op(&mut self) -> Option<LeaseOp> {
         self.cancelled_op.take()
     }
 
@@ -399,7 +399,7 @@ impl Lease {
     /// Lets the request start trying to acquire the lock. Call this when the request becomes the first in this client's queue for the lock.
     pub fn start_attempts(&mut self, now: Tick) {
         self.forget_holder();
-        self.remember_queue_place();
+        self.mark_maybe_in_queue();
         self.apply(Input::BecameFirst, now);
     }
 
@@ -482,14 +482,14 @@ impl Lease {
         self.apply(input, now);
     }
 
-    /// Handles an operation that was [cancelled](Lease::poll_cancelled) before its first byte was sent.
+    /// Handles an operation that was [cancelled](Lease::poll_cancelled_op) before its first byte was sent.
     pub fn handle_unsent(&mut self, now: Tick, kind: OpKind) {
         if let OpKind::Acquire { attempt }
-        | OpKind::Adopt { attempt, .. }
-        | OpKind::Rotate { attempt, .. } = kind
+        | OpKind::ReplaceOldToken { attempt, .. }
+        | OpKind::RotateToken { attempt, .. } = kind
         {
             self.attempts_to_clean_up.remove(attempt);
-            if self.state == State::Ending {
+            if self.state == State::CleaningUp {
                 self.clean_up_or_end(now);
             }
         }
@@ -517,7 +517,7 @@ impl Lease {
         // its tokens from the store. If an operation was already sent, the driver reports that operation's failure with `handle_outcome`.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
-            State::Adopting | State::Confirming => self.has_op(),
+            State::ReplacingOldToken | State::Confirming => self.has_op(),
             _ => false,
         };
         if needs_connection {
@@ -536,19 +536,19 @@ impl Lease {
                 _ => return,
             };
             let input = match reason {
-                DeadlineReason::WaitEnds => Input::WaitEnded,
+                DeadlineReason::WaitTimeout => Input::WaitEnded,
                 DeadlineReason::RenewDue if self.exceeds_max_hold(now) => {
                     self.next_action_at = None;
                     continue;
                 }
                 DeadlineReason::RenewDue => Input::RenewDue,
-                DeadlineReason::ReadDue => {
+                DeadlineReason::KeyReadDue => {
                     self.forget_holder();
                     Input::KeyChanged
                 }
                 DeadlineReason::GiveUp => Input::GiveUp,
                 DeadlineReason::ReleaseReplyOverdue => Input::ReleaseReplyOverdue,
-                DeadlineReason::CleanUpUnneeded => Input::NoTokensLeft,
+                DeadlineReason::AllTokensExpire => Input::NoTokensLeft,
                 _ => Input::RetryDue,
             };
             self.apply(input, now);

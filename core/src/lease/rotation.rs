@@ -1,4 +1,4 @@
-//! Token rotation: every renewal writes a new token. Rotation detects a cloned virtual machine that believes it holds the same lock as the
+//! Token rotation: every renewal writes a new token. TokenRotation detects a cloned virtual machine that believes it holds the same lock as the
 //! original.
 
 use core::mem::replace;
@@ -7,7 +7,7 @@ use super::{CurrentOp, Lease, OpKind};
 
 /// Whether every renewal writes a new token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rotation {
+pub(super) enum TokenRotation {
     Off,
     On,
     /// The server is out of memory and cannot store a new token. The next renewal keeps the current token. Later renewals write new tokens
@@ -18,16 +18,16 @@ pub(super) enum Rotation {
 }
 
 impl Lease {
-    /// If `rotate` is `true`, every renewal writes a new token.
+    /// If `rotate_token` is `true`, every renewal writes a new token.
     ///
     /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the holder. With token rotation, the first
     /// copy to renew the lease writes a new token, so the other copy loses the lock.
     ///
-    /// Use fresh random bytes for every [renewal that writes a new token](OpKind::Rotate). Otherwise a cloned virtual machine would write
+    /// Use fresh random bytes for every [renewal that writes a new token](OpKind::RotateToken). Otherwise a cloned virtual machine would write
     /// the same tokens as the original, and both would keep the lock.
-    pub fn with_rotation(mut self, rotate: bool) -> Lease {
-        if rotate {
-            self.rotation = Rotation::On;
+    pub fn with_token_rotation(mut self, rotate_token: bool) -> Lease {
+        if rotate_token {
+            self.rotation = TokenRotation::On;
         }
         self
     }
@@ -42,10 +42,10 @@ impl Lease {
     /// Returns the attempt numbers of the holder's tokens. If the key contains any of these tokens, the holder still has the lock. The
     /// first number belongs to the token that the server confirmed last. The others belong to renewals that sent a new token but got no
     /// reply, from oldest to newest. With replicas, the list can end with a previous token that a failover may bring back.
-    pub fn own_attempts(&self) -> impl Iterator<Item = u32> + '_ {
+    pub fn own_token_attempts(&self) -> impl Iterator<Item = u32> + '_ {
         let unanswered_rotations = self
             .attempts_to_clean_up
-            .held_lock_attempts()
+            .holder_token_attempts()
             .iter()
             .copied();
         core::iter::once(self.confirmed_attempt)
@@ -54,19 +54,21 @@ impl Lease {
 
     /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation is a renewal that writes a new token.
     /// The server may have executed that renewal, so the key may contain the new token.
-    pub fn oldest_unanswered_rotation(&self) -> Option<u32> {
-        self.own_attempts().nth(1).filter(|_| self.state.is_held())
+    pub fn oldest_unanswered_token_rotation(&self) -> Option<u32> {
+        self.own_token_attempts()
+            .nth(1)
+            .filter(|_| self.state.is_held())
     }
 
     /// Returns whether the next operation is a renewal that writes a new token.
-    pub fn is_rotation_due(&self) -> bool {
-        matches!(self.current_op, CurrentOp::Due(OpKind::Rotate { .. }))
+    pub fn is_token_rotation_due(&self) -> bool {
+        matches!(self.current_op, CurrentOp::Due(OpKind::RotateToken { .. }))
     }
 
     /// Makes the renewal that is due keep the current token instead of writing a new one. Call this if no random bytes are available for a
     /// new token.
-    pub fn renew_without_rotation(&mut self) {
-        if self.is_rotation_due() {
+    pub fn renew_with_same_token(&mut self) {
+        if self.is_token_rotation_due() {
             self.current_op = CurrentOp::Due(OpKind::Renew {
                 attempt: self.confirmed_attempt,
             });
@@ -82,12 +84,12 @@ impl Lease {
     /// - A proxy sent the current renewal twice. The first copy wrote the new token, so the server refused the second copy.
     pub(crate) fn was_written_by_this_holder(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_written_by_this_rotation =
-            matches!(kind, OpKind::Rotate { attempt, .. } if attempt == seen_attempt);
+            matches!(kind, OpKind::RotateToken { attempt, .. } if attempt == seen_attempt);
         self.state.is_held()
             && (is_written_by_this_rotation
                 || self
                     .attempts_to_clean_up
-                    .held_lock_attempts()
+                    .holder_token_attempts()
                     .contains(&seen_attempt))
     }
 
@@ -98,22 +100,22 @@ impl Lease {
         if self.settings.has_replicas && seen_attempt > previous_attempt {
             // The replicas may not have the new token yet, so a failover can bring back the previous one.
             self.attempts_to_clean_up
-                .push_unanswered_rotation(previous_attempt);
-            self.rotation = Rotation::AwaitingReplicas;
+                .push_unanswered_token_rotation(previous_attempt);
+            self.rotation = TokenRotation::AwaitingReplicas;
         }
     }
 
     /// Returns whether every renewal writes a new token.
-    pub(crate) fn rotates(&self) -> bool {
-        self.rotation != Rotation::Off
+    pub(crate) fn rotates_tokens(&self) -> bool {
+        self.rotation != TokenRotation::Off
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
         // Do not write a new token while `attempts_to_clean_up` is full. If the reply were lost, the client would have no room to remember
         // the new token, so it could not delete that token from the server later.
         let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
-        match self.rotation == Rotation::On && !self.attempts_to_clean_up.is_full() {
-            true => OpKind::Rotate { attempt, old },
+        match self.rotation == TokenRotation::On && !self.attempts_to_clean_up.is_full() {
+            true => OpKind::RotateToken { attempt, old },
             false => OpKind::Renew { attempt: old },
         }
     }
@@ -122,21 +124,21 @@ impl Lease {
     pub(super) fn update_confirmed_attempt(&mut self, kind: OpKind) {
         match kind {
             OpKind::Acquire { attempt } => self.confirmed_attempt = attempt,
-            OpKind::Adopt { attempt, old } => {
+            OpKind::ReplaceOldToken { attempt, old } => {
                 self.confirmed_attempt = attempt;
                 self.attempts_to_clean_up.remove(old);
             }
-            OpKind::Rotate { attempt, .. } => {
+            OpKind::RotateToken { attempt, .. } => {
                 self.confirmed_attempt = attempt;
                 // Forget the earlier token rotations that got no reply. They can no longer succeed, because the token that they would
                 // replace is gone.
                 self.attempts_to_clean_up.remove_held_lock_attempts();
             }
-            OpKind::Renew { .. } if self.rotation == Rotation::Paused => {
-                self.rotation = Rotation::On;
+            OpKind::Renew { .. } if self.rotation == TokenRotation::Paused => {
+                self.rotation = TokenRotation::On;
             }
-            OpKind::Renew { .. } if self.rotation == Rotation::AwaitingReplicas => {
-                self.rotation = Rotation::On;
+            OpKind::Renew { .. } if self.rotation == TokenRotation::AwaitingReplicas => {
+                self.rotation = TokenRotation::On;
                 self.attempts_to_clean_up.remove_held_lock_attempts();
             }
             OpKind::Renew { .. } | OpKind::Read { .. } | OpKind::Release => {}

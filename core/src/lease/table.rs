@@ -17,7 +17,7 @@ pub enum State {
     Backoff,
     /// The lock was granted to an earlier attempt of this request, but the reply was lost. The client now takes over the lock by replacing
     /// that attempt's token with a new one.
-    Adopting,
+    ReplacingOldToken,
     /// The lock was granted, but the reply came so late that too little of the lease is left. The lease is renewed once before the caller
     /// gets the lock.
     Confirming,
@@ -32,7 +32,7 @@ pub enum State {
     /// The lock is lost, and the holder has been notified. Nothing is sent until the guard is dropped.
     Lost,
     /// The caller no longer waits for the lock or holds it. The client is deleting any token that this request may have left on the server.
-    Ending,
+    CleaningUp,
     /// The final state. There is nothing left to send, so the `Lease` can be dropped.
     Done,
 }
@@ -56,7 +56,7 @@ pub enum Input {
     /// Another request in the same process has acquired the lock.
     Overtaken,
     /// The driver has taken the operation and will send it.
-    OperationTaken,
+    OperationDispatched,
     /// The lock was granted, or its lease was renewed.
     Granted,
     /// The lock was granted, but the reply was slow: less than half of the validity period is left. The client renews the lock once before
@@ -109,7 +109,7 @@ pub enum Input {
 
 /// The action that the `Lease` state machine performs during a state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Act {
+pub enum LeaseAction {
     /// Changes only the state.
     Nothing,
     /// Makes an attempt.
@@ -133,7 +133,7 @@ pub enum Act {
     /// Schedules the next attempt.
     AttemptLater,
     /// Remembers that the attempt may have left a token on the server.
-    RememberAttempt,
+    MarkAttemptForCleanUp,
     /// Reports that another client holds the lock.
     ReportHeldByOther,
     /// Reports that the wait has timed out.
@@ -155,7 +155,7 @@ pub enum Act {
     /// Reports that the server has confirmed the release.
     ReportReleased,
     /// Reports that the server has not confirmed the release.
-    ReportUnconfirmed,
+    ReportUnconfirmedRelease,
     /// Reports that the lock was already lost when the holder released it.
     ReportLossBeforeRelease,
     /// Reports that the holder has stopped renewing the lease.
@@ -170,7 +170,7 @@ pub struct Rule {
     /// The inputs to which the rule applies.
     pub inputs: &'static [Input],
     /// The actions that the state machine performs, in order, when the rule applies.
-    pub acts: &'static [Act],
+    pub actions: &'static [LeaseAction],
     /// The next state.
     pub next: State,
 }
@@ -185,7 +185,7 @@ macro_rules! rules {
         &[ $( Rule {
             states: &[ $( State::$state ),+ ],
             inputs: &[ $( Input::$input ),+ ],
-            acts: &[ $( Act::$act ),+ ],
+            actions: &[ $( LeaseAction::$act ),+ ],
             next: State::$next,
         }, )* ]
     };
@@ -195,30 +195,30 @@ macro_rules! rules {
 pub const RULES: &[Rule] = rules! {
     // The lock is not held yet, and the client is waiting to send an attempt to acquire it.
     Queued: BecameFirst => MakeAttempt, Ready;
-    Ready: OperationTaken => Nothing, Acquiring;
+    Ready: OperationDispatched => Nothing, Acquiring;
     Ready Backoff: Overtaken => Nothing, Queued;
     Backoff: RetryDue KeyChanged Connected => MakeAttempt, Ready;
-    Queued Ready Backoff: FinalFailure => ReportFailed, Ending;
-    Queued Ready Backoff: WaitEnded => ReportTimedOut, Ending;
-    Queued Ready Backoff: Drop => Nothing, Ending;
-    Queued Ready Backoff: Close => ReportClosed, Ending;
+    Queued Ready Backoff: FinalFailure => ReportFailed, CleaningUp;
+    Queued Ready Backoff: WaitEnded => ReportTimedOut, CleaningUp;
+    Queued Ready Backoff: Drop => Nothing, CleaningUp;
+    Queued Ready Backoff: Close => ReportClosed, CleaningUp;
 
     // The lock is not held yet, and the client is waiting for a reply from the store.
-    Acquiring Adopting Confirming: Granted => ReportAcquired, Held;
-    Acquiring Adopting: GrantedLate => RenewBeforeGrant, Confirming;
-    Acquiring Adopting: FoundOwnToken => ReplaceOldToken, Adopting;
-    Acquiring Adopting Confirming: Refused Failed => AttemptLater, Backoff;
-    Acquiring Adopting Confirming: ReplyLost => MakeAttempt, Ready;
+    Acquiring ReplacingOldToken Confirming: Granted => ReportAcquired, Held;
+    Acquiring ReplacingOldToken: GrantedLate => RenewBeforeGrant, Confirming;
+    Acquiring ReplacingOldToken: FoundOwnToken => ReplaceOldToken, ReplacingOldToken;
+    Acquiring ReplacingOldToken Confirming: Refused Failed => AttemptLater, Backoff;
+    Acquiring ReplacingOldToken Confirming: ReplyLost => MakeAttempt, Ready;
     Acquiring: Unsent => MakeAttempt, Ready;
-    Adopting: Unsent => ReplaceOldToken, Adopting;
+    ReplacingOldToken: Unsent => ReplaceOldToken, ReplacingOldToken;
     Confirming: Unsent => RenewBeforeGrant, Confirming;
-    Acquiring Adopting: FinalRefusal => ReportHeldByOther, Ending;
-    Acquiring Adopting: FinalFailure => ReportFailed, Ending;
-    Confirming: GrantedLate FinalRefusal => RememberAttempt ReportSlowReplies, Ending;
-    Confirming: FinalFailure => RememberAttempt ReportFailed, Ending;
-    Acquiring Adopting Confirming: WaitEnded => RememberAttempt ReportTimedOut, Ending;
-    Acquiring Adopting Confirming: Drop => RememberAttempt, Ending;
-    Acquiring Adopting Confirming: Close => RememberAttempt ReportClosed, Ending;
+    Acquiring ReplacingOldToken: FinalRefusal => ReportHeldByOther, CleaningUp;
+    Acquiring ReplacingOldToken: FinalFailure => ReportFailed, CleaningUp;
+    Confirming: GrantedLate FinalRefusal => MarkAttemptForCleanUp ReportSlowReplies, CleaningUp;
+    Confirming: FinalFailure => MarkAttemptForCleanUp ReportFailed, CleaningUp;
+    Acquiring ReplacingOldToken Confirming: WaitEnded => MarkAttemptForCleanUp ReportTimedOut, CleaningUp;
+    Acquiring ReplacingOldToken Confirming: Drop => MarkAttemptForCleanUp, CleaningUp;
+    Acquiring ReplacingOldToken Confirming: Close => MarkAttemptForCleanUp ReportClosed, CleaningUp;
 
     // A lock that is held.
     Held: KeyChanged => ReadKey, Checking;
@@ -233,21 +233,21 @@ pub const RULES: &[Rule] = rules! {
     Held Renewing Checking: GiveUp Close => ReportLost, Lost;
     Held Renewing Checking: Release => RememberToken CleanUp, Releasing;
     Held Renewing Checking: Abandon => ReportAbandoned, Done;
-    Held Renewing Checking: Drop => RememberToken CleanUp, Ending;
+    Held Renewing Checking: Drop => RememberToken CleanUp, CleaningUp;
 
     // Transitions after the lock was released or lost, or the request has ended.
     Releasing: TokenRemoved => ReportReleased, Done;
     Releasing: TokenNotFound => ReportLossBeforeRelease, Done;
     Releasing: Failed FinalFailure => CleanUpLater, Releasing;
     Releasing: Unsent ReplyLost RetryDue => CleanUp, Releasing;
-    Releasing: ReleaseReplyOverdue => ReportUnconfirmed, Ending;
-    Releasing: NoTokensLeft => ReportUnconfirmed, Done;
-    Releasing: Drop => Nothing, Ending;
-    Lost: Drop Release => Nothing, Ending;
+    Releasing: ReleaseReplyOverdue => ReportUnconfirmedRelease, CleaningUp;
+    Releasing: NoTokensLeft => ReportUnconfirmedRelease, Done;
+    Releasing: Drop => Nothing, CleaningUp;
+    Lost: Drop Release => Nothing, CleaningUp;
     Lost: Abandon NoTokensLeft => Nothing, Done;
-    Ending: Failed FinalFailure => CleanUpLater, Ending;
-    Ending: Unsent ReplyLost RetryDue => CleanUp, Ending;
-    Ending: TokenRemoved TokenNotFound NoTokensLeft => Nothing, Done;
+    CleaningUp: Failed FinalFailure => CleanUpLater, CleaningUp;
+    CleaningUp: Unsent ReplyLost RetryDue => CleanUp, CleaningUp;
+    CleaningUp: TokenRemoved TokenNotFound NoTokensLeft => Nothing, Done;
 };
 
 /// Maps a state and an input to the position of their rule in [`RULES`], counted from 1. Zero means that the input is ignored.

@@ -27,15 +27,15 @@ pub enum OpKind {
     },
     /// Replaces the token of attempt `old` with the token of `attempt`, and restarts the lease. The client sends this operation if attempt
     /// `old` acquired the lock, but its reply was lost.
-    Adopt {
+    ReplaceOldToken {
         /// The attempt number of the new token.
         attempt: u32,
         /// The number of the attempt that wrote the old token.
         old: u32,
     },
     /// Renews a held lock, and replaces the token of attempt `old` with the token of `attempt`. See
-    /// [`Lease::with_rotation`](super::Lease::with_rotation).
-    Rotate {
+    /// [`Lease::with_token_rotation`](super::Lease::with_token_rotation).
+    RotateToken {
         /// The attempt number of the new token.
         attempt: u32,
         /// The number of the attempt that wrote the old token.
@@ -71,7 +71,7 @@ pub enum Outcome {
         /// The time until the lease of the holder expires, if this is known.
         remaining: Option<Duration>,
         /// Whether the store will send a notification when the key changes. When the notification arrives, call
-        /// [`handle_changed`](super::Lease::handle_changed).
+        /// [`handle_key_changed`](super::Lease::handle_key_changed).
         will_notify: bool,
     },
     /// The key was read, and it still contains the holder's token.
@@ -81,7 +81,7 @@ pub enum Outcome {
     /// The store has executed [`OpKind::Release`].
     Released {
         /// Whether the lock was still held at the time of the release. `true` if the key contained one of the holder's tokens.
-        /// [`AttemptsToCleanUp::held_lock_attempts`](super::AttemptsToCleanUp::held_lock_attempts) identifies these tokens.
+        /// [`AttemptsToCleanUp::holder_token_attempts`](super::AttemptsToCleanUp::holder_token_attempts) identifies these tokens.
         was_held: bool,
     },
     /// The store returned an error.

@@ -8,7 +8,7 @@ use crate::error::Failure;
 use crate::time::{Tick, micros};
 
 /// The longest delay before the second attempt. This limit doubles with each attempt, up to `MAX_BACKOFF`. The actual delay is random.
-const FIRST_BACKOFF_LIMIT: Duration = Duration::from_millis(20);
+const INITIAL_MAX_BACKOFF: Duration = Duration::from_millis(20);
 /// The longest delay between two attempts of a waiter that gets no notifications.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// The shortest delay between two attempts.
@@ -65,7 +65,7 @@ pub(super) enum ChangeDetection {
     Notification,
     /// The request expects a notification, but its next attempt is also scheduled long before the holder's lease ends. If that attempt
     /// finds the lock free and no notification has arrived, the client knows that it has missed one.
-    EarlyPoll,
+    NotificationAndEarlyPoll,
 }
 
 impl Waiting {
@@ -103,12 +103,12 @@ impl Waiting {
         match self.time_limit {
             TimeLimit::SingleAttempt(_) | TimeLimit::NoLimit => Tick::MAX,
             TimeLimit::Wait { halfway, end } => {
-                (end - MIN_TIME_FOR_LAST_ATTEMPT.max(self.round_trip() * 4)).max(halfway)
+                (end - MIN_TIME_FOR_LAST_ATTEMPT.max(self.round_trip_time() * 4)).max(halfway)
             }
         }
     }
 
-    fn round_trip(&self) -> Duration {
+    fn round_trip_time(&self) -> Duration {
         Duration::from_micros(u64::from(self.round_trip_us))
     }
 }
@@ -126,7 +126,11 @@ impl Lease {
     ///
     /// If the other request knows who holds the lock, pass `None` as `failure`. Otherwise, pass that request's last failure. If the other
     /// request was the holder, pass the time at which it released the lock as `released_at`.
-    pub fn handle_known_holder(&mut self, failure: Option<Failure>, released_at: Option<Tick>) {
+    pub fn learn_from_other_request(
+        &mut self,
+        failure: Option<Failure>,
+        released_at: Option<Tick>,
+    ) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             self.last_failure = failure;
             wait.last_held_at = released_at;
@@ -134,7 +138,7 @@ impl Lease {
     }
 
     /// Records the round-trip time of the last command. The longer the round trip, the earlier the request makes its last attempt.
-    pub fn handle_round_trip(&mut self, trip: Duration) {
+    pub fn record_round_trip_time(&mut self, trip: Duration) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             wait.round_trip_us = u32::try_from(micros(trip)).unwrap_or(u32::MAX);
         }
@@ -150,7 +154,7 @@ impl Lease {
     pub(super) fn make_attempt(&mut self, now: Tick) {
         let attempt = self.attempt + 1;
         self.next_action_at = None;
-        self.watch.begin_read(now);
+        self.watch.mark_read_started(now);
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             let failed_attempts = wait.failed_attempts.unwrap_or(0);
             wait.failed_attempts = (now < wait.last_attempt_at()).then_some(failed_attempts);
@@ -171,7 +175,7 @@ impl Lease {
         let holder = wait.holder;
         let max_delay = match holder.change_detection {
             ChangeDetection::Polling => {
-                (FIRST_BACKOFF_LIMIT * (1 << failed_attempts.min(5))).min(MAX_BACKOFF)
+                (INITIAL_MAX_BACKOFF * (1 << failed_attempts.min(5))).min(MAX_BACKOFF)
             }
             _ => Duration::from_millis(u64::from(self.settings.max_poll_interval_ms)),
         };
@@ -193,12 +197,12 @@ impl Lease {
         self.next_action_at = Some(next_attempt_at);
         // If the next attempt finds the lock free although no notification has arrived, the client has missed a notification. This is true
         // only if the attempt reaches the server long before the holder's lease ends. Otherwise, the key may simply have expired.
-        let time_to_arrival = (next_attempt_at + wait.round_trip()).saturating_since(now);
+        let time_to_arrival = (next_attempt_at + wait.round_trip_time()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification
             && time_to_arrival < end.saturating_since(now) / 2
         {
-            wait.holder.change_detection = ChangeDetection::EarlyPoll;
+            wait.holder.change_detection = ChangeDetection::NotificationAndEarlyPoll;
         }
     }
 

@@ -16,10 +16,10 @@ const FIRST_READ_DELAY: Duration = Duration::from_millis(100);
 
 /// The last notification about the key, and when to read the key next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Watch {
+pub(super) struct KeyWatch {
     /// The last notification. It is cleared when the next operation completes.
     pub(super) notification: Option<Notification>,
-    pub(super) key_read: KeyRead,
+    pub(super) key_read_schedule: KeyReadSchedule,
     /// The earliest time for the next read of the key. The first notification after a grant ignores this time, and causes a read at once.
     pub(super) earliest_read_at: Option<Tick>,
 }
@@ -37,7 +37,7 @@ pub(super) enum Notification {
 
 /// Whether a read of the key is scheduled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum KeyRead {
+pub(super) enum KeyReadSchedule {
     #[default]
     NotDue,
     /// The client will read the key at `earliest_read_at`. It schedules such a read after the lock is granted, after a read has failed, and
@@ -45,27 +45,27 @@ pub(super) enum KeyRead {
     Due,
     /// A grant or renewal is under way. Afterwards, the client must read the key, because the server reports changes only for keys that
     /// were read.
-    DueAfterGrant,
+    DueAfterWrite,
 }
 
-impl Watch {
+impl KeyWatch {
     pub(super) fn schedule_read(&mut self, at: Tick) {
-        self.key_read = KeyRead::Due;
+        self.key_read_schedule = KeyReadSchedule::Due;
         self.earliest_read_at = Some(at);
     }
 
     /// Remembers that the key is being read now.
-    pub(super) fn begin_read(&mut self, now: Tick) {
-        if replace(&mut self.key_read, KeyRead::NotDue) == KeyRead::Due {
+    pub(super) fn mark_read_started(&mut self, now: Tick) {
+        if replace(&mut self.key_read_schedule, KeyReadSchedule::NotDue) == KeyReadSchedule::Due {
             self.earliest_read_at = Some(now + MIN_BACKOFF);
         }
     }
 
     /// Remembers that an operation has written the key. The store sends no notification about the key until the key is read again.
     pub(super) fn handle_key_written(&mut self, sent_at: Tick) {
-        match self.key_read {
-            KeyRead::DueAfterGrant => self.schedule_read(sent_at + FIRST_READ_DELAY),
-            _ => (self.key_read, self.earliest_read_at) = (KeyRead::NotDue, None),
+        match self.key_read_schedule {
+            KeyReadSchedule::DueAfterWrite => self.schedule_read(sent_at + FIRST_READ_DELAY),
+            _ => (self.key_read_schedule, self.earliest_read_at) = (KeyReadSchedule::NotDue, None),
         }
     }
 }
@@ -74,17 +74,17 @@ impl Lease {
     /// Returns whether the lock may have been lost. This is the case after a notification or a reconnect, until the client has checked the
     /// key.
     pub fn may_be_lost(&self) -> bool {
-        self.is_notified() || self.needs_check_after_reconnect()
+        self.has_pending_notification() || self.needs_check_after_reconnect()
     }
 
     /// Returns whether the client has reconnected and has not read the key since then. After a failover, the new primary may not have the
     /// holder's token.
     pub(super) fn needs_check_after_reconnect(&self) -> bool {
-        self.attempts_to_clean_up.held_lock_attempts().first() == Some(&self.confirmed_attempt)
+        self.attempts_to_clean_up.holder_token_attempts().first() == Some(&self.confirmed_attempt)
     }
 
     /// Returns whether a notification about the key has arrived since the last operation finished.
-    pub(crate) fn is_notified(&self) -> bool {
+    pub(crate) fn has_pending_notification(&self) -> bool {
         self.watch.notification.is_some()
     }
 
@@ -105,8 +105,8 @@ impl Lease {
     ///
     /// When the store has granted or renewed the lock, call this method before [`handle_outcome`](Lease::handle_outcome). You can skip
     /// this method if the commands that acquired or renewed the lock have also read the key.
-    pub fn request_first_read(&mut self) {
-        self.watch.key_read = KeyRead::DueAfterGrant;
+    pub fn schedule_first_key_read(&mut self) {
+        self.watch.key_read_schedule = KeyReadSchedule::DueAfterWrite;
     }
 
     /// Handles a notification that the key has probably changed. A waiter tries to acquire the lock, and a holder reads the key.
@@ -114,11 +114,12 @@ impl Lease {
     /// If an operation is already under way, the client sends no extra command. The reply to that operation arrives after the notification,
     /// so the reply shows the new state of the key. The exception is a write that waits for replicas. Its reply is delayed and may be out
     /// of date, so the client reads the key after the reply has arrived.
-    pub fn handle_changed(&mut self, now: Tick) {
+    pub fn handle_key_changed(&mut self, now: Tick) {
         self.check_expiry(now);
         self.forget_holder();
         let watch = &mut self.watch;
-        let is_before_first_read = watch.key_read == KeyRead::Due && watch.notification.is_none();
+        let is_before_first_read =
+            watch.key_read_schedule == KeyReadSchedule::Due && watch.notification.is_none();
         watch.notification = Some(match is_before_first_read {
             true => Notification::Unexpected,
             false => Notification::Expected,
@@ -128,13 +129,13 @@ impl Lease {
             watch.earliest_read_at = Some(now + MIN_BACKOFF);
             self.apply(Input::KeyChanged, now);
         } else if matches!(self.state, State::Backoff | State::Held) {
-            watch.key_read = KeyRead::Due;
+            watch.key_read_schedule = KeyReadSchedule::Due;
         }
     }
 
     /// Makes a waiting request try again. Call this method when a command from the same process may have freed the lock. The request gets
     /// no notification in that case, because the store does not notify a process of its own writes.
-    pub fn handle_maybe_free(&mut self, now: Tick) {
+    pub fn handle_lock_may_be_free(&mut self, now: Tick) {
         self.forget_holder();
         self.apply(Input::KeyChanged, now);
     }
@@ -149,8 +150,8 @@ impl Lease {
     /// In that case, the renewal cancels the waiter's subscription to the key.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
-            State::Acquiring | State::Adopting => self.watch.schedule_read(now),
-            State::Backoff => self.handle_maybe_free(now),
+            State::Acquiring | State::ReplacingOldToken => self.watch.schedule_read(now),
+            State::Backoff => self.handle_lock_may_be_free(now),
             _ => {}
         }
     }
@@ -165,7 +166,7 @@ impl Lease {
             .waiting()
             .is_some_and(|wait| wait.holder.valid_until.is_none())
         {
-            self.handle_maybe_free(now);
+            self.handle_lock_may_be_free(now);
         }
     }
 

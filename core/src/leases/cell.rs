@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use core::cell::OnceCell;
 use core::ops::{Deref, DerefMut};
 
-use crate::lease::{CompactHold, Lease, LeaseSettings};
+use crate::lease::{CompactHeldLease, Lease, LeaseSettings};
 
 /// A lease in its full or its compact form. When a compact lease is used, its full form is restored.
 #[derive(Clone)]
@@ -14,7 +14,7 @@ pub(super) struct LeaseCell {
     /// The complete `Lease`. If this cell is empty, the next access rebuilds the `Lease` from the field `compact`.
     full: OnceCell<Box<Lease>>,
     /// A smaller representation of the `Lease`, which saves memory. Borrowing the `Lease` mutably sets this field to `None`.
-    compact: Option<(CompactHold, Arc<LeaseSettings>)>,
+    compact: Option<(CompactHeldLease, Arc<LeaseSettings>)>,
 }
 
 impl LeaseCell {
@@ -43,11 +43,11 @@ impl LeaseCell {
     /// Rebuilds the `Lease` from `self.compact` if necessary, and then clears `self.compact`.
     #[cold]
     fn expand(&mut self) {
-        self.full.get_or_init(|| self.restore());
+        self.full.get_or_init(|| self.to_full_lease());
         self.compact = None;
     }
 
-    fn restore(&self) -> Box<Lease> {
+    fn to_full_lease(&self) -> Box<Lease> {
         match &self.compact {
             Some((compact, settings)) => Box::new(Lease::from_compact(compact, settings)),
             None => unreachable!("a lease is full or compact"),
@@ -59,7 +59,7 @@ impl Deref for LeaseCell {
     type Target = Lease;
 
     fn deref(&self) -> &Lease {
-        self.full.get_or_init(|| self.restore())
+        self.full.get_or_init(|| self.to_full_lease())
     }
 }
 

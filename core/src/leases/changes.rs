@@ -13,21 +13,21 @@ const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
 /// Two estimates of a key's expiry time count as equal if they differ by less than this.
 const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
 
-/// The ID of a waiter to wake, and the method to call on its `Lease`, such as `handle_maybe_free`.
-type WakeUp = (LeaseId, fn(&mut Lease, Tick));
+/// The ID of a waiter to wake, and the method to call on its `Lease`, such as `handle_lock_may_be_free`.
+type WaiterToWake = (LeaseId, fn(&mut Lease, Tick));
 
 impl LeaseTable {
-    /// Schedules a read of the key, which subscribes the holder to notifications. See [`Lease::request_first_read`].
-    pub(crate) fn request_first_read(&mut self, id: LeaseId) {
+    /// Schedules a read of the key, which subscribes the holder to notifications. See [`Lease::schedule_first_key_read`].
+    pub(crate) fn schedule_first_key_read(&mut self, id: LeaseId) {
         if let Some(slot) = self.slot_mut(id) {
-            slot.lease.request_first_read();
+            slot.lease.schedule_first_key_read();
         }
     }
 
     /// Returns whether the store has sent a notification about the key of this lease since the last call of
     /// [`clear_notification`](LeaseTable::clear_notification).
-    pub(crate) fn is_notified(&self, id: LeaseId) -> bool {
-        self.lease(id).is_some_and(Lease::is_notified)
+    pub(crate) fn has_pending_notification(&self, id: LeaseId) -> bool {
+        self.lease(id).is_some_and(Lease::has_pending_notification)
     }
 
     /// Marks the notifications about a key as handled. Call this after the client has read the key. `outcome` is the result of that read,
@@ -48,7 +48,7 @@ impl LeaseTable {
     #[cold]
     fn count_needless_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         if self
-            .last_flush
+            .all_keys_deleted_at
             .is_some_and(|at| now < at + MAX_NOTIFICATION_GAP)
         {
             // Do not count notifications right after `FLUSHDB` or `FLUSHALL`. The server notifies the client even if the command emptied
@@ -82,17 +82,21 @@ impl LeaseTable {
 
     /// Decides whether to wake a waiter in this process after an operation of `id` has ended with `outcome`. Returns the waiter and the
     /// method that wakes it. The table must wake the waiter itself, because the store does not notify the process that changed the key.
-    pub(super) fn waiter_to_wake_after(&self, id: LeaseId, outcome: Outcome) -> Option<WakeUp> {
+    pub(super) fn waiter_to_wake_after(
+        &self,
+        id: LeaseId,
+        outcome: Outcome,
+    ) -> Option<WaiterToWake> {
         let slot = self.slot(id)?;
         let is_shared = slot.sharing().is_shared();
         let wake = match outcome {
-            Outcome::Released { .. } => Lease::handle_maybe_free,
-            Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_maybe_free,
+            Outcome::Released { .. } => Lease::handle_lock_may_be_free,
+            Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_lock_may_be_free,
             // This process has written the key, and a write ends the subscription to the key's changes. Wake the waiter, so that its next
             // attempt subscribes again.
-            Outcome::Granted { .. } if is_shared => Lease::handle_maybe_free,
+            Outcome::Granted { .. } if is_shared => Lease::handle_lock_may_be_free,
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
-                Lease::handle_maybe_free
+                Lease::handle_lock_may_be_free
             }
             // The command may have read an expired key. Such a read makes the server delete the key, and the server does not notify this
             // process of the deletion.
@@ -110,20 +114,20 @@ impl LeaseTable {
     ///
     /// Calling this for an unchanged key costs only one command. If you do not call it after a change, waiters do not notice a free lock
     /// until they poll again.
-    pub fn handle_changed(&mut self, now: Tick, key: &[u8]) {
+    pub fn handle_key_changed(&mut self, now: Tick, key: &[u8]) {
         let now = self.advance_clock(now);
         if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
             self.slots[first_in_queue as usize]
                 .lease
-                .handle_changed(now);
+                .handle_key_changed(now);
             self.update_table(now, first_in_queue);
         }
     }
 
     /// Handles a notification that all keys were deleted, in this database or in another one on the same server.
-    pub fn handle_flush(&mut self, now: Tick) {
-        self.last_flush = Some(self.advance_clock(now));
-        self.update_all(now, Lease::handle_changed);
+    pub fn handle_database_flush(&mut self, now: Tick) {
+        self.all_keys_deleted_at = Some(self.advance_clock(now));
+        self.update_all(now, Lease::handle_key_changed);
     }
 
     /// Tells the waiters that their keys may have expired (see [`Lease::handle_maybe_expired`]). Call this after a command such as `SCAN`,
@@ -134,9 +138,9 @@ impl LeaseTable {
         }
     }
 
-    /// Handles a notification about the key of this lease, like [`handle_changed`](LeaseTable::handle_changed).
-    pub fn handle_changed_by_id(&mut self, now: Tick, id: LeaseId) {
-        self.update_lease(now, id, Lease::handle_changed);
+    /// Handles a notification about the key of this lease, like [`handle_key_changed`](LeaseTable::handle_key_changed).
+    pub fn handle_key_changed_by_id(&mut self, now: Tick, id: LeaseId) {
+        self.update_lease(now, id, Lease::handle_key_changed);
     }
 
     /// Returns whether a notification was missed since the last call: a waiter found its lock free, but had not been notified.

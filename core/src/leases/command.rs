@@ -22,16 +22,16 @@ impl LeaseTable {
         let slot = self.slot(op.id)?;
         let mut fence = None;
         let action = match op.kind {
-            OpKind::Adopt { attempt, old } if !op.shared => {
+            OpKind::ReplaceOldToken { attempt, old } if !op.shared => {
                 fence = slot.fence_above();
                 Action::Swap {
                     old_attempt: old,
                     new_attempt: attempt,
                 }
             }
-            // `Adopt` replaces the token of an earlier attempt with a new one. For a shared lock, `Acquire` has the same effect, because it
+            // `ReplaceOldToken` replaces the token of an earlier attempt with a new one. For a shared lock, `Acquire` has the same effect, because it
             // removes the request's earlier tokens.
-            OpKind::Acquire { attempt } | OpKind::Adopt { attempt, .. } => {
+            OpKind::Acquire { attempt } | OpKind::ReplaceOldToken { attempt, .. } => {
                 fence = slot.fence_above();
                 let queue = op.fair.then(|| QueueOptions {
                     waiter: slot.waiter(self.now).filter(|_| op.waits),
@@ -39,7 +39,7 @@ impl LeaseTable {
                 });
                 Action::Acquire { attempt, queue }
             }
-            OpKind::Rotate { attempt, old } => Action::Swap {
+            OpKind::RotateToken { attempt, old } => Action::Swap {
                 old_attempt: old,
                 new_attempt: attempt,
             },
@@ -52,14 +52,14 @@ impl LeaseTable {
                 let attempts_to_clean_up = slot.lease.attempts_to_clean_up();
                 Action::Release {
                     attempts: attempts_to_clean_up.as_slice(),
-                    holder_token_count: attempts_to_clean_up.held_lock_attempts().len(),
+                    holder_token_count: attempts_to_clean_up.holder_token_attempts().len(),
                     after_release: self.after_release(slot, op),
                 }
             }
         };
         Some(Command {
             key: &slot.key,
-            tokens: self.tokens_of(slot),
+            tokens: self.token_factory_for(slot),
             ttl: slot.lease.timing().lease(),
             fence,
             sharing: slot.sharing(),
@@ -73,7 +73,7 @@ impl LeaseTable {
 
     /// Returns the factory that creates and recognizes the tokens of a request. Returns `None` if the lease has ended.
     pub fn tokens(&self, id: LeaseId) -> Option<TokenFactory<'_>> {
-        self.slot(id).map(|slot| self.tokens_of(slot))
+        self.slot(id).map(|slot| self.token_factory_for(slot))
     }
 
     /// Returns how long the driver waits for the reply to an operation.
@@ -105,7 +105,7 @@ impl LeaseTable {
     /// client has released the lock by force.
     pub fn should_check_for_force_release(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
-            OpKind::Renew { .. } | OpKind::Rotate { .. } => lease.state().is_held(),
+            OpKind::Renew { .. } | OpKind::RotateToken { .. } => lease.state().is_held(),
             OpKind::Release => lease.state() == State::Releasing,
             _ => false,
         })
@@ -114,7 +114,7 @@ impl LeaseTable {
     /// Handles a part of a reply before the whole reply has arrived.
     pub fn handle_reply_part(&mut self, id: LeaseId, part: ReplyPart<'_>) {
         match part {
-            ReplyPart::KeyHolder(token) => self.record_holder(id, token),
+            ReplyPart::KeyHolder(token) => self.remember_holder(id, token),
             ReplyPart::ForceReleaseNote(force_release_note) => {
                 self.record_force_release(id, force_release_note)
             }
@@ -126,7 +126,7 @@ impl LeaseTable {
     pub fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, reply: Reply<'_>) {
         let id = op.id;
         let is_shared =
-            |key_state: &KeyState<'_>| key_state.holder == store::KeyHolder::SeveralRequests;
+            |key_state: &KeyState<'_>| key_state.holder == store::KeyHolder::SharedHolders;
         let becomes_fair = op.waits
             && !op.fair
             && matches!(&reply, Reply::Refused(key_state) if is_shared(key_state));
@@ -137,8 +137,8 @@ impl LeaseTable {
                 }
                 Outcome::Granted { sent_at }
             }
-            Reply::Refused(key_state) => self.refusal_outcome(op, key_state),
-            Reply::QueueFull(key_state) => match self.refusal_outcome(op, key_state) {
+            Reply::Refused(key_state) => self.outcome_from_key_state(op, key_state),
+            Reply::QueueFull(key_state) => match self.outcome_from_key_state(op, key_state) {
                 Outcome::Refused {
                     own_attempt: None, ..
                 } => Outcome::Failed {
@@ -179,19 +179,20 @@ impl LeaseTable {
         };
         let has_reply = !matches!(outcome, Outcome::Unanswered { .. });
         if let Some(slot) = self.slot_mut(id).filter(|_| has_reply) {
-            slot.lease.handle_round_trip(now.saturating_since(sent_at));
+            slot.lease
+                .record_round_trip_time(now.saturating_since(sent_at));
         }
         self.handle_outcome(now, id, op.seq, outcome);
         if becomes_fair {
             // Make another attempt now, so that the request gets a place in the queue.
             self.make_fair(id);
-            self.handle_changed_by_id(now, id);
+            self.handle_key_changed_by_id(now, id);
         }
     }
 
     /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Stores also use `Reply::Refused` to answer a successful read of the
     /// key. If such a read finds the holder's own token, the outcome is `StillHeld`.
-    fn refusal_outcome(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
+    fn outcome_from_key_state(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_force_release(op.id, force_release_note);
         }
@@ -200,7 +201,7 @@ impl LeaseTable {
         // token, and retry with that token.
         let unconfirmed_attempt = self
             .lease(op.id)
-            .and_then(Lease::oldest_unanswered_rotation);
+            .and_then(Lease::oldest_unanswered_token_rotation);
         let own_attempt = match &key_state.holder {
             store::KeyHolder::Nobody if op.shared && unconfirmed_attempt.is_some() => {
                 unconfirmed_attempt
@@ -209,7 +210,7 @@ impl LeaseTable {
                 return Outcome::Gone;
             }
             store::KeyHolder::Nobody
-            | store::KeyHolder::SeveralRequests
+            | store::KeyHolder::SharedHolders
             | store::KeyHolder::Unknown => {
                 self.forget_holder(op.id);
                 None
@@ -220,7 +221,7 @@ impl LeaseTable {
                     .tokens(op.id)
                     .and_then(|tokens| tokens.attempt_of(token));
                 if own_attempt.is_none() {
-                    self.record_holder(op.id, token);
+                    self.remember_holder(op.id, token);
                 }
                 own_attempt
             }
@@ -235,7 +236,7 @@ impl LeaseTable {
         }
     }
 
-    fn tokens_of<'a>(&'a self, slot: &'a Slot) -> TokenFactory<'a> {
+    fn token_factory_for<'a>(&'a self, slot: &'a Slot) -> TokenFactory<'a> {
         let extras = slot.extras.as_deref();
         TokenFactory {
             names: &self.names,
@@ -251,11 +252,11 @@ impl LeaseTable {
     fn after_release<'a>(&'a self, slot: &'a Slot, op: &Op) -> AfterRelease<'a> {
         let waiter_lease = slot.lease.waiter_lease();
         match waiter_lease {
-            _ if op.keep_taken => {
+            _ if op.keep_locked => {
                 // The rest of the minimum hold time becomes the key's TTL. It may have dropped to zero since `poll_op` returned this
                 // operation. Use at least 1 ms, because the store needs a positive TTL.
                 let min_hold_left = slot.lease.min_hold_left(self.now).unwrap_or_default();
-                AfterRelease::KeepTaken(min_hold_left.max(Duration::from_millis(1)))
+                AfterRelease::KeepLocked(min_hold_left.max(Duration::from_millis(1)))
             }
             Some(waiter_lease) => AfterRelease::HandOver {
                 waiter_lease,
@@ -266,13 +267,13 @@ impl LeaseTable {
                     // acquired the lock.
                     let is_under_way = matches!(
                         next.lease.state(),
-                        State::Acquiring | State::Adopting | State::Confirming
+                        State::Acquiring | State::ReplacingOldToken | State::Confirming
                     );
                     if (op.shared || next.sharing().is_shared()) && is_under_way {
                         return None;
                     }
                     let waiter = next.waiter(self.now)?;
-                    Some((self.tokens_of(next), waiter))
+                    Some((self.token_factory_for(next), waiter))
                 }),
             },
             None => AfterRelease::Delete,
@@ -288,12 +289,13 @@ impl LeaseTable {
             .then_some(first_in_queue)
     }
 
-    fn record_holder(&mut self, id: LeaseId, token: &[u8]) {
+    fn remember_holder(&mut self, id: LeaseId, token: &[u8]) {
         let parsed = Token::parse(token);
         let holder = Holder {
             label: parsed.map(|parsed| parsed.label.into()),
             remaining: None,
-            released_early: parsed.is_some_and(|parsed| parsed.kind == TokenKind::Placeholder),
+            released_early: parsed
+                .is_some_and(|parsed| parsed.kind == TokenKind::MinHoldPlaceholder),
         };
         let token_suffix = token.last_chunk().copied().unwrap_or_default();
         if let Some(last_seen) = self.last_seen(id) {
@@ -316,7 +318,7 @@ impl LeaseTable {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;
         };
-        let mut released_by = lease.own_attempts().find_map(|attempt| {
+        let mut released_by = lease.own_token_attempts().find_map(|attempt| {
             force_released_by(force_release_note, tokens.token(attempt).as_bytes()).map(Box::from)
         });
         if released_by.is_none() && self.slot(id).is_some_and(|slot| slot.sharing().is_shared()) {

@@ -66,8 +66,8 @@ use cell::LeaseCell;
 pub use event::{ErrorReport, EventKind, Holder, LockEvent};
 use heap::DeadlineHeap;
 use index::KeyIndex;
-use queue::QueuePlace;
-use rotation::RotationSecrets;
+use queue::QueuePosition;
+use rotation::TokenRotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
 /// The most recent holder and the most recent error that a request has seen. Requests of one client for the same lock wait in a local
@@ -101,7 +101,7 @@ struct LeaseExtras {
     max_waiters: Option<u32>,
     sharing: Sharing,
     replicas: Option<Replicas>,
-    rotation: RotationSecrets,
+    rotation: TokenRotationSecrets,
 }
 
 impl LeaseExtras {
@@ -114,7 +114,7 @@ impl LeaseExtras {
             max_waiters: None,
             sharing: Sharing::Exclusive,
             replicas: None,
-            rotation: RotationSecrets::default(),
+            rotation: TokenRotationSecrets::default(),
         })
     }
 }
@@ -126,7 +126,7 @@ struct Slot {
     key: Vec<u8>,
     secret: [u8; 16],
     requested_at_ms: u64,
-    place: QueuePlace,
+    place: QueuePosition,
     generation: u32,
     /// The state that `self.lease` had at the last call of `update_table`, or `Done` if the slot is free. `update_table` compares this
     /// field with the current state, and adjusts counters such as `held_count`.
@@ -156,7 +156,7 @@ pub struct LeaseTable {
     /// The requests that did not get their lock and are waiting to try again. Each entry is an index into `slots`.
     refused_waiters: BTreeSet<u32>,
     /// How many leases write a new token at every renewal.
-    rotating_count: usize,
+    leases_with_token_rotation: usize,
     now: Tick,
     closed: bool,
     /// The timeout of a request that makes only one attempt. It includes the time to connect.
@@ -170,7 +170,7 @@ pub struct LeaseTable {
     /// The time at which `needless_notifications` was last updated.
     last_notification_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
-    last_flush: Option<Tick>,
+    all_keys_deleted_at: Option<Tick>,
     /// A copy of the settings of one recent lease. To save memory, held leases with the same settings share this copy.
     cached_settings: Option<Arc<LeaseSettings>>,
 }
@@ -192,7 +192,7 @@ impl LeaseTable {
             rng,
             held_count: 0,
             refused_waiters: BTreeSet::new(),
-            rotating_count: 0,
+            leases_with_token_rotation: 0,
             now: Tick::ZERO,
             closed: false,
             single_attempt_timeout: DEFAULT_REPLY_TIMEOUT * 2,
@@ -201,7 +201,7 @@ impl LeaseTable {
             missed_notification: false,
             needless_notifications: 0,
             last_notification_at: Tick::ZERO,
-            last_flush: None,
+            all_keys_deleted_at: None,
             cached_settings: None,
         }
     }
@@ -245,7 +245,7 @@ impl LeaseTable {
     /// the lock.
     pub fn token(&self, id: LeaseId) -> Option<Token> {
         let lease = self.lease(id)?;
-        let has_constant_token = lease.valid_until().is_some() && !lease.rotates();
+        let has_constant_token = lease.valid_until().is_some() && !lease.rotates_tokens();
         let tokens = self.tokens(id).filter(|_| has_constant_token)?;
         Some(tokens.token(lease.attempt()))
     }
@@ -351,7 +351,7 @@ impl LeaseTable {
             };
             slot.in_op_queue = false;
             if let Some(op) = slot.lease.poll_op() {
-                slot.store_rotation_secret(op.kind);
+                slot.save_token_rotation_secret(op.kind);
                 return Some(slot.op(id, op, now));
             }
         }
@@ -370,7 +370,7 @@ impl LeaseTable {
 
     /// Returns an operation that was cancelled after `poll_op` returned it. If you have not started to send the operation, discard it and
     /// call [`handle_unsent`](LeaseTable::handle_unsent).
-    pub fn poll_cancelled(&mut self) -> Option<Op> {
+    pub fn poll_cancelled_op(&mut self) -> Option<Op> {
         self.cancelled_ops.pop()
     }
 
@@ -398,7 +398,7 @@ impl LeaseTable {
         }
     }
 
-    /// Handles an operation that was [cancelled](LeaseTable::poll_cancelled) before its first byte was sent.
+    /// Handles an operation that was [cancelled](LeaseTable::poll_cancelled_op) before its first byte was sent.
     pub fn handle_unsent(&mut self, now: Tick, op: Op) {
         self.update_lease(now, op.id, |lease, now| lease.handle_unsent(now, op.kind));
     }
@@ -545,7 +545,7 @@ impl Slot {
             fair: self.lease.is_fair(),
             shared: self.sharing().is_shared(),
             replicas: self.extras.as_ref().and_then(|extras| extras.replicas),
-            keep_taken: op.kind == OpKind::Release && self.lease.min_hold_left(now).is_some(),
+            keep_locked: op.kind == OpKind::Release && self.lease.min_hold_left(now).is_some(),
             waits: !self.lease.is_single_attempt(),
             may_be_lost: self.lease.may_be_lost(),
         }

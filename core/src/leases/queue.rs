@@ -6,7 +6,7 @@ use super::index::{KeyIndex, NO_LEASE};
 
 /// The position of a request in the queue that this process keeps for the lock.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct QueuePlace {
+pub(super) struct QueuePosition {
     pub(super) is_queued: bool,
     pub(super) is_first: bool,
     pub(super) next: u32,
@@ -14,9 +14,9 @@ pub(super) struct QueuePlace {
     previous: u32,
 }
 
-impl Default for QueuePlace {
-    fn default() -> QueuePlace {
-        QueuePlace {
+impl Default for QueuePosition {
+    fn default() -> QueuePosition {
+        QueuePosition {
             is_queued: false,
             is_first: false,
             next: NO_LEASE,
@@ -34,13 +34,13 @@ impl KeyIndex {
     }
 
     /// Creates the queue for a lock, with the request in `slots[index]` as its only entry. The lock must not have a queue yet.
-    pub(super) fn start_queue(&mut self, slots: &mut [Slot], index: u32) {
+    pub(super) fn create_queue(&mut self, slots: &mut [Slot], index: u32) {
         self.insert(&slots[index as usize].key, index);
-        slots[index as usize].place = QueuePlace {
+        slots[index as usize].place = QueuePosition {
             is_queued: true,
             is_first: true,
             previous: index,
-            ..QueuePlace::default()
+            ..QueuePosition::default()
         };
     }
 
@@ -48,10 +48,10 @@ impl KeyIndex {
     pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], first_in_queue: u32, index: u32) {
         let last = core::mem::replace(&mut slots[first_in_queue as usize].place.previous, index);
         slots[last as usize].place.next = index;
-        slots[index as usize].place = QueuePlace {
+        slots[index as usize].place = QueuePosition {
             is_queued: true,
             previous: last,
-            ..QueuePlace::default()
+            ..QueuePosition::default()
         };
     }
 
@@ -61,13 +61,13 @@ impl KeyIndex {
             self.remove_from_queue(slots, index);
         }
         match self.first_in_queue(slots, &slots[index as usize].key) {
-            None => self.start_queue(slots, index),
+            None => self.create_queue(slots, index),
             Some(old) => {
                 self.replace(old, index);
                 let place = &mut slots[old as usize].place;
                 let last = core::mem::replace(&mut place.previous, index);
                 place.is_first = false;
-                slots[index as usize].place = QueuePlace {
+                slots[index as usize].place = QueuePosition {
                     is_queued: true,
                     is_first: true,
                     next: old,
@@ -100,7 +100,7 @@ impl KeyIndex {
                 slots[place.next as usize].place.previous = place.previous;
             }
         }
-        slots[index as usize].place = QueuePlace::default();
+        slots[index as usize].place = QueuePosition::default();
         new_first
     }
 }

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::cell::LeaseCell;
 use super::index::NO_LEASE;
-use super::queue::QueuePlace;
+use super::queue::QueuePosition;
 use super::{LeaseExtras, LeaseId, LeaseRequest, LeaseTable, Options, Slot, make_room};
 use crate::config::{DEFAULT_WAITER_LEASE, MAX_LEASE, MIN_WAITER_LEASE};
 use crate::error::{ConfigError, Failure};
@@ -58,9 +58,9 @@ impl LeaseTable {
         )
         .with_reply_timeout(self.reply_timeout)
         .with_max_poll_interval(self.max_poll_interval)
-        .with_fair(waiter_lease)
+        .with_fairness(waiter_lease)
         .with_replicas(request.options.replicas.is_some())
-        .with_rotation(request.options.rotate);
+        .with_token_rotation(request.options.rotate_token);
         let index = self.allocate_slot(lease, request)?;
         let id = self.id(index);
         if self.closed {
@@ -91,7 +91,7 @@ impl LeaseTable {
                     .add_to_queue(&mut self.slots, first_in_queue, index)
             }
             None if !is_single_attempt => {
-                self.queues.start_queue(&mut self.slots, index);
+                self.queues.create_queue(&mut self.slots, index);
                 self.slots[index as usize].lease.start_attempts(now);
             }
             _ => self.slots[index as usize].lease.start_attempts(now),
@@ -175,7 +175,7 @@ impl LeaseTable {
                     key: Vec::new(),
                     secret: [0; 16],
                     requested_at_ms: 0,
-                    place: QueuePlace::default(),
+                    place: QueuePosition::default(),
                     generation: 1,
                     state: State::Done,
                     in_op_queue: false,
@@ -204,7 +204,7 @@ impl LeaseTable {
             extras.replicas = options.replicas;
             extras
         });
-        self.rotating_count += usize::from(options.rotate);
+        self.leases_with_token_rotation += usize::from(options.rotate_token);
         Ok(index)
     }
 }

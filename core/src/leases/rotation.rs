@@ -7,24 +7,24 @@ use crate::lease::{Lease, OpKind};
 
 /// The random bytes for the tokens of one lock that gets a new token at every renewal.
 #[derive(Clone, Default)]
-pub(super) struct RotationSecrets {
+pub(super) struct TokenRotationSecrets {
     /// The random bytes of the next token.
     next_secret: Option<[u8; 16]>,
     secrets: Vec<(u32, [u8; 16])>,
 }
 
-impl RotationSecrets {
+impl TokenRotationSecrets {
     pub(super) fn secrets(&self) -> &[(u32, [u8; 16])] {
         &self.secrets
     }
 }
 
 impl LeaseTable {
-    /// Returns whether an operation that is due will write a new token. If so, call [`provide_random`](LeaseTable::provide_random) before
+    /// Returns whether an operation that is due will write a new token. If so, call [`provide_random_bytes`](LeaseTable::provide_random_bytes) before
     /// [`poll_op`](LeaseTable::poll_op).
-    pub fn needs_random(&self) -> bool {
-        let is_due = |lease: &Lease| lease.is_rotation_due();
-        self.rotating_count > 0
+    pub fn needs_random_bytes(&self) -> bool {
+        let is_due = |lease: &Lease| lease.is_token_rotation_due();
+        self.leases_with_token_rotation > 0
             && self
                 .op_queue
                 .iter()
@@ -35,7 +35,7 @@ impl LeaseTable {
     /// clone of this process gets different ones. If no random bytes are available, pass `None`. The renewals then keep their current
     /// tokens.
     ///
-    /// If you never call `provide_random`, each new token reuses the random bytes that you passed in `LeaseRequest::secret`. Two clones of
+    /// If you never call `provide_random_bytes`, each new token reuses the random bytes that you passed in `LeaseRequest::secret`. Two clones of
     /// a process then write the same tokens, so each clone can renew or release the other's lock. After a lost reply, one clone can even
     /// mistake the other's token for its own, so that both keep the lock.
     ///
@@ -49,26 +49,26 @@ impl LeaseTable {
     /// # let mut leases = LeaseTable::new(Names::new("lock:", "doc")?, 1);
     /// # let now = Tick::from_micros(0);
     /// # let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-    /// let options = Options { rotate: true, ..Options::default() };
+    /// let options = Options { rotate_token: true, ..Options::default() };
     /// # let request = LeaseRequest { name: b"a", timing, wait: Wait::Now, options, secret: [7; 16], requested_at_ms: 0 };
     /// # let id = leases.acquire(now, &request)?;
     /// # let op = leases.poll_op(now).unwrap();
     /// # leases.handle_outcome(now, op.id, op.seq, Outcome::Granted { sent_at: now });
     /// leases.renew_now(now, id);
-    /// if leases.needs_random() {
+    /// if leases.needs_random_bytes() {
     ///     let random = [0x5c; 16]; // new random bytes from the operating system
-    ///     leases.provide_random(Some(random));
+    ///     leases.provide_random_bytes(Some(random));
     /// }
     /// let op = leases.poll_op(now).unwrap();
-    /// assert_eq!(op.kind, OpKind::Rotate { attempt: 2, old: 1 });
+    /// assert_eq!(op.kind, OpKind::RotateToken { attempt: 2, old: 1 });
     /// # Ok::<(), tenure_core::error::ConfigError>(())
     /// ```
-    pub fn provide_random(&mut self, random: Option<[u8; 16]>) {
+    pub fn provide_random_bytes(&mut self, random: Option<[u8; 16]>) {
         for id in &self.op_queue {
             let Some(slot) = self.slots.get_mut(id.index()) else {
                 continue;
             };
-            if !slot.lease.is_rotation_due() {
+            if !slot.lease.is_token_rotation_due() {
                 continue;
             }
             match (random, &mut slot.extras) {
@@ -82,7 +82,7 @@ impl LeaseTable {
                         .for_each(|(byte, secret)| *byte ^= secret);
                     extras.rotation.next_secret = Some(secret);
                 }
-                _ => slot.lease.renew_without_rotation(),
+                _ => slot.lease.renew_with_same_token(),
             }
         }
     }
@@ -91,12 +91,12 @@ impl LeaseTable {
 impl Slot {
     /// If the operation is a renewal that writes a new token, stores the random part of that token. Call this when the driver fetches an
     /// operation to send.
-    pub(super) fn store_rotation_secret(&mut self, kind: OpKind) {
-        if let (OpKind::Rotate { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
+    pub(super) fn save_token_rotation_secret(&mut self, kind: OpKind) {
+        if let (OpKind::RotateToken { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);
             rotation.secrets.retain(|(attempt, _)| {
                 lease
-                    .own_attempts()
+                    .own_token_attempts()
                     .any(|own_attempt| own_attempt == *attempt)
             });
             let secret = rotation.next_secret.take().unwrap_or(self.secret);

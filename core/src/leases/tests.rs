@@ -71,7 +71,7 @@ fn reused_slot_gets_a_new_lease_id() {
     let first_id = acquire(&mut leases, START, b"a", Wait::Forever);
     let op = leases.poll_op(START).unwrap();
     leases.drop_guard(START, first_id);
-    while let Some(op) = leases.poll_cancelled() {
+    while let Some(op) = leases.poll_cancelled_op() {
         leases.handle_unsent(START, op);
     }
     assert!(leases.is_empty());
@@ -420,8 +420,8 @@ proptest! {
                         holders[name] = Some(op.id);
                         Outcome::Granted { sent_at: now }
                     }
-                    OpKind::Acquire { .. } | OpKind::Adopt { .. } => Outcome::Refused { own_attempt: None, remaining: None, will_notify: false },
-                    OpKind::Renew { .. } | OpKind::Rotate { .. } => Outcome::Granted { sent_at: now },
+                    OpKind::Acquire { .. } | OpKind::ReplaceOldToken { .. } => Outcome::Refused { own_attempt: None, remaining: None, will_notify: false },
+                    OpKind::Renew { .. } | OpKind::RotateToken { .. } => Outcome::Granted { sent_at: now },
                     OpKind::Read { .. } => Outcome::StillHeld,
                     OpKind::Release => {
                         let was_held = holders[name] == Some(op.id);
@@ -432,7 +432,7 @@ proptest! {
                 leases.handle_outcome(now, op.id, op.seq, outcome);
             }
             leases.handle_timeout(now);
-            while leases.poll_cancelled().is_some() {}
+            while leases.poll_cancelled_op().is_some() {}
             take_events(&mut leases);
             for name in 0..3u8 {
                 let held = open_requests.iter().filter(|(id, lock)| *lock == name && leases.is_held_at(*id, now));
@@ -449,7 +449,7 @@ proptest! {
         }
         for _ in 0..4 {
             grant_all(&mut leases, now);
-            while leases.poll_cancelled().is_some() {}
+            while leases.poll_cancelled_op().is_some() {}
         }
         prop_assert!(leases.is_empty(), "{:?}", leases);
     }

@@ -72,9 +72,9 @@ pub struct Options {
     /// How many clients can hold the lock at the same time. A shared lock is granted in the order of the requests, as with
     /// [`fair_waiter_lease`](Options::fair_waiter_lease).
     pub sharing: Sharing,
-    /// Whether every renewal [writes a new token](crate::lease::Lease::with_rotation). Each new token needs random bytes, which you pass
-    /// to [`LeaseTable::provide_random`](super::LeaseTable::provide_random).
-    pub rotate: bool,
+    /// Whether every renewal [writes a new token](crate::lease::Lease::with_token_rotation). Each new token needs random bytes, which you pass
+    /// to [`LeaseTable::provide_random_bytes`](super::LeaseTable::provide_random_bytes).
+    pub rotate_token: bool,
 }
 
 /// An operation for the store to execute.
@@ -94,8 +94,8 @@ pub struct Op {
     pub shared: bool,
     /// The replicas that have to confirm the operation if it is a write.
     pub replicas: Option<Replicas>,
-    /// Whether this release has to [keep the lock taken](crate::store::AfterRelease::KeepTaken) until its minimum hold time ends.
-    pub keep_taken: bool,
+    /// Whether this release has to [keep the lock taken](crate::store::AfterRelease::KeepLocked) until its minimum hold time ends.
+    pub keep_locked: bool,
     /// Whether the request continues to wait if the lock is taken.
     pub waits: bool,
     /// Whether the lock may have been lost. This is the case after a notification or a reconnect, until the client has checked the key.

@@ -52,7 +52,7 @@ impl LeaseTable {
         if lease.has_op() && !replace(&mut slot.in_op_queue, true) {
             self.op_queue.push_back(id);
         }
-        if let Some(op) = lease.poll_cancelled() {
+        if let Some(op) = lease.poll_cancelled_op() {
             self.cancelled_ops.push(slot.op(id, op, now));
         }
         let old_state = replace(&mut slot.state, state);
@@ -68,7 +68,7 @@ impl LeaseTable {
         } else if state == State::Done && old_state != State::Done {
             // Invalidate the old `LeaseId`, because another request can now reuse this slot.
             slot.generation = slot.generation.wrapping_add(1);
-            self.rotating_count -= usize::from(slot.lease.rotates());
+            self.leases_with_token_rotation -= usize::from(slot.lease.rotates_tokens());
             (slot.last_seen, slot.extras) = (None, None);
             self.free_slots.push(index);
         }
@@ -173,7 +173,7 @@ impl LeaseTable {
         };
         let slot = &mut self.slots[to as usize];
         slot.lease
-            .handle_known_holder(failure, is_held_by_this_process.then_some(now));
+            .learn_from_other_request(failure, is_held_by_this_process.then_some(now));
         // If there is no error text to copy, keep the existing text of request `to`. That request may have received only part of a reply,
         // and may still need the text to report the failure.
         let own_text = slot
@@ -192,7 +192,7 @@ impl LeaseTable {
         match slot.lease.state() {
             // Once a request holds a shared lock, remove it from this client's queue. The next request can then try to acquire the lock.
             state if state.is_held() && slot.sharing().is_shared() => match place.is_queued {
-                true => self.promote_next(now, index),
+                true => self.advance_local_queue(now, index),
                 false => None,
             },
             // Only a new holder (`!was_held`) moves to the front of the queue. `is_held()` alone is not enough: it is also true for a
@@ -214,15 +214,15 @@ impl LeaseTable {
                 self.slots[index as usize].lease.pause_attempts(now);
                 None
             }
-            State::Releasing | State::Lost | State::Ending | State::Done if place.is_queued => {
-                self.promote_next(now, index)
+            State::Releasing | State::Lost | State::CleaningUp | State::Done if place.is_queued => {
+                self.advance_local_queue(now, index)
             }
             _ => None,
         }
     }
 
     /// Removes a lease from the local queue. If the lease was at the front, starts the next request and returns that request's index.
-    fn promote_next(&mut self, now: Tick, index: u32) -> Option<u32> {
+    fn advance_local_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
         let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
         // The next request in the queue may time out before the store replies. Copy the last known holder of the lock to that request, so
         // that its `TimedOut` event can still name a holder.

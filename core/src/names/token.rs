@@ -17,7 +17,7 @@ pub enum TokenKind {
     /// The store is keeping a fair lock for the waiter whose turn has come. That waiter has not acquired the lock yet.
     Reserved,
     /// The lock was released, but the key stays taken until the minimum hold time ends.
-    Placeholder,
+    MinHoldPlaceholder,
 }
 
 impl TokenKind {
@@ -25,7 +25,7 @@ impl TokenKind {
         TokenKind::Unfenced,
         TokenKind::Fenced,
         TokenKind::Reserved,
-        TokenKind::Placeholder,
+        TokenKind::MinHoldPlaceholder,
     ];
 
     const fn letter(self) -> u8 {
@@ -33,7 +33,7 @@ impl TokenKind {
             TokenKind::Unfenced => b'p',
             TokenKind::Fenced => b'f',
             TokenKind::Reserved => b'w',
-            TokenKind::Placeholder => b'c',
+            TokenKind::MinHoldPlaceholder => b'c',
         }
     }
 }
@@ -83,7 +83,7 @@ impl Token {
     /// ```
     /// use tenure_core::names::{TokenKind, Token};
     ///
-    /// for kind in [TokenKind::Unfenced, TokenKind::Fenced, TokenKind::Reserved, TokenKind::Placeholder] {
+    /// for kind in [TokenKind::Unfenced, TokenKind::Fenced, TokenKind::Reserved, TokenKind::MinHoldPlaceholder] {
     ///     let token = Token::with_kind(kind, "me", 1_700_000_000_000, &[0xab; 16], 3);
     ///     assert_eq!(Token::parse(token.as_bytes()).unwrap().kind, kind);
     /// }

@@ -40,7 +40,7 @@ pub struct LockInfo {
     pub other_holders: Vec<Box<str>>,
     /// When each of the `other_holders` requested the lock, in the same order. Each entry is a Unix time in milliseconds on that holder's
     /// clock, and is for display only.
-    pub others_requested_at_ms: Vec<Option<u64>>,
+    pub other_holders_requested_at_ms: Vec<Option<u64>>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
 }
@@ -93,7 +93,7 @@ impl StoreFacts {
 
     /// Records that the store refused a request for information. `section` is the name of an `INFO` section, or `TIME`. `text` is the
     /// store's error reply.
-    pub(crate) fn add_refusal(&mut self, section: &str, text: &[u8]) {
+    pub(crate) fn add_refused_section(&mut self, section: &str, text: &[u8]) {
         let text = escape_text(text).into();
         self.refused.push((section.into(), text));
     }
@@ -111,9 +111,9 @@ impl LockInfo {
             remaining: None,
             // A token shows whether the holder has a fence, but does not contain the fence. Store 0 until `with_fence` sets the real value.
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
-            released_early: kind == Some(TokenKind::Placeholder),
+            released_early: kind == Some(TokenKind::MinHoldPlaceholder),
             other_holders: Vec::new(),
-            others_requested_at_ms: Vec::new(),
+            other_holders_requested_at_ms: Vec::new(),
             warnings: match (token, kind) {
                 (Some(_), Some(_)) => Vec::new(),
                 (Some(_), None) => [Warning::ForeignValue].into(),
@@ -130,7 +130,7 @@ impl LockInfo {
 
     pub(super) fn with_ttl_unless_gone(mut self, ttl: Ttl) -> Option<LockInfo> {
         match ttl {
-            Ttl::Gone => return None,
+            Ttl::KeyNotFound => return None,
             Ttl::NeverExpires => self.warnings.push(Warning::NeverExpires),
             Ttl::UntilSessionEnds => {}
             Ttl::Remaining(left) => self.remaining = Some(left),

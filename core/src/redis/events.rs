@@ -90,10 +90,10 @@ pub(super) fn handle_push(push: &Value<'_>, now: Tick, leases: &mut LeaseTable) 
         return false;
     }
     match items.next() {
-        Some(Value::Null) => leases.handle_flush(now),
+        Some(Value::Null) => leases.handle_database_flush(now),
         Some(Value::Array(keys)) => {
             let keys = keys.iter().filter_map(|key| key.as_bytes());
-            keys.for_each(|key| leases.handle_changed(now, key));
+            keys.for_each(|key| leases.handle_key_changed(now, key));
         }
         _ => {}
     }

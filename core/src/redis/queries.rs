@@ -58,7 +58,7 @@ impl RedisClient {
 
     /// Encodes the next step of a query. Returns `false` if there is none.
     pub(super) fn submit_query_step(&mut self) -> bool {
-        let Some(id) = self.queries.poll_step() else {
+        let Some(id) = self.queries.next_ready_query() else {
             return false;
         };
         let query_exchange = QueryExchange::new(&self.capabilities, id);

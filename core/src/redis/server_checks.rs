@@ -1,6 +1,6 @@
 //! Checks the server for settings that endanger locks.
 //!
-//! The checks run after each handshake. With [`RedisConfig::refuse_eviction`](super::RedisConfig::refuse_eviction), the client checks the
+//! The checks run after each handshake. With [`RedisConfig::refuse_evicting_server`](super::RedisConfig::refuse_evicting_server), the client checks the
 //! eviction policy first, and only then uses the server.
 
 use alloc::collections::VecDeque;
@@ -19,20 +19,20 @@ pub(super) struct ServerChecks {
     /// The sections of `INFO` that the client still has to request.
     pub(super) pending_sections: Vec<InfoSection>,
     /// The server whose eviction policy is being checked. The client uses the server only after this check has passed.
-    unchecked_server: Option<ServerInfo>,
-    reported_eviction: Option<Risk>,
-    reported_persistence: Option<Risk>,
+    server_being_checked: Option<ServerInfo>,
+    reported_eviction_risk: Option<Risk>,
+    reported_persistence_risk: Option<Risk>,
 }
 
 impl RedisClient {
     /// Starts the check of the eviction policy. The client uses the server only after this check has passed.
     pub(super) fn check_eviction(&mut self, info: ServerInfo) {
-        self.server_checks.unchecked_server = Some(info);
+        self.server_checks.server_being_checked = Some(info);
         self.submit_info_command(InfoSection::Memory);
     }
 
     /// Encodes the next request for a section of `INFO`, if there is one.
-    pub(super) fn submit_check(&mut self) {
+    pub(super) fn submit_next_server_check(&mut self) {
         if let Some(section) = self.server_checks.pending_sections.pop() {
             self.submit_info_command(section);
         }
@@ -50,7 +50,7 @@ impl RedisClient {
 
 impl ServerChecks {
     /// Schedules the checks to run in the background. The client sends them when it has no other commands to send.
-    pub(super) fn schedule(&mut self, is_enabled: bool) {
+    pub(super) fn schedule_if_enabled(&mut self, is_enabled: bool) {
         if is_enabled {
             self.pending_sections = Vec::from([InfoSection::Persistence, InfoSection::Memory]);
         }
@@ -59,7 +59,7 @@ impl ServerChecks {
     /// Ends the checks, because the connection has ended.
     pub(super) fn clear(&mut self) {
         self.pending_sections.clear();
-        self.unchecked_server = None;
+        self.server_being_checked = None;
     }
 
     /// Handles the reply to an `INFO` command that checks the server's settings. Returns the [`ServerInfo`] if the client was waiting for
@@ -74,20 +74,20 @@ impl ServerChecks {
         events: &mut VecDeque<ConnectionEvent>,
     ) -> Result<Option<ServerInfo>, (ConnectionFault, Vec<u8>)> {
         let risk = section.risk(reply);
-        let unchecked_server = self.unchecked_server.take();
-        let refusal = unchecked_server.and_then(|_| reason_to_refuse(reply, &risk));
+        let server_being_checked = self.server_being_checked.take();
+        let refusal = server_being_checked.and_then(|_| reason_to_refuse(reply, &risk));
         // Report a risky server setting only if it has changed since the last check. Report nothing if the reply does not show the setting.
         if let Some(risk) = risk {
             let last_reported = match section {
-                InfoSection::Memory => &mut self.reported_eviction,
-                InfoSection::Persistence => &mut self.reported_persistence,
+                InfoSection::Memory => &mut self.reported_eviction_risk,
+                InfoSection::Persistence => &mut self.reported_persistence_risk,
             };
             if *last_reported != risk {
                 last_reported.clone_from(&risk);
                 events.extend(risk.map(ConnectionEvent::Risk));
             }
         }
-        refusal.map_or(Ok(unchecked_server), Err)
+        refusal.map_or(Ok(server_being_checked), Err)
     }
 }
 

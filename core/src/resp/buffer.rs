@@ -39,7 +39,7 @@ impl Buffer {
         if self.memory.len() - self.end < min_len {
             self.make_room(min_len);
         }
-        self.free_space()
+        self.unused_memory()
     }
 
     /// Adds `count` newly written bytes to the queue. The caller must have written them to the start of the slice from
@@ -60,7 +60,7 @@ impl Buffer {
 
     /// Returns the free memory after the bytes in the queue, without allocating more.
     #[inline]
-    pub(super) fn free_space(&mut self) -> &mut [u8] {
+    pub(super) fn unused_memory(&mut self) -> &mut [u8] {
         &mut self.memory[self.end..]
     }
 

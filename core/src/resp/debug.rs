@@ -55,13 +55,13 @@ fn show_value(
 
 /// Shows values between two brackets. If `closing_bracket` is a brace, the values belong to a map, and are shown as `key: value`.
 fn show_items(
-    opening: &str,
+    opening_text: &str,
     items: Items<'_>,
     closing_bracket: &str,
     f: &mut fmt::Formatter<'_>,
     values_left: &Cell<usize>,
 ) -> fmt::Result {
-    f.write_str(opening)?;
+    f.write_str(opening_text)?;
     for (index, value) in items.iter().enumerate() {
         f.write_str(match index {
             0 => "",

@@ -211,7 +211,7 @@ pub fn encode(args: &[Arg<'_>], out: &mut [u8]) -> Result<usize, BufferTooSmall>
 #[cfg(feature = "alloc")]
 #[inline]
 pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
-    if let Some(len) = write_command(args, out.free_space()) {
+    if let Some(len) = write_command(args, out.unused_memory()) {
         out.commit_written(len);
     } else {
         grow_and_write(args, out);
@@ -223,7 +223,7 @@ pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
 fn grow_and_write(args: &[Arg<'_>], out: &mut super::Buffer) {
     let len = encoded_len(args);
     out.reserve_space(len.saturating_add(BLOCK_LEN));
-    let written = write_command(args, out.free_space());
+    let written = write_command(args, out.unused_memory());
     debug_assert_eq!(written, Some(len));
     out.commit_written(len);
 }

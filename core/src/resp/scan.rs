@@ -156,7 +156,7 @@ impl Scanner {
     /// [`ProtocolError`] if the bytes are not valid. All later calls return the same error, until [`reset`](Self::reset) is called.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, ProtocolError> {
         if self.position == 0 {
-            self.count_read_bytes(bytes.len().min(6));
+            self.add_to_bytes_read(bytes.len().min(6));
             if let Some((_, len)) = self.scan_common_reply(bytes) {
                 return Ok(Some(len));
             }
@@ -288,7 +288,7 @@ impl Scanner {
                     let line = bytes
                         .get(self.content_start..self.position - 2)
                         .unwrap_or_default();
-                    self.count_read_bytes(line.len());
+                    self.add_to_bytes_read(line.len());
                     match self.parse_line(line)? {
                         LineContent::Value => {
                             if self.finish_value() {
@@ -338,7 +338,7 @@ impl Scanner {
     fn next_byte(&mut self, bytes: &[u8]) -> Option<u8> {
         let byte = *bytes.get(self.position)?;
         self.position += 1;
-        self.count_read_bytes(1);
+        self.add_to_bytes_read(1);
         Some(byte)
     }
 
@@ -375,13 +375,13 @@ impl Scanner {
             .position(|&byte| byte == b'\r' || byte == b'\n')
         {
             Some(line_end) if searched_bytes[line_end] == b'\r' => {
-                self.count_read_bytes(line_end + 1);
+                self.add_to_bytes_read(line_end + 1);
                 self.position += line_end + 1;
                 Ok(true)
             }
             Some(_) => Err(ProtocolError::BadTerminator),
             None => {
-                self.count_read_bytes(searched_bytes.len());
+                self.add_to_bytes_read(searched_bytes.len());
                 self.position += searched_bytes.len();
                 if self.position <= last_position {
                     Ok(false)
@@ -487,12 +487,12 @@ impl Scanner {
     }
 
     #[cfg(test)]
-    fn count_read_bytes(&mut self, bytes: usize) {
+    fn add_to_bytes_read(&mut self, bytes: usize) {
         self.bytes_read += bytes;
     }
 
     #[cfg(not(test))]
     #[inline(always)]
     #[allow(clippy::unused_self)]
-    fn count_read_bytes(&mut self, _bytes: usize) {}
+    fn add_to_bytes_read(&mut self, _bytes: usize) {}
 }

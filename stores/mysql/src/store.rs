@@ -370,7 +370,7 @@ impl Engine for MySql {
 
     fn polling_settings(&self) -> PollingSettings {
         PollingSettings {
-            reports_all_keys: true,
+            reports_all_changed_keys: true,
             ..PollingSettings::default()
         }
     }
@@ -532,7 +532,7 @@ fn release(
     let mut was_held = false;
     let state = match after_release {
         AfterRelease::Delete => table.release(key, (own, holder_token_count), None)?,
-        AfterRelease::KeepTaken(rest) => {
+        AfterRelease::KeepLocked(rest) => {
             let keep = (placeholder.as_bytes(), rest);
             let state = table.release(key, (own, holder_token_count), Some(keep))?;
             // An earlier message has already replaced the token, but its reply was lost.
@@ -616,7 +616,7 @@ fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static>
     let remaining = remaining(&state);
     let token = state.token.filter(|token| is_held || is_own(token));
     let holder = match token {
-        Some(_) if is_shared => KeyHolder::SeveralRequests,
+        Some(_) if is_shared => KeyHolder::SharedHolders,
         Some(token) => KeyHolder::Token(Cow::Owned(token.into())),
         None => KeyHolder::Nobody,
     };

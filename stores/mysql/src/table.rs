@@ -385,7 +385,7 @@ impl Table<'_> {
     }
 
     pub(crate) fn query(&mut self, sql: String) -> Result<Vec<Row>, StoreError> {
-        self.clock.handle_sent();
+        self.clock.record_send_time();
         self.connection.query(self.timeout, sql)
     }
 }

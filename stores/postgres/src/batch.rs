@@ -127,7 +127,7 @@ impl Postgres {
             } = command.action
             {
                 let rest = match after_release {
-                    AfterRelease::KeepTaken(rest) => rest,
+                    AfterRelease::KeepLocked(rest) => rest,
                     _ => Duration::ZERO,
                 };
                 releases.extend(attempts.iter().enumerate().map(|(place, attempt)| {
@@ -188,7 +188,7 @@ fn is_release(command: &Command<'_>) -> bool {
     matches!(
         command.action,
         Action::Release {
-            after_release: AfterRelease::Delete | AfterRelease::KeepTaken(_),
+            after_release: AfterRelease::Delete | AfterRelease::KeepLocked(_),
             ..
         }
     )

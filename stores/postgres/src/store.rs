@@ -250,7 +250,7 @@ impl Postgres {
                         )?;
                         released(place.is_some_and(|place| place < holder_token_count), note)
                     }
-                    AfterRelease::Delete | AfterRelease::KeepTaken(_) => {
+                    AfterRelease::Delete | AfterRelease::KeepLocked(_) => {
                         let mut reply = self.release(&[command], timeout)?.pop();
                         if reply.is_none() && self.has_lost_reply {
                             // A release cannot see a grant that is not committed yet. Locking the row waits for that commit.
@@ -264,7 +264,7 @@ impl Postgres {
                                 let state = table.read(key, None)?;
                                 // An earlier message has already replaced the token, but its reply was lost.
                                 let placeholder = tokens.placeholder();
-                                let is_kept = matches!(after_release, AfterRelease::KeepTaken(_))
+                                let is_kept = matches!(after_release, AfterRelease::KeepLocked(_))
                                     && state.until_us > state.now_us
                                     && state.token.as_deref() == Some(placeholder.as_bytes());
                                 released(is_kept, state.note)
@@ -408,7 +408,7 @@ impl Engine for Postgres {
                 true => POLL_EVERY,
                 false => CHECK_INTERVAL,
             },
-            reports_all_keys: true,
+            reports_all_changed_keys: true,
             ..PollingSettings::default()
         }
     }
@@ -438,7 +438,7 @@ pub(crate) fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeySta
         remaining: remaining.filter(|_| token.is_some() && !is_shared),
         force_release_note: state.note.map(|note| Cow::Owned(note.into())),
         ..KeyState::new(match token {
-            Some(_) if is_shared => KeyHolder::SeveralRequests,
+            Some(_) if is_shared => KeyHolder::SharedHolders,
             Some(token) => KeyHolder::Token(Cow::Owned(token.into())),
             None => KeyHolder::Nobody,
         })

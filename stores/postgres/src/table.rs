@@ -537,7 +537,7 @@ impl Table<'_> {
     }
 
     fn query(&self, sql: &'static str, params: Vec<Param>) -> Result<Vec<Row>, StoreError> {
-        self.clock.handle_sent();
+        self.clock.record_send_time();
         self.connection.query(self.timeout, sql, params)
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn life() -> Result<(), u8> {
                     _ => b"_\r\n",
                 };
                 let n = bytes.len();
-                redis.transmitted(now, n);
+                redis.handle_transmitted(now, n);
                 reply
             }
             Output::Idle => break,

@@ -106,7 +106,7 @@ pub struct RequestSpec {
     /// The waiter lease of a fair request. `None` if the request is not fair.
     pub fair: Option<Duration>,
     /// Whether every renewal writes a new token.
-    pub rotate: bool,
+    pub rotate_token: bool,
     /// The minimum hold time, or zero.
     pub min_hold: Duration,
     /// The maximum length of the queue, for a fair request.
@@ -127,7 +127,7 @@ impl RequestSpec {
             max_hold: None,
             fenced: false,
             fair: None,
-            rotate: false,
+            rotate_token: false,
             min_hold: Duration::ZERO,
             max_waiters: None,
             replicas: None,

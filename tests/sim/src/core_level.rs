@@ -251,12 +251,12 @@ impl History {
         let now = self.local(node);
         let part = 1 + self.below(100) as usize;
         loop {
-            if self.nodes[node].machine.redis().needs_random() {
+            if self.nodes[node].machine.redis().needs_random_bytes() {
                 let halves = [self.rng.next_u64(), self.rng.next_u64()];
                 let fresh = u128::from(halves[0]) << 64 | u128::from(halves[1]);
                 // Sometimes the system fails to provide random bytes.
                 let fresh = (self.below(10) > 0).then_some(fresh.to_le_bytes());
-                self.nodes[node].machine.provide_random(fresh);
+                self.nodes[node].machine.provide_random_bytes(fresh);
             }
             match self.nodes[node].machine.poll(now) {
                 Output::Lease(event) => self.handle_event(node, event.id, &event.kind),
@@ -310,7 +310,7 @@ impl History {
             ledger.sent(command);
         });
         up.arrived += bytes.len() as u64;
-        this.machine.transmitted(client_time, bytes.len());
+        this.machine.handle_transmitted(client_time, bytes.len());
     }
 
     fn abort(&mut self, node: usize) {
@@ -486,7 +486,7 @@ impl History {
             max_hold: None,
             fenced: lease.as_millis().is_multiple_of(3),
             fair: is_fair.then_some(waiter_lease(lease)),
-            rotate: self.below(3) == 0,
+            rotate_token: self.below(3) == 0,
             min_hold: match self.below(5) {
                 0 if !sharing.is_shared() => lease * 3 / 2,
                 _ => Duration::ZERO,
@@ -515,7 +515,7 @@ impl History {
                 fair_waiter_lease: spec.fair,
                 max_waiters: spec.max_waiters,
                 replicas: None,
-                rotate: spec.rotate,
+                rotate_token: spec.rotate_token,
                 sharing,
             },
             requested_at_ms: 0,
@@ -613,7 +613,7 @@ impl History {
                 if self.ledger.rotates(request) {
                     let own = leases
                         .lease(active.id)
-                        .and_then(|lease| lease.own_attempts().next());
+                        .and_then(|lease| lease.own_token_attempts().next());
                     let token = own
                         .and_then(|own| leases.tokens(active.id).map(|tokens| tokens.token(own)));
                     // Only a token from a rotation counts. Both clones may have written a token with the original secret.

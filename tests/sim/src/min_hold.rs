@@ -6,7 +6,7 @@ use crate::keys::{ServerReply, number};
 use crate::server::{Server, ServerMode};
 
 impl Server {
-    pub(crate) fn keep_taken(
+    pub(crate) fn keep_locked(
         &mut self,
         now: Tick,
         key: &[u8],

@@ -145,7 +145,7 @@ impl Stream for SimStream {
         self.runtime.world.poll_read(self.connection, cx, bytes)
     }
 
-    fn wakes_last_reader(&self) -> bool {
+    fn wakes_most_recent_reader(&self) -> bool {
         true
     }
 

@@ -431,7 +431,7 @@ impl Server {
         };
         let known = [
             &commands::RENEW,
-            &commands::ADOPT,
+            &commands::REPLACE_TOKEN,
             &commands::RELEASE,
             &commands::RELEASE_WITH_MIN_HOLD,
             &commands::FORCE_RELEASE,
@@ -485,7 +485,7 @@ impl Server {
             return self.renew_shared(now, keys, arguments);
         }
         if script.sha == commands::RELEASE_WITH_MIN_HOLD.sha {
-            return self.keep_taken(now, key, arguments);
+            return self.keep_locked(now, key, arguments);
         }
         let clears = script.sha == commands::RELEASE.sha;
         // The remaining scripts begin with a `GET`, which is tracked like any other read.

@@ -71,7 +71,7 @@ impl Threads {
         let mut future = pin!(future);
         let mut reader = CallerReader {
             threads: self,
-            permit: self.blocking_reader.acquire_permit(),
+            permit: self.blocking_reader.acquire_read_permit(),
             delay: None,
         };
         let mut was_polled = false;
@@ -83,7 +83,7 @@ impl Threads {
                 if !std::mem::replace(&mut was_polled, true) {
                     reader
                         .permit
-                        .take_if(|permit| !self.blocking_reader.may_continue(*permit));
+                        .take_if(|permit| !self.blocking_reader.may_keep_reading(*permit));
                 }
                 if reader.permit.is_none() {
                     return Poll::Pending;
@@ -115,7 +115,7 @@ impl CallerReader<'_> {
             match runtime.connection() {
                 Some(connection) => std::task::ready!(world.poll_readable(connection, cx)),
                 None => {
-                    self.return_permit();
+                    self.return_read_permit();
                     return Poll::Ready(());
                 }
             }
@@ -133,16 +133,16 @@ impl CallerReader<'_> {
         Poll::Ready(())
     }
 
-    fn return_permit(&mut self) {
+    fn return_read_permit(&mut self) {
         if let Some(permit) = self.permit.take() {
-            self.threads.blocking_reader.return_permit(permit);
+            self.threads.blocking_reader.return_read_permit(permit);
         }
     }
 }
 
 impl Drop for CallerReader<'_> {
     fn drop(&mut self) {
-        self.return_permit();
+        self.return_read_permit();
     }
 }
 

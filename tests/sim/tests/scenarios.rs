@@ -171,14 +171,16 @@ fn c1_lease_starts_when_the_client_takes_over_its_unanswered_attempt() {
         a.lose_the_reply();
         // The checker compares the validity with `sent_at`, and with the TTL of the key.
         let guard = a.acquire(ms(1_000)).await;
-        // An adoption has two tokens: the old one to compare, and the new one to write.
-        let is_adoption = |words: &[String]| {
+        // A token replacement has two tokens: the old one to compare, and the new one to write.
+        let is_token_replacement = |words: &[String]| {
             let token = |attempt: &str| words.iter().any(|word| word.ends_with(attempt));
             token(".1") && token(".3")
         };
         let commands = test.executed(".1");
         assert!(
-            commands.iter().any(|(_, words, _)| is_adoption(words)),
+            commands
+                .iter()
+                .any(|(_, words, _)| is_token_replacement(words)),
             "{commands:?}"
         );
         assert!(guard.remaining() > ms(880), "{:?}", guard.remaining());

@@ -239,7 +239,7 @@ fn hello_not_known(kind: ServerVersion) -> Result<(), Failure> {
     tenure.release(lock)?;
     let lock: Lock = other.wait(waiting)???;
     assert!(lock.is_held() && client.exists(&key)?);
-    // Adoption also works over RESP2: lose the reply to an attempt.
+    // Replacing the token of an unanswered attempt also works over RESP2: lose the reply to an attempt.
     other.release(lock)?;
     proxy.hold(Side::ToClient);
     let sent = proxy.counts().to_server.frames;

@@ -15,8 +15,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tenure_core::commands::{
-    ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD,
-    RENEW, RENEW_SHARED,
+    ACQUIRE_FAIR, ACQUIRE_FENCED, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD, RENEW,
+    RENEW_SHARED, REPLACE_TOKEN,
 };
 use tenure_core::rng::Rng;
 use tenure_sim::{FakeServer, ServerModel};
@@ -336,7 +336,7 @@ impl Generator {
     }
 
     fn script(&mut self) -> Vec<Vec<u8>> {
-        let script = [&RENEW, &ADOPT, &RELEASE][self.below(3)];
+        let script = [&RENEW, &REPLACE_TOKEN, &RELEASE][self.below(3)];
         let mut command = match self.below(2) {
             0 => vec![self.random_case("EVAL"), script.text.as_bytes().to_vec()],
             _ => vec![
@@ -710,7 +710,7 @@ fn simulated_keys_expire_like_real_ones() -> Result<(), Failure> {
                 ],
                 _ => vec![
                     vec!["SET", "a", "one"],
-                    vec!["EVAL", ADOPT.text, "1", "a", "one", &ms, "two"],
+                    vec!["EVAL", REPLACE_TOKEN.text, "1", "a", "one", &ms, "two"],
                 ],
             };
             for write in &writes {

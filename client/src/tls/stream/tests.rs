@@ -19,7 +19,7 @@ struct Wire {
     /// How many more bytes the client can write before the connection is full.
     capacity: usize,
     /// The maximum number of bytes that one read or write transfers.
-    max_transfer: usize,
+    max_bytes_per_call: usize,
     /// Whether written data stays in `buffered` until `poll_write_ready` is called.
     is_buffering: bool,
     buffered: VecDeque<u8>,
@@ -34,10 +34,10 @@ struct Wire {
 struct InnerStream(Arc<Mutex<Wire>>);
 
 impl InnerStream {
-    fn new(capacity: usize, max_transfer: usize) -> InnerStream {
+    fn new(capacity: usize, max_bytes_per_call: usize) -> InnerStream {
         InnerStream(Arc::new(Mutex::new(Wire {
             capacity,
-            max_transfer,
+            max_bytes_per_call,
             ..Wire::default()
         })))
     }
@@ -60,7 +60,10 @@ impl Stream for InnerStream {
 
     fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let mut wire = self.wire();
-        let n = bytes.len().min(wire.to_client.len()).min(wire.max_transfer);
+        let n = bytes
+            .len()
+            .min(wire.to_client.len())
+            .min(wire.max_bytes_per_call);
         if n == 0 && !wire.is_closed {
             return Err(ErrorKind::WouldBlock.into());
         }
@@ -75,7 +78,7 @@ impl Stream for InnerStream {
         if wire.is_broken {
             return Err(ErrorKind::BrokenPipe.into());
         }
-        let n = bytes.len().min(wire.capacity).min(wire.max_transfer);
+        let n = bytes.len().min(wire.capacity).min(wire.max_bytes_per_call);
         if n == 0 {
             return Err(ErrorKind::WouldBlock.into());
         }
@@ -145,7 +148,7 @@ impl TestServer {
         received_by_server
     }
 
-    fn send_text(&mut self, bytes: &[u8]) {
+    fn send_plaintext(&mut self, bytes: &[u8]) {
         self.tls.writer().write_all(bytes).unwrap();
         self.send();
     }
@@ -190,9 +193,9 @@ fn name() -> ServerName<'static> {
     ServerName::try_from("h.example").unwrap()
 }
 
-/// Opens a connection on which one read or write transfers at most `max_transfer` bytes.
-fn open(max_transfer: usize) -> (TlsStream<InnerStream>, TestServer, InnerStream) {
-    open_with_stream(InnerStream::new(usize::MAX, max_transfer))
+/// Opens a connection on which one read or write transfers at most `max_bytes_per_call` bytes.
+fn open(max_bytes_per_call: usize) -> (TlsStream<InnerStream>, TestServer, InnerStream) {
+    open_with_stream(InnerStream::new(usize::MAX, max_bytes_per_call))
 }
 
 fn open_with_stream(inner: InnerStream) -> (TlsStream<InnerStream>, TestServer, InnerStream) {
@@ -225,8 +228,8 @@ fn test_bytes(length: usize) -> Vec<u8> {
 
 #[test]
 fn tls_transfers_data_both_ways_in_pieces_of_any_size() {
-    for max_transfer in [1, 2, 3, 5, 16, 17, 100, 4096, 1 << 20] {
-        let (mut stream, mut peer, _) = open(max_transfer);
+    for max_bytes_per_call in [1, 2, 3, 5, 16, 17, 100, 4096, 1 << 20] {
+        let (mut stream, mut peer, _) = open(max_bytes_per_call);
         let sent = test_bytes(50_000);
         let mut written = 0;
         let mut received_by_server = Vec::new();
@@ -236,7 +239,7 @@ fn tls_transfers_data_both_ways_in_pieces_of_any_size() {
             received_by_server.extend(peer.receive());
         }
         assert_eq!(received_by_server, sent);
-        peer.send_text(&sent);
+        peer.send_plaintext(&sent);
         let mut received_by_client: Vec<u8> = Vec::new();
         let mut part = [0; 333];
         while received_by_client.len() < sent.len() {
@@ -255,7 +258,7 @@ fn tls_transfers_data_both_ways_in_pieces_of_any_size() {
 fn one_read_returns_all_received_data() {
     let (mut stream, mut peer, _) = open(usize::MAX);
     for _ in 0..100 {
-        peer.send_text(b"+OK\r\n");
+        peer.send_plaintext(b"+OK\r\n");
     }
     let mut buffer = [0; 4096];
     assert_eq!(stream.try_read(&mut buffer).unwrap(), 500);
@@ -323,7 +326,7 @@ fn s5_accepted_data_counts_as_written_even_if_the_connection_breaks() {
 fn read_returns_remaining_data_before_reporting_a_closed_connection() {
     for sends_close_notify in [true, false] {
         let (mut stream, mut peer, inner) = open(usize::MAX);
-        peer.send_text(b"last");
+        peer.send_plaintext(b"last");
         if sends_close_notify {
             peer.tls.send_close_notify();
             peer.send();
@@ -342,9 +345,9 @@ fn read_returns_remaining_data_before_reporting_a_closed_connection() {
 #[test]
 fn read_returns_valid_data_before_reporting_corrupted_tls_data() {
     let (mut stream, mut peer, inner) = open(usize::MAX);
-    peer.send_text(b"good");
+    peer.send_plaintext(b"good");
     let good_length = inner.wire().to_client.len();
-    peer.send_text(b"bad");
+    peer.send_plaintext(b"bad");
     inner.wire().to_client[good_length + 7] ^= 1;
     let mut buffer = [0; 99];
     assert_eq!(stream.try_read(&mut buffer).unwrap(), 4);

@@ -9,8 +9,8 @@ use std::vec::Vec;
 use super::super::table::transitions;
 
 const PAGE: &str = "docs/architecture.md";
-const BEGIN: &str = "<!-- states -->\n";
-const END: &str = "<!-- to here -->\n";
+const BEGIN_MARKER: &str = "<!-- states -->\n";
+const END_MARKER: &str = "<!-- to here -->\n";
 
 fn states_section() -> String {
     let mut section = String::from(
@@ -41,29 +41,29 @@ fn states_section() -> String {
             true => "-".to_string(),
             false => format!("{:?}", rule.next),
         };
-        let acts = rule
-            .acts
+        let actions = rule
+            .actions
             .iter()
             .map(|act| camel_case_to_words(&format!("{act:?}")));
-        let acts = acts.collect::<Vec<_>>().join(", ");
+        let actions = actions.collect::<Vec<_>>().join(", ");
         let input = format!("{input:?}");
         match rows
             .iter_mut()
-            .find(|row| row.0 == state_name && row.2 == acts && row.3 == next)
+            .find(|row| row.0 == state_name && row.2 == actions && row.3 == next)
         {
             Some((_, inputs, ..)) => inputs.push(input),
-            None => rows.push((state_name, [input].into(), acts, next)),
+            None => rows.push((state_name, [input].into(), actions, next)),
         }
     }
     let mut previous_state = String::new();
-    for (state, inputs, acts, next) in rows {
+    for (state, inputs, actions, next) in rows {
         let state_cell = match previous_state == state {
             true => String::new(),
             false => format!("**{state}**"),
         };
         previous_state = state;
         section += &format!(
-            "| {state_cell} | {} | {acts} | {next} |\n",
+            "| {state_cell} | {} | {actions} | {next} |\n",
             inputs.join(", ")
         );
     }
@@ -94,11 +94,11 @@ fn state_diagram_in_the_docs_is_up_to_date() {
         return;
     }
     let page = std::fs::read_to_string(&path).expect(PAGE);
-    let (before, rest) = page.split_once(BEGIN).expect(BEGIN);
-    let (stored, after) = rest.split_once(END).expect(END);
+    let (before, rest) = page.split_once(BEGIN_MARKER).expect(BEGIN_MARKER);
+    let (stored, after) = rest.split_once(END_MARKER).expect(END_MARKER);
     let section = states_section();
     if std::env::var_os("TENURE_BLESS").is_some_and(|value| value == "1") {
-        let page = format!("{before}{BEGIN}{section}{END}{after}");
+        let page = format!("{before}{BEGIN_MARKER}{section}{END_MARKER}{after}");
         std::fs::write(&path, page).expect("the docs can be written");
     } else {
         assert!(

@@ -16,12 +16,12 @@ use crate::time::{Deadline, Tick};
 const MS: Duration = Duration::from_millis(1);
 
 /// A lease under test, with a record of its events and operations.
-struct TestedLease {
+struct LeaseUnderTest {
     lease: Lease,
     now: Tick,
     /// The operation that has no outcome yet.
     current_op: Option<LeaseOp>,
-    /// The operations that `Lease::poll_cancelled` has returned.
+    /// The operations that `Lease::poll_cancelled_op` has returned.
     cancelled_ops: Vec<LeaseOp>,
     /// The number of events that reported a grant.
     grants: u32,
@@ -39,8 +39,14 @@ struct TestedLease {
     newest_attempt: u32,
 }
 
-impl TestedLease {
-    fn new(wait: Wait, renew: bool, max_hold: bool, rotate: bool, seed: u64) -> TestedLease {
+impl LeaseUnderTest {
+    fn new(
+        wait: Wait,
+        renew: bool,
+        max_hold: bool,
+        rotate_token: bool,
+        seed: u64,
+    ) -> LeaseUnderTest {
         let mut config = LeaseConfig::new(MS * 1_000);
         if !renew {
             config = config.no_renew();
@@ -50,8 +56,8 @@ impl TestedLease {
         }
         let now = Tick::from_micros(5_000_000);
         let timing = config.build().unwrap();
-        TestedLease {
-            lease: Lease::new(now, timing, wait, MS * 400, seed).with_rotation(rotate),
+        LeaseUnderTest {
+            lease: Lease::new(now, timing, wait, MS * 400, seed).with_token_rotation(rotate_token),
             now,
             current_op: None,
             cancelled_ops: Vec::new(),
@@ -76,7 +82,7 @@ impl TestedLease {
         let maybe_executed = arg & 4 == 0;
         match (kind % 12, op.kind) {
             (0..=3, OpKind::Read { .. }) => Outcome::StillHeld,
-            (7..=11, OpKind::Rotate { .. }) if arg % 2 == 0 => Outcome::Unanswered {
+            (7..=11, OpKind::RotateToken { .. }) if arg % 2 == 0 => Outcome::Unanswered {
                 failure,
                 maybe_executed: true,
             },
@@ -89,7 +95,7 @@ impl TestedLease {
             (4..=6, _) => Outcome::Refused {
                 own_attempt: match arg % 6 {
                     0 => Some(1 + (arg / 6 % u64::from(self.lease.attempt().max(1))) as u32),
-                    3..=5 => self.lease.oldest_unanswered_rotation(),
+                    3..=5 => self.lease.oldest_unanswered_token_rotation(),
                     _ => None,
                 },
                 remaining: [None, Some(MS * 3), Some(Duration::ZERO)][(arg / 8 % 3) as usize],
@@ -120,7 +126,7 @@ impl TestedLease {
                         | State::Ready
                         | State::Acquiring
                         | State::Backoff
-                        | State::Adopting
+                        | State::ReplacingOldToken
                         | State::Confirming
                 );
                 lease.release(now);
@@ -150,7 +156,7 @@ impl TestedLease {
                 lease.handle_connection_failed(now, Failure::Connection(failure));
             }
             10 => lease.renew_now(now),
-            11 => lease.handle_round_trip(MS * (arg % 200) as u32),
+            11 => lease.record_round_trip_time(MS * (arg % 200) as u32),
             12 => {
                 if let Some(op) = self.cancelled_ops.pop() {
                     lease.handle_unsent(now, op.kind);
@@ -164,7 +170,7 @@ impl TestedLease {
                     lease.handle_timeout(self.now);
                 }
             }
-            32 => lease.handle_changed(now),
+            32 => lease.handle_key_changed(now),
             33 if arg % 8 == 0 => {
                 lease.handle_key_loss(
                     [KeyLoss::Gone, KeyLoss::Replaced][(arg / 8 % 2) as usize],
@@ -202,8 +208,8 @@ impl TestedLease {
                 );
             }
             OpKind::Acquire { attempt }
-            | OpKind::Adopt { attempt, .. }
-            | OpKind::Rotate { attempt, .. } => {
+            | OpKind::ReplaceOldToken { attempt, .. }
+            | OpKind::RotateToken { attempt, .. } => {
                 assert!(attempt > self.newest_attempt, "a token was used twice");
                 self.newest_attempt = attempt;
                 assert!(!self.allows_only_cleanup, "S4: {op:?}");
@@ -211,7 +217,7 @@ impl TestedLease {
             OpKind::Renew { attempt } | OpKind::Read { attempt } => {
                 assert!(
                     self.lease
-                        .own_attempts()
+                        .own_token_attempts()
                         .any(|own_attempt| own_attempt == attempt)
                 );
                 assert!(!self.released_attempts.contains(&attempt), "S5b");
@@ -221,7 +227,7 @@ impl TestedLease {
     }
 
     fn assert_safety_rules(&mut self) {
-        while let Some(op) = self.lease.poll_cancelled() {
+        while let Some(op) = self.lease.poll_cancelled_op() {
             self.cancelled_ops.push(op);
         }
         while let Some(event) = self.lease.poll_event() {
@@ -296,7 +302,7 @@ fn random_runs_cover_every_state_transition() {
             Wait::For(MS * 3),
         ][(rng.next_u64() % 4) as usize];
         let (renew, max_hold) = (rng.next_u64() % 5 > 0, rng.next_u64() % 4 == 0);
-        let mut tested = TestedLease::new(wait, renew, max_hold, seed % 3 > 0, seed);
+        let mut tested = LeaseUnderTest::new(wait, renew, max_hold, seed % 3 > 0, seed);
         if rng.next_u64() % 8 > 0 {
             tested.lease.start_attempts(tested.now);
         }
@@ -318,10 +324,10 @@ proptest! {
         wait in prop_oneof![Just(Wait::Now), Just(Wait::Forever), (0u64..400).prop_map(|n| Wait::For(Duration::from_millis(n)))],
         renew: bool,
         max_hold: bool,
-        rotate: bool,
+        rotate_token: bool,
         steps in prop::collection::vec((any::<u64>(), any::<u64>()), 0..120),
     ) {
-        let mut tested = TestedLease::new(wait, renew, max_hold, rotate, 7);
+        let mut tested = LeaseUnderTest::new(wait, renew, max_hold, rotate_token, 7);
         tested.lease.start_attempts(tested.now);
         for (kind, arg) in steps {
             tested.random_step(kind >> 8, arg >> 8);
@@ -348,7 +354,7 @@ proptest! {
         steps in prop::collection::vec((any::<u64>(), any::<u64>()), 0..60),
         delay_ms in 0u64..2_000,
     ) {
-        let mut tested = TestedLease::new(Wait::Forever, true, false, true, 7);
+        let mut tested = LeaseUnderTest::new(Wait::Forever, true, false, true, 7);
         tested.lease.start_attempts(tested.now);
         for (kind, arg) in steps {
             tested.random_step(kind >> 8, arg >> 8);

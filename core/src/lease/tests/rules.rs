@@ -125,16 +125,19 @@ fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
             will_notify: false,
         },
     );
-    let adopt_op = next_op(&mut lease);
-    assert_eq!(adopt_op.kind, OpKind::Adopt { attempt: 4, old: 2 });
-    lease.handle_outcome(START + MS, adopt_op.seq, granted(START + MS));
+    let replace_op = next_op(&mut lease);
+    assert_eq!(
+        replace_op.kind,
+        OpKind::ReplaceOldToken { attempt: 4, old: 2 }
+    );
+    lease.handle_outcome(START + MS, replace_op.seq, granted(START + MS));
     assert!(lease.is_held_at(START + MS) && lease.attempts_to_clean_up().is_empty());
     lease.release(START + MS * 2);
     assert_eq!(lease.attempts_to_clean_up().as_slice(), [4]);
 }
 
 #[test]
-fn s5_request_adopts_the_lock_if_it_finds_its_own_token() {
+fn s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
     // A proxy sends a command twice. The first copy acquires the lock, so the server refuses the second copy.
     let mut lease = ready_lease(Wait::Now);
     let first_op = next_op(&mut lease);
@@ -147,14 +150,20 @@ fn s5_request_adopts_the_lock_if_it_finds_its_own_token() {
             will_notify: false,
         },
     );
-    let adopt_op = next_op(&mut lease);
-    assert_eq!(adopt_op.kind, OpKind::Adopt { attempt: 2, old: 1 });
+    let replace_op = next_op(&mut lease);
+    assert_eq!(
+        replace_op.kind,
+        OpKind::ReplaceOldToken { attempt: 2, old: 1 }
+    );
     // Report that the operation was never sent. `Lease` then retries the operation with a new attempt number.
-    lease.handle_outcome(START, adopt_op.seq, no_reply(false));
-    let adopt_op = next_op(&mut lease);
-    assert_eq!(adopt_op.kind, OpKind::Adopt { attempt: 3, old: 1 });
+    lease.handle_outcome(START, replace_op.seq, no_reply(false));
+    let replace_op = next_op(&mut lease);
+    assert_eq!(
+        replace_op.kind,
+        OpKind::ReplaceOldToken { attempt: 3, old: 1 }
+    );
     // The client cannot connect, so the request fails. The token of attempt 1 is still on the server, so `Lease` schedules a release.
-    lease.handle_outcome(START, adopt_op.seq, no_reply(false));
+    lease.handle_outcome(START, replace_op.seq, no_reply(false));
     lease.handle_connection_failed(START, Failure::Connection(ConnectionFault::ConnectFailed));
     assert_eq!(
         lease.poll_event(),
@@ -232,13 +241,13 @@ fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
     let mut lease = ready_lease(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
-    assert_eq!(lease.poll_cancelled(), Some(first_op));
+    assert_eq!(lease.poll_cancelled_op(), Some(first_op));
     // Dropping the guard has queued a release, in case the attempt wrote a token. When the driver reports that the attempt was never
     // sent, the `Lease` cancels this release.
     let release_op = next_op(&mut lease);
     lease.handle_unsent(START, first_op.kind);
     assert_eq!(lease.state(), State::Done);
-    assert_eq!(lease.poll_cancelled(), Some(release_op));
+    assert_eq!(lease.poll_cancelled_op(), Some(release_op));
 }
 
 #[test]
@@ -248,7 +257,7 @@ fn s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
     lease.handle_outcome(START, first_op.seq, no_reply(true));
     let second_op = next_op(&mut lease);
     lease.drop_guard(START);
-    assert_eq!(lease.poll_cancelled(), Some(second_op));
+    assert_eq!(lease.poll_cancelled_op(), Some(second_op));
     lease.handle_unsent(START, second_op.kind);
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
@@ -338,7 +347,7 @@ fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
         lease.poll_event(),
         Some(LeaseEvent::Released { confirmed: false })
     );
-    assert_eq!(lease.state(), State::Ending);
+    assert_eq!(lease.state(), State::CleaningUp);
     assert!(lease.awaits_reply(release_op.seq));
     lease.handle_outcome(
         START + MS * 1_002,
@@ -448,7 +457,10 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
     );
     let release_op = next_op(&mut lease);
     lease.handle_outcome(START + MS * 11, first_op.seq, granted(START));
-    assert_eq!((lease.poll_event(), lease.state()), (None, State::Ending));
+    assert_eq!(
+        (lease.poll_event(), lease.state()),
+        (None, State::CleaningUp)
+    );
     // `Lease` also ignores a reply of the wrong kind, such as "granted" in reply to a release.
     lease.handle_outcome(START + MS * 11, release_op.seq, granted(START));
     assert!(lease.awaits_reply(release_op.seq));
@@ -469,7 +481,7 @@ fn s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
         if let Some(op) = lease.poll_op() {
             last_attempt_at = now;
             now = now + MS * 2;
-            lease.handle_round_trip(MS * 2);
+            lease.record_round_trip_time(MS * 2);
             lease.handle_outcome(
                 now,
                 op.seq,
@@ -531,7 +543,7 @@ fn s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
     }
     for (delay, expected_state) in [
         (MS * 675, State::Held),
-        (MS * 675 + microsecond, State::Ending),
+        (MS * 675 + microsecond, State::CleaningUp),
     ] {
         let mut lease = ready_lease(Wait::Forever);
         let first_op = next_op(&mut lease);

@@ -22,7 +22,7 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
         let words: Vec<&str> = line.split(' ').collect();
         let script_name = |text: &str| match text {
             _ if text == crate::commands::RENEW.sha => "renew",
-            _ if text == crate::commands::ADOPT.sha => "adopt",
+            _ if text == crate::commands::REPLACE_TOKEN.sha => "replace",
             _ if text == crate::commands::RELEASE.sha => "release",
             _ if text == crate::commands::ACQUIRE_FENCED.sha => "acquire_fenced",
             _ => "text",
@@ -238,7 +238,7 @@ fn client_reads_holder_and_ttl_after_a_refused_attempt() {
 }
 
 #[test]
-fn unanswered_attempt_is_adopted_with_a_script_on_old_servers() {
+fn script_replaces_the_token_of_an_unanswered_attempt_on_old_servers() {
     let mut world = World::new(Server::older_version());
     world.run(ms(30));
     let earlier_lock = world.acquire_and_assert_held("warm", timing(ms(30_000)));
@@ -334,13 +334,13 @@ fn key_of_another_type_is_never_changed() {
 #[test]
 fn script_hashes_match_the_script_texts() {
     use crate::commands::{
-        ACQUIRE_FAIR, ACQUIRE_FENCED, ADOPT, FORCE_RELEASE, HAND_OVER, RELEASE,
-        RELEASE_WITH_MIN_HOLD, RENEW,
+        ACQUIRE_FAIR, ACQUIRE_FENCED, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD,
+        RENEW, REPLACE_TOKEN,
     };
     use sha1::{Digest, Sha1};
     for script in [
         RENEW,
-        ADOPT,
+        REPLACE_TOKEN,
         RELEASE,
         FORCE_RELEASE,
         ACQUIRE_FENCED,
@@ -451,7 +451,7 @@ fn client_still_reads_other_keys_after_a_permission_error() {
 }
 
 #[test]
-fn out_of_memory_server_allows_renewal_but_refuses_adoption() {
+fn out_of_memory_server_allows_renewal_but_refuses_to_replace_an_old_token() {
     let mut capabilities = Capabilities::of(&ServerInfo::default());
     let mut meaning_of_error = |kind| {
         capabilities.handle_error(
@@ -465,10 +465,10 @@ fn out_of_memory_server_allows_renewal_but_refuses_adoption() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ParsedReply::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // `Adopt` replaces the token of an earlier attempt with a new token. A server that is out of memory refuses this write even in a
+    // `ReplaceOldToken` replaces the token of an earlier attempt with a new token. A server that is out of memory refuses this write even in a
     // script. So the operation fails, and the client knows that the new token was not written.
     assert_eq!(
-        meaning_of_error(OpKind::Adopt { attempt: 2, old: 1 }),
+        meaning_of_error(OpKind::ReplaceOldToken { attempt: 2, old: 1 }),
         ParsedReply::Reply(Reply::Failed {
             failure: Failure::Server(ServerError::OutOfMemory),
             text: Default::default(),

@@ -13,7 +13,7 @@ use crate::leases::{EventKind, LeaseId};
 use crate::names::Names;
 use crate::redis::RedisConfig;
 
-const COUNTER: &str = "lock:{lock:a}:fence";
+const FENCE_COUNTER_KEY: &str = "lock:{lock:a}:fence";
 const HOUR_US: u64 = 3_600_000_000;
 
 /// Requests the lock with a fence above `fence_above`, and waits for the result.
@@ -79,12 +79,12 @@ fn s14_fence_is_granted_with_the_lock_and_survives_renewals() {
     let id = acquire(&mut world, 0);
     assert_eq!(command_names(&world, log_len)[0], "EVAL");
     assert!(world.stored_token("a").unwrap().starts_with("tn1:f:"));
-    let stored_fence = world.server.get(world.now.as_micros(), COUNTER);
+    let stored_fence = world.server.get(world.now.as_micros(), FENCE_COUNTER_KEY);
     world.run(ms(60_000));
     assert!(world.is_held(id));
     assert_eq!(
         stored_fence,
-        world.server.get(world.now.as_micros(), COUNTER)
+        world.server.get(world.now.as_micros(), FENCE_COUNTER_KEY)
     );
     let digits = String::from_utf8(stored_fence.unwrap()).unwrap();
     assert_eq!(digits.parse(), Ok(fence_of(&world, id)));
@@ -132,9 +132,9 @@ fn s14_fence_still_grows_after_the_server_clock_steps_back() {
     assert!(fence_after > fence_before && world.server.start_time_us < fence_before);
     // The fence counter has a TTL of more than a day. Even after the counter has expired, the next fence is larger than the last one.
     let now = world.now.as_micros();
-    let counter_lifetime_us = world.server.keys[COUNTER.as_bytes()].1.unwrap() - now;
+    let counter_lifetime_us = world.server.keys[FENCE_COUNTER_KEY.as_bytes()].1.unwrap() - now;
     assert!(counter_lifetime_us > DAY + HOUR_US - 60_000_000);
-    world.server.keys.remove(COUNTER.as_bytes());
+    world.server.keys.remove(FENCE_COUNTER_KEY.as_bytes());
     world.server.start_time_us += counter_lifetime_us;
     assert!(acquire_and_release(&mut world, 0) > fence_after);
 }
@@ -173,7 +173,10 @@ fn s14_nothing_is_written_if_the_counter_or_fence_above_is_invalid() {
     ] {
         let mut world = World::new(Server::redis());
         if let Some(counter) = counter {
-            world.server.keys.insert(COUNTER.into(), (counter, None));
+            world
+                .server
+                .keys
+                .insert(FENCE_COUNTER_KEY.into(), (counter, None));
         }
         let keys = world.server.keys.clone();
         let fence_above = match fence_above {
@@ -190,7 +193,7 @@ fn s14_nothing_is_written_if_the_counter_or_fence_above_is_invalid() {
 }
 
 #[test]
-fn s14_too_large_floor_is_refused_without_sending_a_command() {
+fn s14_too_large_fence_above_value_is_refused_without_sending_a_command() {
     let mut world = World::new(Server::redis());
     let request = crate::leases::LeaseRequest {
         name: b"a",
@@ -209,14 +212,15 @@ fn s14_too_large_floor_is_refused_without_sending_a_command() {
 }
 
 #[test]
-fn s14_adopted_attempt_gets_a_new_fence() {
+fn s14_request_gets_a_new_fence_when_it_replaces_its_old_token() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     world.loses_replies = true;
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(30_000)), Wait::Forever);
     world.run(ms(800));
     let now = world.now.as_micros();
-    let unused_fence = String::from_utf8(world.server.get(now, COUNTER).unwrap()).unwrap();
+    let unused_fence =
+        String::from_utf8(world.server.get(now, FENCE_COUNTER_KEY).unwrap()).unwrap();
     assert_eq!(
         world.stored_token("a").unwrap().rsplit('.').next(),
         Some("1")
@@ -233,7 +237,7 @@ fn s14_adopted_attempt_gets_a_new_fence() {
     let fence = fence_of(&world, id);
     assert!(fence > unused_fence.parse().unwrap());
     let now = world.now.as_micros();
-    let counter = String::from_utf8(world.server.get(now, COUNTER).unwrap());
+    let counter = String::from_utf8(world.server.get(now, FENCE_COUNTER_KEY).unwrap());
     assert_eq!(counter.unwrap().parse(), Ok(fence));
 }
 
@@ -247,7 +251,7 @@ fn s14_fence_stays_the_same_when_a_late_grant_is_renewed() {
     world.drive();
     assert!(world.events_of(id).is_empty());
     let now = world.now.as_micros();
-    let counter = world.server.get(now, COUNTER).unwrap();
+    let counter = world.server.get(now, FENCE_COUNTER_KEY).unwrap();
     world.run(ms(10));
     let counter = String::from_utf8(counter).unwrap();
     assert_eq!(counter.parse(), Ok(fence_of(&world, id)));
@@ -262,7 +266,8 @@ fn s14_token_and_fence_are_discarded_after_a_script_error() {
     assert_eq!(failure(&world, id), Failure::Server(ServerError::Other));
     assert_eq!(world.stored_token("a"), None);
     let now = world.now.as_micros();
-    let unused_fence = String::from_utf8(world.server.get(now, COUNTER).unwrap()).unwrap();
+    let unused_fence =
+        String::from_utf8(world.server.get(now, FENCE_COUNTER_KEY).unwrap()).unwrap();
     assert!(acquire_and_release(&mut world, 0) > unused_fence.parse().unwrap());
     // Now the server refuses the acquire script without executing it. The error does not tell the client whether its token was written, so
     // the client tries to delete the token anyway.

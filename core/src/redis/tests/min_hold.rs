@@ -28,7 +28,7 @@ fn remaining_ttl(world: &World) -> Duration {
     Duration::from_micros(expires_at - world.now.as_micros())
 }
 
-fn has_placeholder(world: &mut World) -> bool {
+fn has_min_hold_placeholder(world: &mut World) -> bool {
     world
         .stored_token("a")
         .is_some_and(|token| token.starts_with("tn1:c:"))
@@ -54,7 +54,7 @@ fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
             last_event_kind(&world, id),
             EventKind::Released { confirmed: true }
         );
-        assert!(has_placeholder(&mut world) && world.client.leases().is_empty());
+        assert!(has_min_hold_placeholder(&mut world) && world.client.leases().is_empty());
         // The minimum hold time is 60 s, counted from the grant. Just over 10 s have passed, so just under 50 s remain.
         let remaining_ttl = remaining_ttl(&world);
         assert!(
@@ -67,12 +67,12 @@ fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
 }
 
 #[test]
-fn s6_dropped_guard_leaves_a_placeholder_during_the_minimum_hold_time() {
+fn s6_lock_stays_taken_for_the_minimum_hold_time_after_its_guard_is_dropped() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.drop_guard(id);
         world.run(ms(50));
-        assert!(has_placeholder(&mut world));
+        assert!(has_min_hold_placeholder(&mut world));
         world.server.keys.clear();
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.run(MIN_HOLD);
@@ -83,7 +83,7 @@ fn s6_dropped_guard_leaves_a_placeholder_during_the_minimum_hold_time() {
 }
 
 #[test]
-fn s6_placeholder_is_shown_as_released_but_blocks_waiters_until_it_expires() {
+fn s6_lock_kept_for_minimum_hold_time_is_shown_as_released_but_blocks_waiters() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.release(id);
@@ -110,7 +110,7 @@ fn s6_placeholder_is_shown_as_released_but_blocks_waiters_until_it_expires() {
 }
 
 #[test]
-fn s6_dropping_the_guard_of_a_lost_lock_leaves_a_placeholder() {
+fn s6_minimum_hold_time_applies_if_the_guard_of_a_lost_lock_is_dropped() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.loses_all_bytes = true;
@@ -124,11 +124,11 @@ fn s6_dropping_the_guard_of_a_lost_lock_leaves_a_placeholder() {
     world.run(ms(100));
     world.drop_guard(id);
     world.run(ms(50));
-    assert!(has_placeholder(&mut world));
+    assert!(has_min_hold_placeholder(&mut world));
 }
 
 #[test]
-fn s6_cancelled_request_leaves_no_placeholder() {
+fn s6_minimum_hold_time_does_not_apply_to_a_cancelled_request() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", with_min_hold(ms(3_000)), Wait::Forever);
@@ -138,7 +138,7 @@ fn s6_cancelled_request_leaves_no_placeholder() {
 }
 
 #[test]
-fn s6_grant_that_never_reached_the_caller_leaves_no_placeholder() {
+fn s6_minimum_hold_does_not_apply_if_the_caller_never_received_the_lock() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.client.cancel(world.now, id);
@@ -147,7 +147,7 @@ fn s6_grant_that_never_reached_the_caller_leaves_no_placeholder() {
 }
 
 #[test]
-fn s3_release_does_not_replace_another_holders_key_with_a_placeholder() {
+fn s3_early_release_does_not_overwrite_another_holders_key() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.server.put("lock:a", b"theirs", Some(1 << 40));
@@ -172,7 +172,7 @@ fn s6_minimum_hold_keeps_the_old_token_if_the_server_is_out_of_memory() {
             last_event_kind(&world, id),
             EventKind::Released { confirmed: true }
         );
-        assert!(!has_placeholder(&mut world) && remaining_ttl(&world) > ms(59_000));
+        assert!(!has_min_hold_placeholder(&mut world) && remaining_ttl(&world) > ms(59_000));
     });
 }
 
@@ -183,7 +183,7 @@ fn s5_release_with_minimum_hold_is_retried_after_a_lost_reply() {
         world.loses_replies = true;
         world.release(id);
         world.run(ms(5));
-        assert!(has_placeholder(&mut world));
+        assert!(has_min_hold_placeholder(&mut world));
         world.loses_replies = false;
         world.disconnect();
         world.run(ms(100));
@@ -191,15 +191,15 @@ fn s5_release_with_minimum_hold_is_retried_after_a_lost_reply() {
             last_event_kind(&world, id),
             EventKind::Released { confirmed: true }
         );
-        assert!(has_placeholder(&mut world) && remaining_ttl(&world) > ms(59_000));
+        assert!(has_min_hold_placeholder(&mut world) && remaining_ttl(&world) > ms(59_000));
     });
 }
 
 #[test]
-fn s5_release_after_an_unanswered_token_rotation_leaves_a_placeholder() {
+fn s5_minimum_hold_time_applies_after_an_unanswered_token_rotation() {
     on_each_server(|mut world| {
         let options = Options {
-            rotate: true,
+            rotate_token: true,
             ..Options::default()
         };
         let id = world.acquire_with(options, "a", with_min_hold(ms(3_000)), Wait::Forever);
@@ -217,19 +217,19 @@ fn s5_release_after_an_unanswered_token_rotation_leaves_a_placeholder() {
             last_event_kind(&world, id),
             EventKind::Released { confirmed: true }
         );
-        assert!(has_placeholder(&mut world));
+        assert!(has_min_hold_placeholder(&mut world));
     });
 }
 
 #[test]
-fn s6_placeholder_script_is_sent_in_full_if_it_is_not_cached() {
+fn s6_minimum_hold_script_is_sent_in_full_if_it_is_not_cached() {
     on_each_server(|mut world| {
         for _ in 0..2 {
             let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
             world.server.cached_scripts.clear();
             world.release(id);
             world.run(ms(50));
-            assert!(has_placeholder(&mut world));
+            assert!(has_min_hold_placeholder(&mut world));
             world.server.keys.clear();
         }
     });
@@ -248,10 +248,10 @@ fn s11_minimum_hold_time_above_the_longest_lease_is_refused() {
 }
 
 #[test]
-fn s6_abandoned_lock_expires_with_its_lease_and_leaves_no_placeholder() {
+fn s6_abandoned_lock_expires_with_its_lease_despite_a_minimum_hold_time() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.client.abandon(world.now, id);
     world.run(ms(50));
-    assert!(!has_placeholder(&mut world) && remaining_ttl(&world) <= ms(3_000));
+    assert!(!has_min_hold_placeholder(&mut world) && remaining_ttl(&world) <= ms(3_000));
 }

@@ -2,17 +2,17 @@
 
 mod capabilities;
 mod fencing;
-mod lock_ends;
 mod min_hold;
 mod notifications;
 mod outages;
 mod queries;
 mod random;
+mod release_and_loss;
 mod replicas;
 mod rotation;
 mod rules;
 mod server;
 mod server_checks;
-mod wait_ends;
+mod wait_results;
 mod waiting;
 mod world;

@@ -68,9 +68,9 @@ proptest! {
 
     /// Random bytes, times and calls never cause a panic. Each request has at most one result, and each lock ends at most once.
     #[test]
-    fn random_calls_and_replies_cause_no_panic(steps in prop::collection::vec((0u8..22, any::<u32>()), 0..200), check: bool, refuse_eviction: bool) {
+    fn random_calls_and_replies_cause_no_panic(steps in prop::collection::vec((0u8..22, any::<u32>()), 0..200), check: bool, refuse_evicting_server: bool) {
         let mut config = RedisConfig::new(Names::new("", "me").unwrap());
-        (config.check_server_settings, config.refuse_eviction) = (check, refuse_eviction);
+        (config.check_server_settings, config.refuse_evicting_server) = (check, refuse_evicting_server);
         let mut client = RedisClient::new(config, 1);
         let (mut queries, mut answered): (Vec<QueryId>, Vec<QueryId>) = (Vec::new(), Vec::new());
         let mut now = Tick::ZERO;
@@ -109,7 +109,7 @@ proptest! {
                 15 if arg % 20 == 0 => now = now - Duration::from_micros(u64::from(arg % 1_000_000)),
                 16 if arg % 300 == 0 => now = Tick::MAX,
                 17 => client.handle_timeout(now),
-                18 => client.transmitted(now, arg as usize % 100),
+                18 => client.handle_transmitted(now, arg as usize % 100),
                 19 => {
                     let name = [b'a' + (arg % 4) as u8];
                     let query = match arg % 4 {
@@ -133,7 +133,7 @@ proptest! {
                         }
                         Output::Transmit(bytes) => {
                             let n = bytes.len().min(1 + arg as usize % 200);
-                            client.transmitted(now, n);
+                            client.handle_transmitted(now, n);
                         }
                         Output::Idle => break,
                         Output::Connect if arg % 2 == 0 => client.handle_connected(now),
@@ -230,7 +230,7 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
 #[test]
 fn unnecessary_driver_calls_change_nothing() {
     for seed in 1..30 {
-        let (events, world) = simulate(seed, DriverMode::NecessaryCalls);
+        let (events, world) = simulate(seed, DriverMode::OnlyNecessaryCalls);
         // Unnecessary calls must not change the events, their times or the commands that the client sends.
         let (events_again, world_again) = simulate(seed, DriverMode::UnnecessaryCalls);
         assert_eq!(events, events_again, "seed {seed}");

@@ -256,7 +256,7 @@ fn s16_after_a_reconnect_only_a_new_write_can_extend_a_lock() {
 fn s16_replica_confirmation_is_ignored_if_the_write_was_refused() {
     for replica_error in [None, Some("NOPERM no"), Some("UNBLOCKED no")] {
         let mut world = World::new(Server {
-            wait_error: replica_error,
+            wait_command_error: replica_error,
             ..server_with_replicas(1)
         });
         world.run(ms(30));
@@ -312,7 +312,7 @@ fn s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
         ),
     ] {
         let mut world = World::new(Server {
-            wait_error: Some(text),
+            wait_command_error: Some(text),
             ..server_with_replicas(1)
         });
         let id = acquire(&mut world, Wait::Forever);
@@ -326,13 +326,13 @@ fn s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
         assert_eq!(world.stored_token("a"), None);
     }
     let mut world = World::new(Server {
-        wait_error: Some("UNBLOCKED force unblock from blocking operation"),
+        wait_command_error: Some("UNBLOCKED force unblock from blocking operation"),
         ..server_with_replicas(1)
     });
     let id = acquire(&mut world, Wait::Forever);
     world.run(ms(1_000));
     assert!(world.events_of(id).is_empty());
-    world.server.wait_error = None;
+    world.server.wait_command_error = None;
     world.run(ms(1_000));
     assert!(world.is_held(id));
 }

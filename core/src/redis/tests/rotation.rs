@@ -10,17 +10,17 @@ use crate::config::Wait;
 use crate::lease::Cause;
 use crate::leases::{EventKind, LeaseId, Options};
 
-const WITH_ROTATION: Options = Options {
+const WITH_TOKEN_ROTATION: Options = Options {
     fence_above: None,
     fair_waiter_lease: None,
     max_waiters: None,
     sharing: crate::config::Sharing::Exclusive,
-    rotate: true,
+    rotate_token: true,
     replicas: None,
 };
 
 fn acquire(world: &mut World) -> LeaseId {
-    acquire_with_options(world, WITH_ROTATION)
+    acquire_with_options(world, WITH_TOKEN_ROTATION)
 }
 
 fn acquire_with_options(world: &mut World, options: Options) -> LeaseId {
@@ -166,7 +166,7 @@ fn a5_cloned_processes_do_not_accept_each_others_tokens() {
 }
 
 #[test]
-fn a5_lock_survives_if_the_reply_to_a_rotation_is_lost() {
+fn a5_lock_survives_if_the_reply_to_a_token_rotation_is_lost() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
@@ -189,7 +189,7 @@ fn a5_lock_survives_if_the_reply_to_a_rotation_is_lost() {
 }
 
 #[test]
-fn a5_lock_survives_if_a_rotation_never_reaches_the_server() {
+fn a5_lock_survives_if_a_token_rotation_never_reaches_the_server() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     world.loses_all_bytes = true;
@@ -221,7 +221,7 @@ fn s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
 }
 
 #[test]
-fn s6_release_deletes_the_key_at_any_stage_of_a_rotation() {
+fn s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
     for server in [Server::redis(), Server::valkey(), Server::older_version()] {
         for case in 0..4 {
             let mut world = World::new(server.clone());
@@ -298,9 +298,9 @@ fn s7_renewals_keep_the_old_token_if_random_bytes_are_unavailable() {
 }
 
 #[test]
-fn s7_number_of_unanswered_rotations_is_limited_during_a_long_outage() {
+fn s7_unanswered_token_rotations_are_limited_during_a_long_outage() {
     let mut world = World::new(Server::redis());
-    let id = world.acquire_with(WITH_ROTATION, "a", timing(ms(300_000)), Wait::Forever);
+    let id = world.acquire_with(WITH_TOKEN_ROTATION, "a", timing(ms(300_000)), Wait::Forever);
     world.run(ms(30));
     for _ in 0..20 {
         world.loses_replies = true;
@@ -328,7 +328,7 @@ fn s7_number_of_unanswered_rotations_is_limited_during_a_long_outage() {
 }
 
 #[test]
-fn a5_client_without_read_permission_keeps_the_lock_after_an_unanswered_rotation() {
+fn a5_lock_survives_an_unanswered_token_rotation_without_read_permission() {
     let mut world = World::new(Server::valkey());
     world.server.has_read_permission = false;
     let id = acquire(&mut world);
@@ -349,7 +349,7 @@ fn a5_client_without_read_permission_keeps_the_lock_after_an_unanswered_rotation
 }
 
 #[test]
-fn a5_client_with_notifications_keeps_the_lock_after_an_unanswered_rotation() {
+fn a5_client_with_notifications_keeps_the_lock_after_an_unanswered_token_rotation() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = acquire(&mut world);
     world.loses_replies = true;
@@ -370,7 +370,7 @@ fn s14_token_rotation_keeps_the_fence() {
     let mut world = World::new(Server::redis());
     let options = Options {
         fence_above: Some(0),
-        ..WITH_ROTATION
+        ..WITH_TOKEN_ROTATION
     };
     let id = acquire_with_options(&mut world, options);
     let counter = "lock:{lock:a}:fence";

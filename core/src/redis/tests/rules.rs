@@ -255,7 +255,7 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
     world.client.renew_now(world.now, id);
     // The transport accepts only one byte.
     let _ = world.client.poll_output(world.now);
-    world.client.transmitted(world.now, 1);
+    world.client.handle_transmitted(world.now, 1);
     world.write_limit = usize::MAX;
     // The simulated server never received the first byte of the renewal, so it cannot parse the renewal. Check the client's output directly
     // instead.
@@ -296,7 +296,7 @@ fn s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
 }
 
 #[test]
-fn s5_validity_restarts_when_an_unanswered_attempt_is_adopted() {
+fn s5_validity_restarts_when_the_token_of_an_unanswered_attempt_is_replaced() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     world.loses_replies = true;
@@ -315,7 +315,7 @@ fn s5_validity_restarts_when_an_unanswered_attempt_is_adopted() {
         world.stored_token("a").unwrap().rsplit('.').next(),
         Some("3")
     );
-    let (_, adopted_at) = *world
+    let (_, replaced_at) = *world
         .server
         .log
         .iter()
@@ -331,15 +331,15 @@ fn s5_validity_restarts_when_an_unanswered_attempt_is_adopted() {
         .valid_until()
         .unwrap()
         .as_micros();
-    assert!(valid_until <= adopted_at + 27_000_000 && valid_until > adopted_at + 26_900_000);
+    assert!(valid_until <= replaced_at + 27_000_000 && valid_until > replaced_at + 26_900_000);
     assert_eq!(
         world.server.keys.values().next().unwrap().1,
-        Some(adopted_at + 30_000_000)
+        Some(replaced_at + 30_000_000)
     );
 }
 
 #[test]
-fn s5_key_with_the_token_of_another_request_counts_as_held() {
+fn s5_key_with_the_token_of_another_request_counts_as_held_by_other() {
     let mut world = World::new(Server::redis());
     world.acquire_and_assert_held("a", timing(ms(30_000)));
     // Copy the token of lock "a" to the key of lock "b". A request for "b" must not mistake this token for its own.
@@ -359,7 +359,7 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     // The client sends a release, and the connection closes. The release reaches the server four seconds later.
-    world.late_delivery_delay = Some(ms(4_000));
+    world.delivery_delay_after_disconnect = Some(ms(4_000));
     world.latency = ms(2);
     world.release(first);
     world.disconnect();
@@ -368,7 +368,7 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
         world.events_of(first).last(),
         Some(&&EventKind::Released { confirmed: true })
     );
-    world.late_delivery_delay = None;
+    world.delivery_delay_after_disconnect = None;
     let second = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let token = world.stored_token("a");
     let deletion_count = world.server.count_commands("DELEX");
@@ -404,12 +404,12 @@ fn s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
-    world.late_delivery_delay = Some(ms(3_000));
+    world.delivery_delay_after_disconnect = Some(ms(3_000));
     world.latency = ms(2);
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.disconnect();
     world.run(ms(50));
-    world.late_delivery_delay = None;
+    world.delivery_delay_after_disconnect = None;
     assert!(world.is_held(id));
     assert_eq!(
         world.stored_token("a").unwrap().rsplit('.').next(),

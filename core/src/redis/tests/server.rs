@@ -62,7 +62,7 @@ pub(super) struct Server {
     /// The number of replicas that confirm a write.
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
-    pub(super) wait_error: Option<&'static str>,
+    pub(super) wait_command_error: Option<&'static str>,
     /// Whether the client has sent a write on this connection. Until the first write, `WAIT` succeeds at once and reports 9 replicas (an
     /// arbitrary high number).
     pub(super) connection_has_written: bool,
@@ -100,7 +100,7 @@ impl Server {
             persistence_info: "aof_enabled:1\r\n",
             delete_key_after_command: None,
             replicas: 0,
-            wait_error: None,
+            wait_command_error: None,
             connection_has_written: false,
             blocked_us: 0,
             log: Vec::new(),
@@ -351,7 +351,7 @@ impl Server {
             }
             "EVALSHA" if !self.cached_scripts.contains(words[1]) => error_reply("NOSCRIPT No matching script"),
             "EVAL" | "EVALSHA" => {
-                let script = [commands::RENEW, commands::ADOPT, commands::RELEASE, commands::RELEASE_WITH_MIN_HOLD, commands::FORCE_RELEASE, commands::ACQUIRE_FENCED]
+                let script = [commands::RENEW, commands::REPLACE_TOKEN, commands::RELEASE, commands::RELEASE_WITH_MIN_HOLD, commands::FORCE_RELEASE, commands::ACQUIRE_FENCED]
                     .into_iter()
                     .find(|script| words[1] == script.text || words[1] == script.sha)
                     .expect("a known script");
@@ -364,7 +364,7 @@ impl Server {
     }
 
     fn wait_for_replicas(&mut self, words: &[&str]) -> Vec<u8> {
-        if let Some(error) = self.wait_error {
+        if let Some(error) = self.wait_command_error {
             return error_reply(error);
         }
         let read_number = |at: usize| words[at].parse::<u64>().expect("a number");
@@ -453,7 +453,7 @@ impl Server {
         &mut self,
         now: u64,
         key: &[u8],
-        note_key: &[u8],
+        force_release_key: &[u8],
         released_by: &[u8],
         expected_token: Option<&Vec<u8>>,
     ) -> Vec<u8> {
@@ -472,7 +472,7 @@ impl Server {
                 let note = [released_by, b".", &text].concat();
                 let expires_at = expires_at.unwrap_or(0).max(now + 60_000_000);
                 self.keys.insert(
-                    note_key.to_vec(),
+                    force_release_key.to_vec(),
                     (StoredValue::Text(note), Some(expires_at)),
                 );
                 bulk_string(&text)
@@ -512,7 +512,7 @@ impl Server {
                 |current_token| bulk_string(&current_token),
             );
         }
-        let new_token = if sha == commands::ADOPT.sha {
+        let new_token = if sha == commands::REPLACE_TOKEN.sha {
             if self.is_out_of_memory {
                 return error_reply("OOM command not allowed when used memory > 'maxmemory'.");
             }

@@ -1,4 +1,4 @@
-//! Tests of how the client reports server settings that endanger locks. A strict client (one with `refuse_eviction`) refuses a server that
+//! Tests of how the client reports server settings that endanger locks. A strict client (one with `refuse_evicting_server`) refuses a server that
 //! can evict keys.
 
 use std::vec::Vec;
@@ -13,11 +13,11 @@ use crate::names::Names;
 use crate::queries::Query;
 use crate::redis::{ConnectionEvent, RedisConfig};
 
-const EVICTING_MEMORY_INFO: &str = "maxmemory:1048576\r\nmaxmemory_policy:allkeys-lru\r\n";
+const MEMORY_INFO_WITH_EVICTION: &str = "maxmemory:1048576\r\nmaxmemory_policy:allkeys-lru\r\n";
 
-fn world_with_checks(server: Server, refuse_eviction: bool) -> World {
+fn world_with_checks(server: Server, refuse_evicting_server: bool) -> World {
     let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
-    (config.check_server_settings, config.refuse_eviction) = (true, refuse_eviction);
+    (config.check_server_settings, config.refuse_evicting_server) = (true, refuse_evicting_server);
     World::with_config(config, server, 1)
 }
 
@@ -41,7 +41,7 @@ fn eviction_risk() -> Risk {
 #[test]
 fn server_risk_is_reported_once_per_change() {
     let mut world = world_with_checks(Server::redis(), false);
-    world.server.memory_info = EVICTING_MEMORY_INFO;
+    world.server.memory_info = MEMORY_INFO_WITH_EVICTION;
     world.server.persistence_info = "aof_enabled:0\r\n";
     for _ in 0..3 {
         world.run(ms(500));
@@ -53,7 +53,7 @@ fn server_risk_is_reported_once_per_change() {
         "maxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n",
         "maxmemory:0\r\nmaxmemory_policy:volatile-ttl\r\n",
         "-NOPERM no",
-        EVICTING_MEMORY_INFO,
+        MEMORY_INFO_WITH_EVICTION,
     ] {
         world.server.memory_info = memory;
         world.disconnect();
@@ -93,7 +93,7 @@ fn first_lock_is_requested_before_the_server_check() {
 fn strict_client_takes_no_lock_on_a_server_that_evicts_keys() {
     for (memory, fault) in [
         (
-            EVICTING_MEMORY_INFO,
+            MEMORY_INFO_WITH_EVICTION,
             ConnectionFault::UnsuitableServer(UnsuitableServer::Evicts),
         ),
         (
@@ -151,8 +151,8 @@ fn strict_client_waits_while_the_server_is_loading() {
 #[test]
 fn strict_client_requests_no_lock_before_the_eviction_check() {
     let mut world = world_with_checks(Server::older_version(), true);
-    world.server.memory_info = EVICTING_MEMORY_INFO;
-    world.server.persistence_info = EVICTING_MEMORY_INFO;
+    world.server.memory_info = MEMORY_INFO_WITH_EVICTION;
+    world.server.persistence_info = MEMORY_INFO_WITH_EVICTION;
     world.acquire("a", timing(ms(30_000)), Wait::Now);
     world.run(ms(50));
     assert_eq!(world.server.count_commands("SET"), 0);

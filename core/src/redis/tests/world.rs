@@ -39,7 +39,7 @@ pub(super) enum ConnectResult {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum DriverMode {
     /// The driver makes exactly the calls that are necessary.
-    NecessaryCalls,
+    OnlyNecessaryCalls,
     /// The driver calls `handle_timeout` and `poll_output` even when nothing is due.
     UnnecessaryCalls,
     /// The driver sometimes processes the output of the client late.
@@ -115,7 +115,7 @@ pub(super) struct World {
     /// The maximum number of bytes that the transport accepts in one write.
     pub(super) write_limit: usize,
     /// If set, commands in transit survive a disconnect and reach the server after this delay. If `None`, they are lost.
-    pub(super) late_delivery_delay: Option<Duration>,
+    pub(super) delivery_delay_after_disconnect: Option<Duration>,
     pub(super) events: Vec<(Tick, LeaseId, EventKind)>,
     pub(super) query_results: Vec<(Tick, QueryResult)>,
     pub(super) connection_events: Vec<(Tick, ConnectionEvent)>,
@@ -163,12 +163,12 @@ impl World {
             loses_replies: false,
             sends_replies_separately: false,
             write_limit: usize::MAX,
-            late_delivery_delay: None,
+            delivery_delay_after_disconnect: None,
             events: Vec::new(),
             query_results: Vec::new(),
             connection_events: Vec::new(),
             connect_attempts: 0,
-            driver_mode: DriverMode::NecessaryCalls,
+            driver_mode: DriverMode::OnlyNecessaryCalls,
             rng: Rng::new(seed),
             entropy: Some(Rng::new(seed + 0x5eed)),
             has_delayed_output: false,
@@ -316,7 +316,7 @@ impl World {
         Some(String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `late_delivery_delay` is set.
+    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `delivery_delay_after_disconnect` is set.
     pub(super) fn disconnect(&mut self) {
         if let Some(connection) = &mut self.connection {
             connection.to_client.clear();
@@ -501,7 +501,7 @@ impl World {
         }
         self.has_delayed_output = false;
         loop {
-            self.provide_random();
+            self.provide_random_bytes();
             match self.client.poll_output(self.now) {
                 Output::Lease(event) => self.events.push((self.now, event.id, event.kind)),
                 Output::Query(answer) => self.query_results.push((self.now, answer)),
@@ -532,7 +532,7 @@ impl World {
                             .to_server
                             .push_back((self.now + self.latency, bytes));
                     }
-                    self.client.transmitted(self.now, len);
+                    self.client.handle_transmitted(self.now, len);
                 }
                 Output::Idle => {
                     let deadline = self.client.deadline();
@@ -546,18 +546,19 @@ impl World {
         }
     }
 
-    fn provide_random(&mut self) {
-        if self.client.needs_random() {
+    fn provide_random_bytes(&mut self) {
+        if self.client.needs_random_bytes() {
             let random_bytes = self.entropy.as_mut().map(|rng| {
                 let numbers = [rng.next_u64(), rng.next_u64()];
                 core::array::from_fn(|index| numbers[index / 8].to_le_bytes()[index % 8])
             });
-            self.client.provide_random(random_bytes);
+            self.client.provide_random_bytes(random_bytes);
         }
     }
 
     fn close_connection(&mut self) {
-        if let (Some(delay), Some(connection)) = (self.late_delivery_delay, self.connection.take())
+        if let (Some(delay), Some(connection)) =
+            (self.delivery_delay_after_disconnect, self.connection.take())
         {
             let arrives_at = self.now + delay;
             let bytes = connection

@@ -134,7 +134,7 @@ impl App {
             exchanges = self.send(exchanges);
         }
         // Cancelled operations have already been sent, so there is nothing to withdraw.
-        while self.leases.poll_cancelled().is_some() {}
+        while self.leases.poll_cancelled_op().is_some() {}
         while let Some(event) = self.leases.poll_event() {
             match event.kind {
                 EventKind::Acquired { .. } => println!("held"),

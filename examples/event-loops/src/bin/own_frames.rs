@@ -122,7 +122,7 @@ fn drive(
         }
     }
     // Cancelled operations have already been sent, so there is nothing to withdraw.
-    while leases.poll_cancelled().is_some() {}
+    while leases.poll_cancelled_op().is_some() {}
     Ok(())
 }
 

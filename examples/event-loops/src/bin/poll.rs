@@ -120,7 +120,7 @@ impl OneLease {
                         Err(error) if error.kind() == ErrorKind::Interrupted => {}
                         Ok(0) | Err(_) => self.redis.handle_disconnected(now),
                         // After a partial write, the client offers the remaining bytes again.
-                        Ok(n) => self.redis.transmitted(now, n),
+                        Ok(n) => self.redis.handle_transmitted(now, n),
                     }
                 }
                 Output::Connect => self.connect(),

@@ -175,7 +175,7 @@ impl ManyLeases {
                         Ok(0) | Err(_) => self.redis.handle_disconnected(now),
                         Ok(n) => {
                             self.writes += 1;
-                            self.redis.transmitted(now, n);
+                            self.redis.handle_transmitted(now, n);
                         }
                     }
                 }

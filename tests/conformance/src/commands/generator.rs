@@ -160,7 +160,7 @@ impl Generator {
                         next_request: None,
                     },
                     0 | 1 => AfterRelease::Delete,
-                    2 => AfterRelease::KeepTaken(self.seconds(&[800, 2_500])),
+                    2 => AfterRelease::KeepLocked(self.seconds(&[800, 2_500])),
                     _ => {
                         let next = (request + 1 + self.below(REQUESTS - 1)) % REQUESTS;
                         next_secret = tokens(next);

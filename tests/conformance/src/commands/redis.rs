@@ -102,11 +102,11 @@ impl Redis {
             Action::Swap {
                 old_attempt: old,
                 new_attempt: attempt,
-            } if command.fence.is_some() => (OpKind::Adopt { attempt, old }, false),
+            } if command.fence.is_some() => (OpKind::ReplaceOldToken { attempt, old }, false),
             Action::Swap {
                 old_attempt: old,
                 new_attempt: attempt,
-            } => (OpKind::Rotate { attempt, old }, false),
+            } => (OpKind::RotateToken { attempt, old }, false),
             Action::Read { attempt } => (OpKind::Read { attempt }, false),
             Action::Release { after_release, .. } => (
                 OpKind::Release,
@@ -122,7 +122,7 @@ impl Redis {
             fair,
             shared: command.sharing.is_shared(),
             fenced: command.fence.is_some(),
-            keep_taken: matches!(after_release, Some(AfterRelease::KeepTaken(_))),
+            keep_locked: matches!(after_release, Some(AfterRelease::KeepLocked(_))),
             waits: false,
             ..self.op
         }
@@ -145,7 +145,7 @@ impl Redis {
             return Ok(Reply::Released {
                 // A script that gets all tokens reports directly whether one of them held the lock.
                 was_held: at.is_some_and(|at| {
-                    exchange.op.fair || exchange.op.keep_taken || at < holder_token_count
+                    exchange.op.fair || exchange.op.keep_locked || at < holder_token_count
                 }),
                 force_release_note: self.force_release_note(command.key)?,
             });
@@ -172,7 +172,7 @@ impl Redis {
                 }
             }
             RedisReply::Int(0) | RedisReply::Error(_) => {
-                self.refused(command, KeyHolder::SeveralRequests)?
+                self.refused(command, KeyHolder::SharedHolders)?
             }
             // `SET .. IFEQ .. GET` returns the old token, which was replaced if it is the right one.
             RedisReply::Bulk(token)
@@ -187,8 +187,8 @@ impl Redis {
             RedisReply::Bulk(token) => self.refused(command, holder(token))?,
             RedisReply::Array(found) => {
                 let holder = match &found[..] {
-                    [_, RedisReply::Int(-1), ..] => KeyHolder::SeveralRequests,
-                    [RedisReply::Bulk(none), ..] if none.is_empty() => KeyHolder::SeveralRequests,
+                    [_, RedisReply::Int(-1), ..] => KeyHolder::SharedHolders,
+                    [RedisReply::Bulk(none), ..] if none.is_empty() => KeyHolder::SharedHolders,
                     [RedisReply::Bulk(token), ..] => holder(token),
                     _ => KeyHolder::Nobody,
                 };

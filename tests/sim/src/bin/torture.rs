@@ -278,18 +278,18 @@ impl Totals {
 ///
 /// A lock that is being released has no guard that could be dropped. If the caller drops the future of the release, the release continues.
 ///
-/// The other transitions occur at most a few times in 100,000 histories. They need an adoption, a confirmation or a check in flight, which
+/// The other transitions occur at most a few times in 100,000 histories. They need a token replacement, a confirmation or a check in flight, which
 /// lasts less than a millisecond. In this time, one of these things must happen:
 ///
 /// - Another client writes the key right after a repeated command.
 /// - A connection is cut while its socket is full.
-/// - The adoption is delayed by half a lease.
+/// - The token replacement is delayed by half a lease.
 #[cfg(feature = "cells")]
 const CORE_LEVEL_ONLY: &[(State, Input)] = &[
     (State::Releasing, Input::Drop),
-    (State::Adopting, Input::FinalRefusal),
-    (State::Adopting, Input::GrantedLate),
-    (State::Adopting, Input::Unsent),
+    (State::ReplacingOldToken, Input::FinalRefusal),
+    (State::ReplacingOldToken, Input::GrantedLate),
+    (State::ReplacingOldToken, Input::Unsent),
     (State::Confirming, Input::Unsent),
     (State::Checking, Input::Unsent),
 ];

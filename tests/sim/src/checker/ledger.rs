@@ -236,7 +236,7 @@ impl Ledger {
         let (key, tokens) = match LockCommand::parse(&command.words) {
             LockCommand::Release { key, token } => (key, std::slice::from_ref(token)),
             LockCommand::HandOver { key, tokens, .. }
-            | LockCommand::KeepTaken { key, tokens, .. } => (key, tokens),
+            | LockCommand::KeepLocked { key, tokens, .. } => (key, tokens),
             LockCommand::AcquireFair { key, earlier, .. } => (key, earlier),
             _ => (&[][..], &[][..]),
         };
@@ -260,7 +260,7 @@ impl Ledger {
 
     /// Returns whether the renewals of a request write new tokens.
     pub(crate) fn rotates(&self, id: u64) -> bool {
-        self.requests[&id].spec.rotate
+        self.requests[&id].spec.rotate_token
     }
 
     /// S14: checks the fence of a granted request.
@@ -324,7 +324,7 @@ impl Ledger {
             .guard_token
             .as_ref()
             .is_some_and(|token| *token != write.token);
-        if changed && !request.cloned && !request.spec.rotate {
+        if changed && !request.cloned && !request.spec.rotate_token {
             return Err("S5 the token of a held lock changed".to_owned());
         }
         let confirmed = ValidityStart {
@@ -333,7 +333,7 @@ impl Ledger {
             is_strict: !self.excused(id, write.at, now),
         };
         if let Some(request) = self.requests.get_mut(&id)
-            && (request.guard_token.is_none() || request.spec.rotate)
+            && (request.guard_token.is_none() || request.spec.rotate_token)
         {
             request.guard_token = Some(confirmed.token.clone());
         }
@@ -350,7 +350,7 @@ impl Ledger {
         valid_until: Tick,
     ) -> Result<(), String> {
         let request = &self.requests[&id];
-        let is_own = |token: &[u8]| match request.spec.rotate {
+        let is_own = |token: &[u8]| match request.spec.rotate_token {
             // An unanswered rotation or a clone of the process may have replaced the token.
             true => self.traffic.request_of(token) == Some(id),
             false if request.cloned => secret(token) == secret(&confirmed.token),

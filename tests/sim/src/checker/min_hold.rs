@@ -46,7 +46,7 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
         (LockCommand::Release { key, token }, ServerReply::Int(1)) => {
             check_release(ledger, key, token, now, 0)
         }
-        (LockCommand::KeepTaken { key, ms, tokens }, ServerReply::Int(1)) => tokens
+        (LockCommand::KeepLocked { key, ms, tokens }, ServerReply::Int(1)) => tokens
             .first()
             .and_then(|token| check_release(ledger, key, token, now, ms)),
         (LockCommand::Acquire { key, .. } | LockCommand::AcquireFair { key, .. }, _)

@@ -299,7 +299,7 @@ pub(super) fn check(state: &mut CheckerState, now: Tick) {
             .as_ref()
             .and_then(|token| notifications.removed_at.get(token));
         // With `rotate_token`, the holder replaces its own token.
-        let must_report = !state.clients[&client].is_killed() && !request.spec.rotate;
+        let must_report = !state.clients[&client].is_killed() && !request.spec.rotate_token;
         let Some(removed_at) = removed_at.filter(|_| must_report) else {
             continue;
         };

@@ -47,7 +47,7 @@ impl CheckedRequest {
         if let Some(waiter_lease) = spec.fair {
             options = options.waiter_lease(waiter_lease);
         }
-        if spec.rotate {
+        if spec.rotate_token {
             options = options.rotate_token();
         }
         if let Some(max) = spec.max_waiters {
@@ -161,7 +161,7 @@ impl CheckedRequest {
             Error::Protocol(_) => true,
             Error::Denied(_) => !self.checker.lock().denied_is_allowed,
             // This error is expected if another program has written a key of another type. It is also expected if a script fails midway,
-            // which can happen during an adoption on an old server.
+            // which can happen during a token replacement on an old server.
             Error::Misconfigured(reason) => {
                 self.checker.assumes(&[Assumption::A6])
                     && !reason.to_string().contains("running script")

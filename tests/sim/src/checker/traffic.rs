@@ -224,10 +224,10 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
         | LockCommand::AcquireFair { key, token, ms, .. } => {
             check_write(ledger, command, key, token, ms)?;
             let (_, attempts) = &ledger.traffic.secrets[&ms];
-            // A command that removes an earlier attempt of its request is an adoption.
-            let adopts =
+            // A command that removes an earlier attempt of its request is a token replacement.
+            let replaces_token =
                 matches!(parsed, LockCommand::AcquireFair { earlier, .. } if !earlier.is_empty());
-            let tries_once = !adopts && matches!(ledger.requests[&ms].spec.wait, Wait::Now);
+            let tries_once = !replaces_token && matches!(ledger.requests[&ms].spec.wait, Wait::Now);
             if tries_once && *attempts > 1 && !ledger.requests[&ms].cloned {
                 return Err("S9 a request that does not wait makes a second attempt".to_owned());
             }
@@ -239,7 +239,7 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
             // If a shared lock does not find its token, it tries the tokens of its unanswered rotations. The checker does not know such a
             // token if only a part of the rotation was sent.
             let rotates_shared =
-                |request: &LedgerRequest| request.spec.rotate && request.is_shared();
+                |request: &LedgerRequest| request.spec.rotate_token && request.is_shared();
             let may_be_partly_sent = ledger.traffic.has_partial_writes
                 && ledger.requests.get(&ms).is_some_and(rotates_shared)
                 && ledger.traffic.request_of(old).is_none();
@@ -253,7 +253,7 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
             let mut tokens = tokens.iter();
             tokens.try_for_each(|token| check_released_token(ledger, command, key, token))
         }
-        LockCommand::KeepTaken { key, tokens, .. } => tokens
+        LockCommand::KeepLocked { key, tokens, .. } => tokens
             .iter()
             .try_for_each(|token| check_released_token(ledger, command, key, token)),
     }
@@ -304,7 +304,7 @@ fn check_write(
         randoms.insert(random(secret(token)).to_vec(), ms);
         (secret(token).to_vec(), 0)
     });
-    let rotates = ledger.requests[&ms].spec.rotate
+    let rotates = ledger.requests[&ms].spec.rotate_token
         && matches!(LockCommand::parse(&command.words), LockCommand::Swap { .. });
     if own != secret(token) && !rotates {
         return Err("S5 a request with two secrets".to_owned());
@@ -393,11 +393,11 @@ fn check_clean_ups(ledger: &mut Ledger, command: &SentCommand) -> Result<(), Str
         LockCommand::Swap { new: token, .. } => token,
         LockCommand::Release { token, .. } => token,
         LockCommand::HandOver { entry, .. } => entry,
-        LockCommand::KeepTaken {
+        LockCommand::KeepLocked {
             tokens: [token, ..],
             ..
         } => token,
-        LockCommand::KeepTaken { .. }
+        LockCommand::KeepLocked { .. }
         | LockCommand::Wait { .. }
         | LockCommand::Harmless
         | LockCommand::Unknown => {

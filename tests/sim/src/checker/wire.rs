@@ -14,7 +14,7 @@ pub(super) enum LockCommand<'a> {
         ms: u64,
         is_fenced: bool,
     },
-    /// Writes `new` if the key has `old`. This is a renewal, a rotation or an adoption. `limit` is empty unless the lock is shared.
+    /// Writes `new` if the key has `old`. This is a renewal, a rotation or a token replacement. `limit` is empty unless the lock is shared.
     Swap {
         key: &'a [u8],
         old: &'a [u8],
@@ -48,7 +48,7 @@ pub(super) enum LockCommand<'a> {
     },
     /// Releases the lock if the key has one of `tokens`. The first tokens belong to the held lock, and are replaced with a placeholder for
     /// `ms`. The other tokens are deleted.
-    KeepTaken {
+    KeepLocked {
         key: &'a [u8],
         ms: u64,
         tokens: &'a [Vec<u8>],
@@ -166,7 +166,7 @@ impl<'a> LockCommand<'a> {
                 is_fenced: false,
                 limit: b"",
             },
-            [key, old, ms, new] if is(&commands::ADOPT) => LockCommand::Swap {
+            [key, old, ms, new] if is(&commands::REPLACE_TOKEN) => LockCommand::Swap {
                 key,
                 old,
                 new,
@@ -184,7 +184,7 @@ impl<'a> LockCommand<'a> {
             },
             [key, token] if is(&commands::RELEASE) => LockCommand::Release { key, token },
             [key, _, ms, _, tokens @ ..] if is(&commands::RELEASE_WITH_MIN_HOLD) => {
-                LockCommand::KeepTaken {
+                LockCommand::KeepLocked {
                     key,
                     ms: number(ms),
                     tokens,
@@ -194,7 +194,7 @@ impl<'a> LockCommand<'a> {
         }
     }
 
-    /// Parses an attempt or an adoption that asks for a fence.
+    /// Parses an attempt or a token replacement that asks for a fence.
     fn acquire_fenced(
         script: &'a [u8],
         key: &'a [u8],

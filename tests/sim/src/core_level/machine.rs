@@ -31,7 +31,7 @@ enum RecordedCall {
     Received(Tick, Vec<u8>),
     Transmitted(Tick, usize),
     Timeout(Tick),
-    ProvideRandom(Option<[u8; 16]>),
+    ProvideRandomBytes(Option<[u8; 16]>),
     Poll(Tick),
 }
 
@@ -135,7 +135,7 @@ impl ReplayableClient {
         n
     }
 
-    pub(super) fn transmitted(&mut self, now: Tick, n: usize) {
+    pub(super) fn handle_transmitted(&mut self, now: Tick, n: usize) {
         self.call(RecordedCall::Transmitted(now, n));
     }
 
@@ -143,8 +143,8 @@ impl ReplayableClient {
         self.call(RecordedCall::Timeout(now));
     }
 
-    pub(super) fn provide_random(&mut self, fresh: Option<[u8; 16]>) {
-        self.call(RecordedCall::ProvideRandom(fresh));
+    pub(super) fn provide_random_bytes(&mut self, fresh: Option<[u8; 16]>) {
+        self.call(RecordedCall::ProvideRandomBytes(fresh));
     }
 
     pub(super) fn poll(&mut self, now: Tick) -> Output<'_> {
@@ -190,9 +190,9 @@ impl RecordedCall {
                 redis.recv_space()[..bytes.len()].copy_from_slice(bytes);
                 redis.received(*now, bytes.len());
             }
-            RecordedCall::Transmitted(now, n) => redis.transmitted(*now, *n),
+            RecordedCall::Transmitted(now, n) => redis.handle_transmitted(*now, *n),
             RecordedCall::Timeout(now) => redis.handle_timeout(*now),
-            RecordedCall::ProvideRandom(fresh) => redis.provide_random(*fresh),
+            RecordedCall::ProvideRandomBytes(fresh) => redis.provide_random_bytes(*fresh),
             RecordedCall::Poll(now) => _ = redis.poll_output(*now),
         }
     }

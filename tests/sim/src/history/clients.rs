@@ -158,7 +158,7 @@ async fn random_request(
         // These options are derived from the lease. Drawing more random numbers would change the history of every seed.
         fenced: lease.as_micros().is_multiple_of(3),
         fair: fair(lease).or_else(|| sharing.is_shared().then_some(waiter_lease(lease))),
-        rotate: lease.as_micros() % 4 == 1,
+        rotate_token: lease.as_micros() % 4 == 1,
         min_hold: match lease.as_micros() % 5 {
             2 if !sharing.is_shared() => lease * 3 / 2,
             _ => Duration::ZERO,

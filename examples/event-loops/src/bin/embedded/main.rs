@@ -133,7 +133,7 @@ impl<B: Board> Device<B> {
                     let socket = self.socket.as_mut();
                     match socket.map(|socket| send(socket, bytes)) {
                         Some(Ok(0)) => return true,
-                        Some(Ok(n)) => self.redis.transmitted(now, n),
+                        Some(Ok(n)) => self.redis.handle_transmitted(now, n),
                         Some(Err(_)) | None => self.redis.handle_disconnected(now),
                     }
                 }

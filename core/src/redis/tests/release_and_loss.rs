@@ -64,7 +64,7 @@ fn s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
-    world.late_delivery_delay = Some(ms(3_000));
+    world.delivery_delay_after_disconnect = Some(ms(3_000));
     world.latency = ms(2);
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.disconnect();
