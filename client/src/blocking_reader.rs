@@ -156,16 +156,16 @@ impl ReaderSelector {
     /// Returns whether the driver can stop watching the socket, and stores the answer in `is_paused`. A caller with a `ReadPermit` watches
     /// the socket itself. The driver pauses during that time, and briefly afterwards.
     ///
-    /// `has_refused_waiters` is `true` if a request is waiting for a lock that is taken. Such a request needs notifications from the
+    /// `has_waiters_in_backoff` is `true` if a request is waiting for a lock that is taken. Such a request needs notifications from the
     /// server, so the driver pauses only while a caller is watching the socket.
     pub(crate) fn pause_reading(
         &mut self,
         in_flight_count: Option<usize>,
-        has_refused_waiters: bool,
+        has_waiters_in_backoff: bool,
     ) -> bool {
         let had_blocking_reader = std::mem::take(&mut self.had_blocking_reader);
         self.is_paused = match in_flight_count {
-            Some(0) => self.permit.is_some() || (had_blocking_reader && !has_refused_waiters),
+            Some(0) => self.permit.is_some() || (had_blocking_reader && !has_waiters_in_backoff),
             Some(1) => self.permit.is_some(),
             _ => false,
         };
@@ -184,11 +184,11 @@ impl ReaderSelector {
     pub(crate) fn needs_driver(
         &self,
         in_flight_count: impl FnOnce() -> Option<usize>,
-        has_refused_waiters: bool,
+        has_waiters_in_backoff: bool,
     ) -> bool {
         let caller_command_count = usize::from(self.permit.is_some());
         let needs_driver = |count| {
-            count > caller_command_count || (has_refused_waiters && caller_command_count == 0)
+            count > caller_command_count || (has_waiters_in_backoff && caller_command_count == 0)
         };
         self.is_paused && in_flight_count().is_none_or(needs_driver)
     }

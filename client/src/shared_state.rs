@@ -469,10 +469,10 @@ impl<M: Machine> ClientState<M> {
 
     /// Returns whether the driver must resume reading, because no caller is reading from the connection.
     fn driver_must_read(&self) -> bool {
-        let has_refused_waiters = self.machine.leases().has_refused_waiters();
+        let has_waiters_in_backoff = self.machine.leases().has_waiters_in_backoff();
         let in_flight_count = || self.machine.in_flight_count();
         self.reader_selector
-            .needs_driver(in_flight_count, has_refused_waiters)
+            .needs_driver(in_flight_count, has_waiters_in_backoff)
     }
 
     fn flush(&mut self, now: Tick, is_observed: bool, wakers: &mut Vec<Waker>) {
@@ -690,10 +690,10 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
             true => None,
             false => state.machine.in_flight_count(),
         };
-        let has_refused_waiters = state.machine.leases().has_refused_waiters();
+        let has_waiters_in_backoff = state.machine.leases().has_waiters_in_backoff();
         state
             .reader_selector
-            .pause_reading(in_flight_count, has_refused_waiters)
+            .pause_reading(in_flight_count, has_waiters_in_backoff)
     }
 }
 

@@ -23,7 +23,7 @@ use crate::time::micros;
 const FORCE_RELEASE_NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
 /// The maximum number of waiters that one command moves from the queue to the holders of a shared lock.
-const MAX_ADMITTED_WAITERS: usize = 100;
+const MAX_GRANTS_PER_COMMAND: usize = 100;
 
 /// The bytes of a key or a token.
 pub type Bytes = Box<[u8]>;
@@ -391,7 +391,7 @@ impl Record {
 
     /// Turns the waiters at the front of the queue into holders of a shared lock, as long as the lock has room for more holders.
     fn admit_waiters(&mut self, now: u64) {
-        for _ in 0..MAX_ADMITTED_WAITERS {
+        for _ in 0..MAX_GRANTS_PER_COMMAND {
             let next_waiter = self
                 .first_waiter()
                 .filter(|waiter| waiter.sharing.is_shared() && self.has_room(waiter.sharing));

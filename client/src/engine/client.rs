@@ -78,7 +78,7 @@ pub(super) struct EngineClient<E: Engine> {
     polling_settings: PollingSettings,
     /// The requests that are waiting because their lock was taken. The client uses this set only if the store cannot report exactly which
     /// keys have changed. Whenever another client changes any key, all these requests try again.
-    refused_waiters: HashSet<LeaseId>,
+    waiters_in_backoff: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckForChanges`] is queued or running.
     last_checked_at: Option<Tick>,
     /// The shortest `give_up_after` setting among the granted locks. The value is reset when the client acquires a lock while it holds no
@@ -116,7 +116,7 @@ impl<E: Engine> EngineClient<E> {
             failures: 0,
             unreported_events: VecDeque::new(),
             polling_settings: PollingSettings::default(),
-            refused_waiters: HashSet::new(),
+            waiters_in_backoff: HashSet::new(),
             last_checked_at: Some(Tick::ZERO),
             shortest_give_up_after: Duration::MAX,
             clock_comparison: ClockComparison::default(),
@@ -212,7 +212,7 @@ impl<E: Engine> EngineClient<E> {
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
         let checks_without_waiters =
             self.leases.holds_any_lock() || self.polling_settings.poll_while_idle;
-        let interval = match (self.leases.has_refused_waiters(), checks_without_waiters) {
+        let interval = match (self.leases.has_waiters_in_backoff(), checks_without_waiters) {
             (true, _) => self.polling_settings.interval_while_waiting,
             (false, true) => self
                 .polling_settings
@@ -253,7 +253,7 @@ impl<E: Engine> EngineClient<E> {
                 self.last_checked_at = Some(now);
                 match changed {
                     Ok(Some(changed)) => {
-                        for id in std::mem::take(&mut self.refused_waiters) {
+                        for id in std::mem::take(&mut self.waiters_in_backoff) {
                             self.leases.handle_key_changed_by_id(now, id);
                         }
                         for key in changed {
@@ -309,7 +309,7 @@ impl<E: Engine> EngineClient<E> {
                 && !self.polling_settings.reports_all_changed_keys
                 && matches!(op.kind, OpKind::Acquire { .. })
             {
-                self.refused_waiters.insert(op.id);
+                self.waiters_in_backoff.insert(op.id);
             }
         }
         self.leases.handle_reply(now, op, sent_at, reply);

@@ -133,7 +133,7 @@ impl LeaseTable {
     /// Tells the waiters that their keys may have expired (see [`Lease::handle_maybe_expired`]). Call this after a command such as `SCAN`,
     /// which can delete expired keys without sending notifications.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
-        for index in self.refused_waiters.clone() {
+        for index in self.waiters_in_backoff.clone() {
             self.update_lease(now, self.id(index), Lease::handle_maybe_expired);
         }
     }

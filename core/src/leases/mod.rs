@@ -154,7 +154,7 @@ pub struct LeaseTable {
     /// How many locks are held.
     held_count: usize,
     /// The requests that did not get their lock and are waiting to try again. Each entry is an index into `slots`.
-    refused_waiters: BTreeSet<u32>,
+    waiters_in_backoff: BTreeSet<u32>,
     /// How many leases write a new token at every renewal.
     leases_with_token_rotation: usize,
     now: Tick,
@@ -191,7 +191,7 @@ impl LeaseTable {
             cancelled_ops: Vec::new(),
             rng,
             held_count: 0,
-            refused_waiters: BTreeSet::new(),
+            waiters_in_backoff: BTreeSet::new(),
             leases_with_token_rotation: 0,
             now: Tick::ZERO,
             closed: false,
@@ -278,8 +278,8 @@ impl LeaseTable {
 
     /// Returns whether any request has made an unsuccessful attempt and is waiting to try again. While this is `true`, the driver has to
     /// read the store's notifications without delay.
-    pub fn has_refused_waiters(&self) -> bool {
-        !self.refused_waiters.is_empty()
+    pub fn has_waiters_in_backoff(&self) -> bool {
+        !self.waiters_in_backoff.is_empty()
     }
 
     /// Returns the timeout for a connection attempt that begins at `now`: the shortest [`Lease::max_connect_time`] of all held locks. This

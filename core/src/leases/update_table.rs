@@ -59,9 +59,9 @@ impl LeaseTable {
         self.held_count += usize::from(state.is_held());
         self.held_count -= usize::from(old_state.is_held());
         if state == State::Backoff {
-            self.refused_waiters.insert(index);
+            self.waiters_in_backoff.insert(index);
         } else if old_state == State::Backoff {
-            self.refused_waiters.remove(&index);
+            self.waiters_in_backoff.remove(&index);
         }
         if state == State::Held {
             slot.lease.compact(&mut self.cached_settings);

@@ -687,7 +687,7 @@ fn s9_client_falls_back_to_polling_if_pttl_is_denied() {
 }
 
 #[test]
-fn denied_get_for_one_lock_does_not_affect_other_requests() {
+fn missing_read_permission_for_one_lock_does_not_affect_other_requests() {
     let mut world = World::new(Server {
         denies_get: true,
         ..Server::redis()
