@@ -305,7 +305,7 @@ fn is_run_or_lead(arguments: &[OsString]) -> bool {
         .is_some_and(|subcommand| subcommand == "run" || subcommand == "lead")
 }
 
-/// Returns the error for `run` or `lead` without the name of a lock.
+/// Returns an error saying that `tenure run` or `tenure lead` needs a lock name.
 fn missing_name_error(subcommand: &OsStr) -> clap::Error {
     let subcommand = subcommand.to_string_lossy();
     let mut tenure = Args::definition();
@@ -316,7 +316,7 @@ fn missing_name_error(subcommand: &OsStr) -> clap::Error {
     definition.error(ErrorKind::MissingRequiredArgument, text)
 }
 
-/// Returns an error message if `tenure lead` has an option that only `tenure run` supports.
+/// Returns an error message if the user gave `tenure lead` an option that only `tenure run` supports.
 fn unsupported_lead_option_message(matches: &ArgMatches) -> Option<&'static str> {
     let (_, lead_matches) = matches
         .subcommand()
@@ -350,7 +350,7 @@ impl RunArgs {
         }
     }
 
-    /// Returns the maximum number of clients that may hold each lock at the same time, including this process.
+    /// Returns how many clients may hold each lock at the same time. This process counts as one of these clients.
     pub(crate) fn holder_limit(&self) -> u32 {
         self.limit.unwrap_or(if self.shared { u32::MAX } else { 1 })
     }

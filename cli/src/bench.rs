@@ -1,4 +1,4 @@
-//! `tenure bench`: measures how long lock operations take, and the scheduling delays of this host.
+//! `tenure bench`: measures the latency of lock operations and this host's scheduling delays.
 
 mod histogram;
 mod measure;

@@ -36,7 +36,7 @@ pub(crate) const NOT_FOUND: u8 = 127;
 pub(crate) enum ProcessEnd {
     /// `tenure` exits with this status.
     Status(u8),
-    /// `tenure` terminates itself with this signal. The signal either killed the command or was sent to `tenure`.
+    /// `tenure` terminates itself with this signal, because it received the signal or because the signal killed the command.
     Signal(i32),
     /// The user pressed a key such as Ctrl-C, and the resulting signal killed the command. `tenure` terminates itself with the same signal.
     ///

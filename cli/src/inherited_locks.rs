@@ -26,8 +26,8 @@ pub(crate) fn is_held_by_outer_run(name: &[u8], inspection: &Inspection) -> bool
         .any(Option::is_some)
 }
 
-/// Returns whether waiting for the lock would deadlock. This process may be nested in one or more `tenure run` processes, which keep their
-/// locks until it ends. If those processes already use up the lock's maximum number of holders, the wait can never succeed. The maximum is
+/// Returns whether waiting for the lock would deadlock. This process may be nested in one or more `tenure run` processes. They keep their
+/// locks until this process ends. If they alone reach the lock's maximum number of holders, the wait can never succeed. The maximum is
 /// `limit`, unless one of those processes has set a lower limit.
 pub(crate) fn would_deadlock_with_outer_run(
     name: &[u8],
@@ -46,15 +46,15 @@ pub(crate) fn would_deadlock_with_outer_run(
 /// Returns one item for each holder in `inspection`, in the same order. A holder can be a `tenure run` that is an ancestor of this process.
 /// For such a holder, the item is the holder limit that it requested. For any other holder, the item is `None`.
 ///
-/// This function recognizes a holder by its label, the time of its request, and the name of the lock. The URL of the store is ignored,
-/// because one store can have many URLs.
+/// To recognize a holder, this function compares the lock name, the holder's label and the time of the holder's request. It ignores the URL
+/// of the store, because one store can have many URLs.
 pub(crate) fn holder_limits_of_outer_runs(
     name: &[u8],
     inspection: &Inspection,
 ) -> Vec<Option<u32>> {
     let list = inherited_lock_list();
-    // Older versions of `tenure` do not put the holder limit into the list. If the limit is missing, assume 1 for a lock with one holder,
-    // and no limit for a lock with several holders.
+    // Older versions of `tenure` do not write a lock's maximum number of holders to `TENURE_HELD`. If the maximum is missing and the lock
+    // currently has one holder, assume 1. If the lock has several holders, assume that there is no maximum.
     let default_limit = if inspection.others.is_empty() {
         1
     } else {

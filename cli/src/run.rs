@@ -69,7 +69,7 @@ struct CleanupResult {
 }
 
 impl CleanupResult {
-    /// Returns the signal, if any, that made `tenure` stop waiting before the thread of `run_cleanup` had finished.
+    /// Returns the signal that interrupted `run_cleanup`, if any. Returns `None` if the closure passed to `run_cleanup` finished anyway.
     fn interrupted_by(&self) -> Option<i32> {
         self.signal.filter(|_| !self.is_finished)
     }
@@ -91,7 +91,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for closing a client that has no locks and no pending requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// If a signal asks `tenure` to exit during [`run_cleanup`], that function waits at most this long in total. The timeout is not zero,
+/// The maximum total time that [`run_cleanup`] waits if it receives a signal to exit. The timeout is not zero,
 /// because `tenure` still needs time to release its locks.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
@@ -240,7 +240,7 @@ fn run_cleanup(
                 result.is_finished = true;
                 break;
             }
-            // `tenure` stopped waiting for the lock because of a signal, but the store has still granted the lock.
+            // A signal made `tenure` stop waiting, but the store granted the lock anyway.
             Ok(RunEvent::RequestFinished(Ok(Attempt::Acquired(lock)))) => lock.release_unused(),
             Ok(_) => {}
             Err(_) => break,

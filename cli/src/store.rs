@@ -43,7 +43,7 @@ impl SelectedStore {
         }
     }
 
-    /// Returns the store that `--store`, an environment variable or a settings file selects. Does not open the store.
+    /// Returns the store that the user has selected with `--store`, an environment variable or a settings file. Does not open the store.
     pub(crate) fn find_configured(args: &StoreArgs) -> Result<Option<SelectedStore>, ExitError> {
         let setting = find_store_url(args)?;
         setting

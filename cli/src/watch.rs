@@ -174,7 +174,8 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
     Ok(())
 }
 
-/// Returns `Ok(error)` if the error is temporary, such as a lost connection. Fails if it is permanent, such as a missing permission.
+/// Returns `Ok(error)` if the error is temporary, such as a lost connection. Returns `Err` for a permanent error, such as a missing
+/// permission.
 fn fail_if_permanent(error: Error) -> Result<Error, ExitError> {
     match error.is_retryable() {
         true => Ok(error),
@@ -221,7 +222,7 @@ impl ChangeTracker {
             };
             changes.push(Change::for_lock(event, name, inspection));
         }
-        // The locks that remain in `previous` are no longer held.
+        // `previous` now contains only the locks that are missing from the current list. These locks have become free.
         changes.extend(
             previous
                 .iter()

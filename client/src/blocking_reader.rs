@@ -4,9 +4,9 @@
 //! Reads never block and are protected by the client's mutex, so they are safe on any thread. This module only decides which thread sleeps
 //! until the socket has data.
 //!
-//! Normally, the driver waits on the socket. If no command is in flight, a caller can get permission to wait on the socket for its next
-//! reply (a *read permit*). As soon as a second command is in flight, the client cancels the permit, and the driver resumes reading. If the
-//! first caller kept its permit, the second caller would depend on a thread that might not be running when the reply arrives.
+//! Normally, the driver waits on the socket. If no command is in flight, a caller can get a *read permit*. The permit lets the caller wait
+//! on the socket for its next reply. As soon as a second command is in flight, the client cancels the permit, and the driver resumes
+//! reading. Otherwise, the first caller's thread would have to read the second reply too, and that thread might not be running.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,11 +23,11 @@ use crate::lock_state::LockState;
 ///   to read the reply from the socket itself.
 /// - The thread polls the future of the request once. Then it calls [`may_keep_reading`](BlockingReader::may_keep_reading).
 /// - If `may_keep_reading` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls
-///   the future again. It repeats this step until `read_available` returns `false`.
+///   the future again. The thread repeats these three steps until `read_available` returns `false`.
 /// - To stop waiting while the permit is still valid, the thread calls [`return_read_permit`](BlockingReader::return_read_permit).
 ///
-/// To use this type, a runtime must implement [`try_read`](crate::runtime::Stream::try_read) for its streams. Before the driver's thread
-/// sleeps, it can call [`pause_reading`](BlockingReader::pause_reading) to find out whether it needs to watch the socket.
+/// To use this type, a runtime must implement [`try_read`](crate::runtime::Stream::try_read) for its streams. The driver's thread can call
+/// [`pause_reading`](BlockingReader::pause_reading) before it sleeps. The result says whether that thread must watch the socket.
 #[derive(Clone)]
 pub struct BlockingReader {
     pub(crate) shared: Arc<dyn SharedReader>,
@@ -50,24 +50,25 @@ impl BlockingReader {
     /// Returns a `ReadPermit`, which allows the calling thread to read the reply to its next command directly from the socket. Returns
     /// `None` if a command is already in flight, or if another thread has a permit.
     ///
-    /// A permit allows the calling thread to read the reply from the socket itself. The client therefore does not wake the driver when it
-    /// sends the command. This method never blocks.
+    /// If the calling thread gets a `ReadPermit`, the client sends that thread's next command without waking the driver. This method never
+    /// blocks.
     ///
-    /// In a forked process, every request fails, but this method can still return a `ReadPermit`. Do not use it to read from the socket.
-    /// Pass it only to [`return_read_permit`](BlockingReader::return_read_permit).
+    /// In a forked process, every request fails, but this method can still return a `ReadPermit`. A forked process must not read from the
+    /// socket. Pass the `ReadPermit` only to [`return_read_permit`](BlockingReader::return_read_permit).
     pub fn acquire_read_permit(&self) -> Option<ReadPermit> {
         self.shared.acquire_read_permit()
     }
 
     /// Returns whether the calling thread should now wait on the socket for its reply, in place of the driver. Call this after polling the
-    /// request's future for the first time. Returns `false` if the request sent no command, or if other commands are in flight. In that
-    /// case, `permit` no longer allows the thread to read from the socket.
+    /// request's future for the first time. Returns `false` if the request sent no command, or if other commands are in flight. In both
+    /// cases, the thread loses its permission to read from the socket (`permit`).
     pub fn may_keep_reading(&self, permit: ReadPermit) -> bool {
         self.shared.may_keep_reading(permit)
     }
 
-    /// Reads and processes the data that has arrived, without waiting. Unlocks the client's mutex before it calls any wakers. Returns
-    /// whether the caller should keep waiting on the socket. After a result of `false`, `permit` no longer allows the caller to wait there.
+    /// Reads and processes the data that has already arrived. This method does not wait for more data, and unlocks the client's mutex
+    /// before calling any wakers. Returns `true` if the caller should keep waiting on the socket. Otherwise, the caller loses its
+    /// permission to wait on the socket (`permit`).
     pub fn read_available(
         &self,
         permit: ReadPermit,
@@ -76,15 +77,16 @@ impl BlockingReader {
         self.shared.read_available(permit, reusable_buffers)
     }
 
-    /// Gives up the calling thread's permission to wait on the socket in place of the driver. Call this when the thread stops waiting.
+    /// Gives back `permit`, which lets the calling thread take over the socket from the driver and wait for a reply. Call this when the
+    /// thread stops waiting.
     pub fn return_read_permit(&self, permit: ReadPermit) {
         self.shared.return_read_permit(permit);
     }
 
     /// Returns `true` if the driver's thread can sleep without watching the socket. Call this on the driver's thread before each sleep.
     ///
-    /// While the driver is not watching the socket, the client wakes the driver whenever it needs to read a reply. If no command is in
-    /// flight, the driver must keep its sleep short and then check the socket again.
+    /// If a reply is expected during such a sleep and no caller is reading the socket for it, the client wakes the driver. If no command is
+    /// in flight, the driver must sleep only briefly and then check the socket again.
     pub fn pause_reading(&self) -> bool {
         !self.uses_second_connection.load(Ordering::Acquire) && self.shared.pause_reading()
     }
@@ -129,9 +131,9 @@ impl ReaderSelector {
         self.permit
     }
 
-    /// Returns whether a caller's thread should keep waiting on the socket in place of the driver. The thread may wait only while its
-    /// `permit` is valid and exactly one command is in flight. With several commands, the next reply may belong to another thread. With no
-    /// command, there is no reply to wait for.
+    /// Returns whether a caller's thread should keep waiting on the socket in place of the driver. `permit` is the thread's permission to
+    /// do so, and stays valid only if exactly one command is in flight. With several commands, the next reply may belong to another thread.
+    /// With no command, there is no reply to wait for.
     pub(crate) fn may_keep_reading(
         &mut self,
         permit: ReadPermit,
@@ -147,17 +149,17 @@ impl ReaderSelector {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Cancels a caller's permission to wait on the socket for its reply. Call this after the driver has read from the socket, because the
-    /// driver may have read that reply already.
+    /// Revokes the `ReadPermit`, which lets a blocked thread read its own reply from the socket. Call this after the driver has read from
+    /// the socket, because the driver may have read that reply already.
     pub(crate) fn invalidate_read_permit(&mut self) {
         self.permit = None;
     }
 
-    /// Returns whether the driver can stop watching the socket, and stores the answer in `is_paused`. A caller with a `ReadPermit` watches
-    /// the socket itself. The driver pauses during that time, and briefly afterwards.
+    /// Returns whether the driver can stop watching the socket, and stores the answer in `is_paused`. The driver pauses while a caller
+    /// with a `ReadPermit` is watching the socket, and for a short time afterwards.
     ///
     /// `has_waiters_in_backoff` is `true` if a request is waiting for a lock that is taken. Such a request needs notifications from the
-    /// server, so the driver pauses only while a caller is watching the socket.
+    /// server. In that case, the driver may stop reading the socket only while a caller's thread reads it instead.
     pub(crate) fn pause_reading(
         &mut self,
         in_flight_count: Option<usize>,
@@ -172,8 +174,8 @@ impl ReaderSelector {
         self.is_paused
     }
 
-    /// Cancels a caller's permission to wait on the socket if more than one command is in flight. The next reply could belong to another
-    /// caller. The client calls this method whenever it may have sent a command.
+    /// If more than one command is in flight, revokes the caller's permission to wait on the socket, because the next reply could belong to
+    /// another caller. The client calls this method whenever it may have sent a command.
     pub(crate) fn handle_sent(&mut self, in_flight_count: impl FnOnce() -> Option<usize>) {
         if self.permit.is_some() && in_flight_count().is_none_or(|count| count > 1) {
             self.permit = None;
@@ -258,8 +260,8 @@ mod tests {
         assert!(reader_selector.needs_driver(|| Some(2), false));
         // The driver has read the first caller's reply. It must keep reading, because the second caller is still waiting for a reply.
         assert!(!reader_selector.pause_reading(Some(1), false));
-        // A permit lets a caller read from the socket. The slow caller returns its outdated permit after another caller has got a new one.
-        // The new permit must stay valid.
+        // Another caller gets a new permit to read from the socket. Then the slow caller gives back its outdated permit. The new permit
+        // must stay valid.
         let next_permit = acquire_read_permit(&mut reader_selector);
         reader_selector.return_read_permit(slow_permit);
         assert!(!reader_selector.may_keep_reading(slow_permit, Some(1)));
@@ -271,7 +273,7 @@ mod tests {
         let mut reader_selector = ReaderSelector::default();
         let slow_permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
-        // The caller is slow, so the driver reads the reply for it. The driver then sends the next command, possibly for another caller.
+        // The caller is slow, so the driver reads the caller's reply. The driver then sends the next command, possibly for another caller.
         reader_selector.invalidate_read_permit();
         reader_selector.handle_sent(|| Some(1));
         assert!(!reader_selector.pause_reading(Some(1), false));
@@ -310,7 +312,7 @@ mod tests {
         assert!(reader_selector.needs_driver(|| Some(0), true));
         assert!(!reader_selector.needs_driver(|| Some(0), false));
         assert!(!reader_selector.pause_reading(Some(0), true));
-        // A waiter needs notifications, so the driver must read from the socket even in the short gap between two requests.
+        // While a waiter needs notifications, the driver must read from the socket even in the short gap between two requests.
         let permit = acquire_read_permit(&mut reader_selector);
         assert!(!reader_selector.may_keep_reading(permit, Some(0)));
         assert!(!reader_selector.pause_reading(Some(0), true));

@@ -33,8 +33,8 @@ impl fmt::Display for ClockStep {
 /// The client ignores clock jumps up to this size. They are harmless, because every lease has a safety margin of at least this size.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
-/// The offset by which the store's clock is ahead of the client's clock, in microseconds. Each comparison updates the offset, so slow drift
-/// is not mistaken for a jump.
+/// How far the store's clock is ahead of the client's clock, in microseconds. The client updates this value whenever it compares the
+/// clocks, so it does not mistake slow drift for a jump.
 #[derive(Debug, Default)]
 pub(crate) struct ClockComparison(Option<i128>);
 

@@ -177,8 +177,8 @@ impl Config {
     /// DistributedLock, Tenure writes lock names unchanged and without a prefix. Tenure adds tables of its own for queues, fences and
     /// forced releases, and changes nothing else in the file.
     ///
-    /// DistributedLock stores times in whole seconds. So if a holder dies, its lock can stay taken for up to one second longer than its
-    /// lease.
+    /// DistributedLock stores times in whole seconds. So if a holder dies, the lock can stay taken for up to one second after the lease
+    /// has ended.
     ///
     /// ```
     /// use tenure_client::Config;
@@ -233,7 +233,7 @@ impl Config {
 
     /// Sets the maximum delay between two attempts to connect. Default: 1 s.
     ///
-    /// While the client holds locks, it may use a shorter delay, so that it can renew the locks before they expire.
+    /// While the client holds locks, it may try to reconnect sooner, so that it can renew the locks before they expire.
     pub fn max_reconnect_delay(mut self, delay: Duration) -> Config {
         self.redis.max_reconnect_delay = delay;
         self

@@ -40,8 +40,8 @@ pub enum Error {
     OutcomeUnknown(Reason),
     /// The lock was held and then lost.
     Lost(Lost),
-    /// The work passed to [`run`](crate::Request::run) finished, but the lock was lost before it could be released. The work may have
-    /// overlapped with the work of another holder. [`RunError`](crate::RunError) contains the result of the work.
+    /// The work passed to [`run`](crate::Request::run) finished, but the client lost the lock before it could release it. Another holder
+    /// may have been working at the same time. [`RunError`](crate::RunError) contains the result of your work.
     FinishedAfterLoss(Lost),
     /// The lock was already released or abandoned.
     NotHeld,

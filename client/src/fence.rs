@@ -12,7 +12,7 @@
 //!
 //! - In a database table: `UPDATE .. WHERE id = .. AND fence <= ..`. The example `05_transaction` shows this.
 //! - In keys on the Redis or Valkey server that stores the lock: use [`FencedWrite`].
-//! - In another service: send the header [`HEADER`], and let the service compare it.
+//! - In another service: send the fence in the HTTP header [`HEADER`]. The service must compare it with the highest fence seen so far.
 //!
 //! As soon as you have the lock, write its fence to the storage, even if you have no data to write yet. Once the storage has seen your
 //! fence, it refuses the writes of earlier holders.
@@ -85,7 +85,7 @@ pub enum WriteResult {
 
 /// The source code of the script. Two checks detect that the lock has a new holder:
 ///
-/// - If the new holder uses fencing, the lock's latest fence on the server differs from the fence that was passed to the script.
+/// - If the new holder uses fencing, the server has stored a new fence for the lock. That fence differs from the one passed to the script.
 /// - If the new holder does not use fencing, the lock's token no longer starts with `tn1:f:`.
 const WRITE_SCRIPT: &str = "\
 local v=redis.call('GET',KEYS[1]) \

@@ -65,7 +65,7 @@ pub struct Listed {
     /// The name and the holder of each lock, sorted by the bytes of the name. A name can contain any bytes, so escape it before you print
     /// it.
     pub names: Vec<(Box<[u8]>, Inspection)>,
-    /// Whether the list is incomplete, because it has reached its maximum number of names.
+    /// Whether the list was cut off at the maximum number of names.
     pub more: bool,
 }
 
@@ -90,9 +90,9 @@ pub struct Listed {
 pub struct Removed {
     /// The label of the holder. See [`Inspection::label`].
     pub label: Option<Box<str>>,
-    /// When the holder requested the lock. See [`Inspection::since`].
+    /// The time at which the holder requested the lock. See [`Inspection::since`].
     pub since: Option<SystemTime>,
-    /// A warning if the key was written by a program that does not use Tenure. That program is not notified of the release.
+    /// Contains a warning if the key was written by a program that does not use Tenure. That program is not told that it has lost the lock.
     pub warning: Option<Warning>,
 }
 

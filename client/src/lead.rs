@@ -45,8 +45,8 @@ impl Request {
     /// # Ok(()) }
     /// ```
     ///
-    /// Returns the result of the work, or `None` if `stop` ended the wait for the lock. If the work returns after the lock was lost, `lead`
-    /// discards the result and waits for the lock again.
+    /// Returns the result of `work`, or `None` if `stop` completes while `lead` is waiting for the lock. If the lock is lost before `work`
+    /// finishes, `lead` discards any result and waits for the lock again.
     ///
     /// # Errors
     /// Returns errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`] and

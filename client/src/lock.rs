@@ -185,7 +185,7 @@ impl Held {
     /// The fencing token, or fence, is a number below 2^53. It is higher than the fence of every earlier holder of this lock. The fence
     /// does not change while the lock is held. This method still returns the fence after the lock is released or lost.
     ///
-    /// Send the fence with every write to the data that the lock protects. The storage must refuse a write if it has already seen a higher
+    /// Include the fence whenever you write data that the lock protects. Your storage must refuse a write if it has already seen a higher
     /// fence. The data is then safe even if a process checks the lock, loses it during a pause, and writes afterwards.
     ///
     /// ```
@@ -240,10 +240,10 @@ impl Held {
     /// If the key is deleted or replaced on the server, there is no grace period for stopping the work: another client could already hold
     /// the lock. How soon this client detects such a loss depends on the server:
     ///
-    /// - If the server sends notifications: within two round trips, plus up to 100 ms if the lock was just granted or renewed.
+    /// - If the server sends notifications: the client detects the loss within two round trips. Right after a grant or renewal, it can take
+    ///   up to 100 ms longer.
     /// - If the server sends no notifications: the client detects the loss at the next renewal.
-    /// - If the server evicts the key to free memory for one of this client's own commands: the client detects the loss at the next
-    ///   renewal.
+    /// - If one of this client's own commands causes the server to evict the key: the client detects the loss at the next renewal.
     pub fn lost(&self) -> WaitLost {
         WaitLost {
             lock_state: Arc::clone(&self.lock_state),
@@ -320,7 +320,7 @@ impl Future for Release {
 impl Drop for Release {
     fn drop(&mut self) {
         let Held { lock_state, store } = &self.0.held;
-        // Skip this in a forked process: if the mutex of `lock_state` was locked during the fork, it stays locked forever.
+        // A forked process must not use `lock_state`. If a thread held its mutex at the time of the fork, the mutex stays locked forever.
         if self.0.has_ended && store.error_if_forked().is_none() && lock_state.is_releasing() {
             store.flush();
         }

@@ -223,7 +223,8 @@ impl LockSet {
     /// Releases all locks, and waits for the replies of the server. Dropping the future does not cancel the releases.
     ///
     /// # Errors
-    /// Returns the error of [`Lock::release`] for the first lock that was lost. The client releases the other locks in any case.
+    /// Fails like [`Lock::release`] if a lock was lost. If several releases fail, returns the first error. The client still releases the
+    /// other locks.
     pub async fn release(self) -> Result<(), Error> {
         let mut releases: Vec<_> = self.0.into_iter().map(Lock::release).map(Some).collect();
         let mut result = Ok(());

@@ -20,7 +20,7 @@ const NO_FENCE: u64 = 0;
 /// The value of `valid_until` while the lock is not held.
 const NOT_HELD: u64 = 0;
 
-/// One request and the lock that results from it, shared by the store and the caller.
+/// The state of one request and, once it is granted, of its lock. Both the store and the caller have access to this state.
 pub struct LockState {
     name: Box<[u8]>,
     id: AtomicU64,
@@ -94,7 +94,7 @@ pub struct Transition {
 /// The result of [`LockState::begin_release`]: the phase that the request or lock was in before the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PhaseBeforeRelease {
-    /// The request was still waiting. Contains the time at which it started.
+    /// The request was still waiting for the lock. Contains the start time of the request.
     Request(Tick),
     /// The lock was held. Contains the time at which it was granted.
     Lock(Tick),
@@ -244,7 +244,7 @@ impl LockState {
         transition(true)
     }
 
-    /// Marks the lock as no longer held when the caller releases or drops it. Returns the phase that the lock was in before.
+    /// Marks the lock as no longer held, and returns its previous phase. Call this when the user releases or drops the lock.
     pub(crate) fn begin_release(&self, wakers: &mut Vec<Waker>) -> PhaseBeforeRelease {
         let mut inner = self.inner();
         self.valid_until.store(NOT_HELD, Ordering::Release);
@@ -303,7 +303,7 @@ impl LockState {
         })
     }
 
-    /// Waits for the result of the release. Returns whether the server has confirmed the release, or an error if the lock was already lost.
+    /// Waits for the result of the release. Returns whether the server has confirmed the release. Fails if the lock was already lost.
     pub(crate) fn poll_released(&self, cx: &mut Context<'_>) -> Poll<Result<bool, Lost>> {
         let _dropped_after_unlock;
         let mut inner = self.inner();

@@ -33,9 +33,9 @@ use crate::token::OwnerToken;
 /// handle blocks until the pending releases are certain to reach the server. Otherwise, the process could exit before the background thread
 /// has sent them.
 ///
-/// Dropping the last handle blocks for at most 5 s per connection, and returns earlier if the server sends nothing for 1 s. With a file or
-/// a database, the drop can take longer, because it also waits for a running command to finish or time out. To avoid blocking a thread of
-/// your executor, [`close`](Locks::close) the client first.
+/// When you drop the last handle, the drop blocks for at most 5 s per connection. It gives up earlier if the server sends nothing for 1 s.
+/// With a file or a database, the drop can take longer, because it also waits for a running command to finish or time out. To avoid
+/// blocking a thread of your executor, [`close`](Locks::close) the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -260,8 +260,7 @@ impl Locks {
 
     /// Returns what the server reports about itself: version, memory, persistence, replication and clock.
     ///
-    /// Facts that the server refuses to report are listed in [`StoreInfo::refused`](crate::StoreInfo::refused). Dropping the future cancels
-    /// the query.
+    /// [`StoreInfo::refused`](crate::StoreInfo::refused) lists what the server refused to report. Dropping the future cancels the query.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -282,8 +281,8 @@ impl Locks {
     /// Waits until the client is connected, or the first attempt to connect has failed.
     ///
     /// # Errors
-    /// If the client has never connected, returns the most recent connection error. The client keeps trying in the background. After the
-    /// first successful connection, this method returns `Ok`.
+    /// Returns the most recent connection error if the client has never connected. The client keeps trying to connect in the background.
+    /// Once it has connected, this method no longer returns connection errors.
     pub fn ready(&self) -> Ready {
         Ready(WakerRegistration::new(&self.store))
     }
@@ -338,8 +337,8 @@ impl Locks {
                 if Arc::ptr_eq(&timeout.registration.store, &closing.store) {
                     return timed_out.map(|()| false);
                 }
-                // The main connection has closed, so its driver no longer runs the timer. Locks that wait for replicas use a second
-                // connection, which is still closing. Register the timeout with the driver of that connection.
+                // The main connection has closed, so its driver no longer runs the timer. The second connection (for locks that wait for
+                // replicas) is still closing, so register the timeout with its driver.
                 timeout.registration = WakerRegistration::new(&closing.store);
             }
         })
@@ -355,7 +354,7 @@ impl<L> Attempt<L> {
         }
     }
 
-    /// Applies `change` to the lock if it was acquired. Returns [`Attempt::Held`] unchanged.
+    /// If the attempt succeeded, applies `change` to the lock. Otherwise, returns the [`Attempt::Held`] value unchanged.
     pub fn map<T>(self, change: impl FnOnce(L) -> T) -> Attempt<T> {
         match self {
             Attempt::Acquired(lock) => Attempt::Acquired(change(lock)),
@@ -503,7 +502,7 @@ pub struct Ready(WakerRegistration);
 #[must_use = "the closing has begun; await it to know that every release is confirmed"]
 pub struct Close(WakerRegistration);
 
-/// Keeps the waker of a future registered with a store. Dropping this value unregisters the waker.
+/// Registers a future's waker with a store. Dropping this value unregisters the waker.
 struct WakerRegistration {
     store: Arc<dyn Store>,
     watcher_id: Option<u32>,

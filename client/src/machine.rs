@@ -12,8 +12,8 @@ use tenure_core::time::Tick;
 use crate::clock_comparison::ClockStep;
 use crate::store::EndAction;
 
-/// A state machine that contains a client's leases and its connection to the store. There are three implementations: for Redis, for the
-/// in-memory store, and for stores that implement [`Engine`](crate::engine::Engine).
+/// The state machine of a client. It contains the client's leases and the connection to the store. There are three implementations: for
+/// Redis, for the in-memory store, and for stores that implement [`Engine`](crate::engine::Engine).
 pub(crate) trait Machine: Send + 'static {
     fn leases(&self) -> &LeaseTable;
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError>;
@@ -59,8 +59,8 @@ pub(crate) trait Machine: Send + 'static {
     fn needs_driver(&self) -> bool {
         false
     }
-    /// Returns how many replies the caller must read before it can close the connection without losing commands. Returns `None` if closing
-    /// is already safe, or if only the driver can read from this connection.
+    /// Returns how many replies the caller must read before it closes the connection. Closing earlier could lose commands. Returns `None`
+    /// if closing is already safe, or if only the driver can read from this connection.
     fn replies_needed_before_close(&self) -> Option<usize> {
         None
     }
@@ -78,8 +78,8 @@ pub(crate) trait JobRunner: Send + Sync {
     /// Starts the worker thread, unless it is already running. The worker makes the queued calls to the store, and wakes the driver when
     /// results are ready.
     fn spawn_worker(self: Arc<Self>);
-    /// Executes the next queued call to the store on the current thread. Returns whether a call was executed. If another thread is using
-    /// the store, this method blocks if `wait` is `true`, and otherwise returns `false` at once.
+    /// Makes the next queued call to the store, using the current thread. Returns whether a call was made. If another thread is using the
+    /// store, `wait` decides whether this method blocks or returns `false` at once.
     fn run_one_job(&self, wait: bool) -> bool;
 }
 

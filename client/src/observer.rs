@@ -150,11 +150,11 @@ pub enum Event<'a> {
     },
     /// The connection was lost. The client reconnects.
     Disconnected(ConnectionFault),
-    /// The server does not notify clients when a lock is released, so waiters poll a few times per second. The event says why there are no
-    /// notifications. The client reports the event again only if that reason changes.
+    /// Notifications about released locks are unavailable, so waiters poll a few times per second. The event contains the reason.
+    /// The client reports the event again only if that reason changes.
     NoNotifications(&'a NoNotifications),
-    /// A setting of the server can cause the loss of locks. For example, the server evicts locks when its memory is full, or loses them
-    /// when it restarts. The event is not repeated while the setting stays the same.
+    /// The client has found a server setting that puts locks at risk. For example, the server may evict locks when its memory is full, or
+    /// lose them when it restarts. The client does not repeat the event while the setting stays the same.
     ///
     /// The client can detect a risk only if it has permission to read the server's settings. With
     /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server that can evict locks.

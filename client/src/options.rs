@@ -28,7 +28,7 @@ pub struct LockOptions {
     pub(crate) wait: Wait,
     pub(crate) options: Options,
     pub(crate) metric_name: Option<&'static str>,
-    /// `true` until the caller sets a lease.
+    /// `true` if the caller has not set the length of the lease.
     has_default_lease: bool,
 }
 
@@ -135,8 +135,8 @@ impl LockOptions {
     /// The time available for a renewal is [`give_up_after`](LockOptions::give_up_after) minus [`renew_every`](LockOptions::renew_every).
     /// `limit` can be at most a third of that time. The default is a fifth of that time, but no more than 5 s.
     ///
-    /// If [`Config::reply_timeout`](crate::Config::reply_timeout) (5 s by default) is shorter than `limit`, the client uses the shorter
-    /// timeout.
+    /// The client never waits longer than [`Config::reply_timeout`](crate::Config::reply_timeout) (5 s by default), even if `limit` is
+    /// higher.
     pub const fn reply_timeout(mut self, limit: Duration) -> LockOptions {
         self.lease = self.lease.reply_timeout(limit);
         self
@@ -253,8 +253,8 @@ impl LockOptions {
         self
     }
 
-    /// Sets how long a waiting process keeps its place in the queue without a heartbeat, and enables [`fair`](LockOptions::fair). Default:
-    /// 5 s.
+    /// Sets how long a waiting process keeps its place in the queue after its last heartbeat. Default: 5 s. This option also enables
+    /// [`fair`](LockOptions::fair).
     ///
     /// A waiting process sends a heartbeat three times per `lease`. If the process dies, it delays the other waiters by at most
     /// `2 * lease`.
@@ -279,7 +279,7 @@ impl LockOptions {
     /// For example, with `max_waiters(1)`, one request holds the lock, a second request waits, and all further requests are refused.
     ///
     /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the clients that wait
-    /// for the lock. It does not count a client that holds the lock exclusively, even if other requests of that client are waiting.
+    /// for the lock. If a client holds the lock exclusively, the server does not count that client, even if it also has waiting requests.
     ///
     /// Every waiting request with the option `fair` counts towards the limit, but only requests that set `max_waiters` can be refused. If a
     /// process dies while it waits, it counts until its [`waiter_lease`](LockOptions::waiter_lease) ends.
@@ -382,7 +382,7 @@ impl LockOptions {
         self
     }
 
-    /// Requires that the server and the replicas have written the grant and each renewal to disk. Use this together with
+    /// Requires the server and the replicas to save the lock to disk each time it is granted or renewed. Use this together with
     /// [`replicas`](LockOptions::replicas).
     ///
     /// For this option, the client sends the command `WAITAOF`. Each server must run Redis 7.2 or Valkey, with its append-only file
@@ -439,7 +439,7 @@ impl LockOptions {
     /// [replaced](crate::Cause::Replaced). **Until then, both copies hold the lock.** `docs/safety.md` lists the cases that this option
     /// does not detect.
     ///
-    /// Each renewal reads 16 random bytes from the system. This option has no effect together with [`no_renew`](LockOptions::no_renew).
+    /// Each renewal reads 16 random bytes from the system. This option has no effect if [`no_renew`](LockOptions::no_renew) is set.
     ///
     /// ```
     /// # use tenure_client as tenure;

@@ -1,4 +1,4 @@
-//! Detects that a client is used in a forked process.
+//! Detects when a forked process uses its parent's client.
 
 /// The process that created an object, such as a client with its socket.
 ///
@@ -32,7 +32,7 @@ impl OwnerProcess {
     /// Returns `true` in the process that created this value with [`current`](OwnerProcess::current). Returns `false` in a forked child
     /// that has inherited the value.
     pub fn is_current(&self) -> bool {
-        // `detected_fork` resets the detector, so it would return `true` only once. Call it on a clone to keep the original unchanged.
+        // `detected_fork` resets the detector, and so reports a fork only once. Use a clone, so that later calls detect the fork too.
         !self.fork_detector.clone().detected_fork()
     }
 

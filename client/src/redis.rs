@@ -171,7 +171,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
         }
     }
 
-    /// If a read has failed with a TLS error, reports a failure to connect, so that the caller sees the TLS error message.
+    /// Treats a TLS error during a read as a failure to connect, so that the caller sees the TLS error message. Ignores other errors.
     ///
     /// In TLS 1.3, the client finishes its handshake before the server checks the client's certificate. If the server rejects the
     /// certificate, the client only finds out when it reads.
@@ -227,7 +227,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
                     }
                 }
                 Output::Idle => {
-                    // The stream may have buffered some data without sending it. Only the driver can flush the stream.
+                    // Unsent data may remain in the stream's own buffer. Record this for the driver, because only the driver can flush it.
                     self.has_unsent_data =
                         matches!(&self.transport, Transport::Open(stream) if !stream.is_flushed());
                     return None;

@@ -12,8 +12,8 @@ use crate::locks::{Request, Timeout};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
 ///
-/// While a lock is held, the driver's timer fires at least once per second (`CLOCK_CHECK_INTERVAL`). So the timer usually needs no change
-/// for a timeout of one second. With a shorter timeout, `run` would often have to reset the timer.
+/// While a lock is held, the driver's timer fires at least once per second (`CLOCK_CHECK_INTERVAL`). So `run` rarely has to reset the timer
+/// for this one-second timeout. A shorter timeout would need frequent resets.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`Request::run`]. Each variant says what happened to the work.

@@ -66,9 +66,9 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the current time, to be recorded as the send time of a command.
     ///
-    /// Unlike [`now`](Runtime::now), this method can save time by not checking whether the machine was just suspended. It may therefore
-    /// return a time that is too early. An early send time is safe: it only makes the lease expire sooner on the client. Default:
-    /// [`now`](Runtime::now).
+    /// Unlike [`now`](Runtime::now), this method does not have to check whether the computer was recently suspended. Skipping the check is
+    /// faster, but the returned time may be too early. An early send time is safe: it only makes the lease expire sooner on the client. The
+    /// default implementation calls [`now`](Runtime::now).
     fn now_for_sending(&self) -> Tick {
         self.now()
     }
@@ -95,8 +95,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns whether the process can exit without waiting for the driver, for example because the driver runs on a detached thread.
     /// Default: `false`.
     ///
-    /// If `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) blocks until the pending releases are certain to reach
-    /// the server.
+    /// If this returns `true`, dropping the last [`Locks`](crate::Locks) or [`Lock`](crate::Lock) blocks the thread. The thread continues
+    /// once the pending releases are certain to reach the server.
     fn driver_is_detached(&self) -> bool {
         false
     }
@@ -154,8 +154,8 @@ pub trait Stream: Send + 'static {
 
     /// Returns whether all written bytes have been passed to the operating system. Default: `true`.
     ///
-    /// A stream with its own buffer, such as a TLS stream, returns `false` until that buffer is empty. The driver then calls
-    /// [`poll_write_ready`](Stream::poll_write_ready).
+    /// A stream with its own buffer, such as a TLS stream, returns `false` until that buffer is empty. If the result is `false`, the
+    /// driver calls [`poll_write_ready`](Stream::poll_write_ready).
     ///
     /// If your stream stores an error and reports it on the next read, return `false` until that read. The driver then reads from the
     /// stream and gets the error.

@@ -86,8 +86,8 @@ const MAX_JOBS_PER_CALLER: u32 = 8;
 /// How long a caller's thread keeps executing queued calls to the store. After this time, the thread starts no further call.
 const MAX_JOB_TIME_PER_CALLER: Duration = Duration::from_millis(100);
 
-/// A task can read the reply to its request directly from the socket, in place of the driver. If the task has not read the reply after this
-/// time, the driver takes over the reading again.
+/// Normally, the driver reads all replies from the socket, but a task can also read its own reply. If the task has not done so within this
+/// time, the driver resumes reading.
 ///
 /// Keep this below 100 ms. The driver must run 100 ms after a lock is granted, to subscribe to changes of the lock's key.
 const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
@@ -106,7 +106,7 @@ pub(crate) struct Shared<M, R> {
     runtime: Arc<R>,
     observers: Box<[Arc<dyn Observer>]>,
     store_name: &'static str,
-    /// Executes the blocking calls (jobs) to a file or a database. `None` for Redis and for the in-memory store.
+    /// Executes blocking calls if the store is a file or a database. `None` for Redis and for the in-memory store.
     job_runner: Option<Arc<dyn JobRunner>>,
     state: Mutex<ClientState<M>>,
 }
@@ -127,25 +127,25 @@ struct ClientState<M> {
     driver_waker: Option<Waker>,
     /// How many requests wait for the driver to send them.
     batched_request_count: usize,
-    /// Random bytes for the tokens of the next requests in the current batch. `flush` discards the unused bytes, so that two clones of a
-    /// virtual machine do not create the same tokens.
+    /// Random bytes for tokens, generated in advance for the current batch of requests. `flush` discards the unused bytes. Otherwise two
+    /// clones of a virtual machine could use the same bytes and create the same tokens.
     spare_secrets: Vec<[u8; 16]>,
     /// Whether new data from the server wakes the driver. When another task polls the socket, its waker replaces the driver's waker. This
     /// field is then `false` until the driver runs again.
     is_driver_reading: bool,
     /// The waker of the task that is reading its own reply from the connection, if there is one.
     reader_task_waker: Option<Waker>,
-    /// The time at which a caller last sent a request. The driver resets this field to `None` each time it runs.
+    /// The time at which a caller last sent a request. Whenever the driver runs, it resets this field to `None`.
     last_request_at: Option<Tick>,
     reader_selector: ReaderSelector,
     /// The time to which the driver's timer is set.
     timer_deadline: Tick,
-    /// The earliest time at which a caller needs the driver to run.
+    /// The earliest wake-up time that any caller has requested for the driver.
     ///
-    /// The driver sets its timer to this time even if the caller has already released its lock. Locks that are acquired soon afterwards
-    /// usually have later deadlines. Their callers therefore do not have to wake the driver to set the timer.
+    /// The driver sets its timer to this time even if the caller has already released its lock. The next callers usually have later
+    /// deadlines, so the timer already fires early enough for them. They do not have to wake the driver.
     requested_wake_time: Tick,
-    /// Whether the client has connected, or why the last attempt failed. `None` before the first result.
+    /// `Ok` once the client has connected. Until then, the error of the last attempt to connect. `None` until the first attempt has ended.
     connect_result: Option<Result<(), Error>>,
     /// The futures that are waiting in `poll_ready`, `poll_deadline` or `poll_closed`.
     watchers: Watchers,
@@ -174,7 +174,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     }
 
     /// Runs `change` on the locked state. Sends the resulting commands immediately, if the socket accepts them. `change` can add wakers to
-    /// the vector that it receives. This method calls them after it has unlocked the state.
+    /// the vector that it receives. This method unlocks the state before it calls those wakers.
     fn change_state<T>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
@@ -182,8 +182,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         self.apply_change(false, change)
     }
 
-    /// Runs `change` on the locked state, like `change_state`. If other commands are in flight, this method may leave the new commands for
-    /// the driver to send later in a batch. Use this method only if the caller awaits the reply.
+    /// Runs `change` on the locked state, like `change_state`. If other commands are in flight, this method may only queue the new
+    /// commands. The driver sends queued commands later, in one batch. Use this method only if the caller awaits the reply.
     fn request<T>(
         &self,
         change: impl FnOnce(&mut ClientState<M>, Tick, &mut Vec<Waker>) -> T,
@@ -198,8 +198,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     ) -> T {
         let mut wakers = Vec::new();
         let mut state = self.lock();
-        // Read the clock before `change` creates a command. If the client started the lease later than the server, it could consider an
-        // expired lock valid.
+        // Read the clock before `change` creates a command. The client measures the lease from this time. With a later start time, the
+        // client could still rely on a lock that has already expired on the server.
         let now = self.runtime.now_for_sending();
         let result = change(&mut state, now, &mut wakers);
         // Flush at once if the lease table has an undelivered event, for example because a request failed immediately. `flush` must
@@ -230,8 +230,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// Executes the queued jobs (blocking calls to the store), or starts a worker thread for them. If the current thread is allowed to
     /// block, it executes a few jobs itself, including jobs that other callers have queued.
     ///
-    /// If the driver has ended, this thread executes all queued calls to the store itself. A worker thread cannot be used, because it needs
-    /// the driver to process its results.
+    /// If the driver has ended, the current thread executes all queued calls to the store. A worker thread would not help, because there is
+    /// no driver left to process the worker's results.
     #[inline(always)] // Most stores have no jobs.
     fn run_jobs(&self, driver_ended: bool) {
         let Some(job_runner) = &self.job_runner else {
@@ -253,8 +253,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         }
     }
 
-    /// Executes the queued calls to the file or database on this thread. If `all` is `false`, stops after [`MAX_JOBS_PER_CALLER`] calls or
-    /// after [`MAX_JOB_TIME_PER_CALLER`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
+    /// Uses this thread to execute the queued calls to the store. If `all` is `false`, stops after [`MAX_JOBS_PER_CALLER`] calls or after
+    /// [`MAX_JOB_TIME_PER_CALLER`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
     fn run_jobs_on_this_thread(&self, job_runner: &Arc<dyn JobRunner>, wait: bool, all: bool) {
         let until = self.runtime.now() + MAX_JOB_TIME_PER_CALLER;
         let mut executed = 0;
@@ -666,8 +666,8 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
     }
 
     fn acquire_read_permit(&self) -> Option<ReadPermit> {
-        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, return `None`: the
-        // caller may read from the socket itself only while the client is idle.
+        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is busy, so
+        // return `None`. Only an idle client lets a caller read from the socket.
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

@@ -91,12 +91,12 @@ pub trait Store: Send + Sync + 'static {
     /// Closes the client: new and waiting requests fail, and locks that are held are reported as lost.
     fn close(&self);
 
-    /// Called after [`close`](Store::close). Waits until all locks are released or have expired, and then returns `true`. Returns `false`
-    /// if the driver ends earlier. `watcher_id` identifies the waiting future from one poll to the next.
+    /// Waits until all locks are released or have expired, and then returns `true`. Returns `false` if the driver exits before that
+    /// happens. Call this after [`close`](Store::close). `watcher_id` identifies the waiting future from one poll to the next.
     fn poll_closed(&self, watcher_id: &mut Option<u32>, cx: &mut Context<'_>) -> Poll<bool>;
 
-    /// Waits until `deadline`. The wait uses the driver's timer, so it ends early if the driver ends. `watcher_id` identifies the waiting
-    /// future from one poll to the next.
+    /// Waits until `deadline`. Returns early if the driver stops, because the driver runs the timer. `watcher_id` lets the store recognize
+    /// the same future when it is polled again.
     fn poll_deadline(
         &self,
         deadline: Tick,

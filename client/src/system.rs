@@ -33,7 +33,7 @@ pub struct Clock<R = Instant> {
     running_clock: R,
     /// Returns the total time that the machine has spent suspended since a fixed starting point.
     suspended: Box<dyn Fn() -> Duration + Send + Sync>,
-    /// The result of `suspended` when this clock was created, in microseconds.
+    /// How many microseconds the computer had already spent suspended when this clock was created.
     suspended_at_start: u64,
     /// The total suspension time that this clock has detected so far, in microseconds. Never decreases.
     detected_suspension: AtomicU64,
@@ -82,7 +82,7 @@ impl Default for Clock {
 }
 
 impl<R: RunningClock> Clock<R> {
-    /// Creates a clock from a runtime's clock and a function that returns the total time spent suspended.
+    /// Creates a clock that is based on a runtime's clock. `suspended` returns how long the computer has been suspended in total.
     pub fn with_clocks(
         running_clock: R,
         suspended: impl Fn() -> Duration + Send + Sync + 'static,
@@ -96,9 +96,9 @@ impl<R: RunningClock> Clock<R> {
         }
     }
 
-    /// Returns the current time, including all suspensions.
+    /// Returns the current time. The result includes any time during which the computer was suspended.
     pub fn now(&self) -> Tick {
-        // Call `elapsed` first and `suspended` second. If the computer sleeps between the two calls, the result then includes that time.
+        // Call `elapsed` before `suspended`. If the computer sleeps between the two calls, this order ensures that the sleep is counted.
         let elapsed = micros(self.running_clock.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
         let detected = self.detected_suspension.load(Ordering::Relaxed);
@@ -191,8 +191,8 @@ fn micros(span: Duration) -> u64 {
         .saturating_add(u64::from(span.subsec_micros()))
 }
 
-/// Returns a function that measures how much time the monotonic clock has missed since `measure_suspensions` was called. The clock misses
-/// time while the machine is suspended, or while the operating system slows the clock down.
+/// Returns a function that measures how far the monotonic clock has fallen behind since `measure_suspensions` was called. The clock falls
+/// behind while the computer is suspended, or while the operating system slows the clock down.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     let start = read_clocks();

@@ -9,10 +9,10 @@ use tenure_core::time::Tick;
 pub(crate) enum WaitReason {
     /// A renewal succeeds or fails, or the lock is no longer held.
     Renewal,
-    /// On a lock, the future waits until the lock is lost. On a client, it waits until the first connection attempt succeeds or fails, or
-    /// until the client shuts down.
+    /// If the future watches a lock, it waits until the lock is lost. If it watches a client, it waits until the first connection attempt
+    /// ends or the client shuts down.
     End,
-    /// The given time is reached, or the client shuts down.
+    /// The future waits until the given time, or until the client shuts down.
     Time(Tick),
 }
 

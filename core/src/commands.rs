@@ -63,9 +63,9 @@ pub enum CommandForm {
     Delifeq,
     /// The [script](Script) for the operation.
     Script(ScriptForm),
-    /// `GET key` and `PTTL key`. Sent after a refused attempt whose reply did not contain the holder's token.
+    /// `GET key` and `PTTL key`. Sent if the server refused to grant the lock and did not return the holder's token.
     ReadToken,
-    /// `PTTL key`. Sent when an attempt has found the lock taken, and the reply has already shown the holder's token.
+    /// `PTTL key`. Sent after a refused attempt if the server's reply already contained the holder's token.
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
     ReadKeyType,
@@ -158,7 +158,7 @@ impl Capabilities {
         };
     }
 
-    /// Whether the client has requested notifications, and the server has not refused them.
+    /// Returns `true` if the client has asked for notifications about key changes and the server has not refused that request.
     pub fn is_tracking(&self) -> bool {
         self.tracking != Tracking::Off
     }
@@ -213,8 +213,8 @@ impl Capabilities {
             }
             (CommandForm::SetGet, ServerError::NoPerm) => self.has_read_permission = false,
             (CommandForm::Set, ServerError::NoPerm) => {
-                // If the server denies `SET` with `GET`, the client guesses that the user may not read, and sends a plain `SET`. The server
-                // has denied the plain `SET`, so the user may not write. That explains both errors, so undo the guess.
+                // Earlier, the server denied `SET ... GET`, and the client guessed that the user lacks read permission. Now the server has
+                // also denied a plain `SET`, so the user lacks write permission. That explains both errors, so undo the guess.
                 self.has_read_permission = true;
                 return server_failure(false);
             }
@@ -230,8 +230,8 @@ impl Capabilities {
             {
                 return ParsedReply::Resend(self.script(op));
             }
-            // The command is unknown or denied, so release locks with a script from now on. Redis also replies with `ERR` if the key is not
-            // a string, and the script can handle such a key.
+            // The command is unknown or denied, so use a script to release locks from now on. The error can also mean that the key is not a
+            // string. The script handles that case too.
             (
                 CommandForm::Delex | CommandForm::Delifeq,
                 ServerError::Other | ServerError::NoPerm,
@@ -267,7 +267,7 @@ impl Capabilities {
                 return refused_reply(KeyHolder::Unknown);
             }
             (CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe, ServerError::NoPerm) => {
-                // The server sends no notifications to a user without permission to read.
+                // This user is not allowed to read the key, so the server will send no notifications.
                 self.tracking = Tracking::Off;
                 return server_failure(false);
             }
@@ -286,8 +286,8 @@ impl CommandForm {
         )
     }
 
-    /// Returns the result to report if these commands get no reply. Some commands only read details, such as the TTL, after the outcome of
-    /// the operation is known. For those commands, the result is that outcome without the details. Returns `None` for all other commands.
+    /// Returns the result to report if the server does not reply. Some commands just add details, such as the TTL, to an outcome that is
+    /// already known. For such a command, this method returns the outcome without the details. For any other command, it returns `None`.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadForceReleaseNote(KeyLoss::Gone) if kind == OpKind::Release => {

@@ -24,13 +24,13 @@ pub const MAX_LABEL_LENGTH: usize = 128;
 /// The default reply timeout of every operation except renewals: 5 s.
 pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The default for the longest time between two attempts of a waiter: 10 s. A waiter normally tries again as soon as it is notified, so
-/// this interval matters only if a notification is lost.
+/// The default limit on how long a waiter pauses between attempts: 10 s. A waiter normally tries again as soon as it is notified, so this
+/// limit matters only if a notification is lost.
 pub const DEFAULT_MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The default waiter lease: a waiter of a fair lock keeps its place in the queue for 5 s after each attempt.
 pub const DEFAULT_WAITER_LEASE: Duration = Duration::from_secs(5);
-/// The shortest waiter lease: 100 ms.
+/// The minimum waiter lease: 100 ms. The waiter lease is how long a waiter keeps its place in a fair lock's queue after each attempt.
 pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 
 /// The timing settings of a lease. The defaults depend on the length of the lease.
@@ -391,7 +391,8 @@ pub enum ConfigError {
         /// The length of the lease.
         lease: Duration,
     },
-    /// The settings are not in this order: zero < `renew_every` < `give_up_after` < lease - margin.
+    /// The settings break the rule 0 < `renew_every` < `give_up_after` < `validity`. `validity` is the lease minus the safety margin for
+    /// clock drift.
     Intervals {
         /// The time between two renewals.
         renew_every: Duration,
@@ -400,8 +401,8 @@ pub enum ConfigError {
         /// The length of the lease minus the safety margin for clock drift.
         validity: Duration,
     },
-    /// The reply timeout is zero, or longer than a third of `give_up_after - renew_every`. This limit leaves time for one renewal and two
-    /// attempts to reconnect before the client gives up the lock.
+    /// The reply timeout is zero, or longer than a third of `give_up_after - renew_every`. The upper limit ensures that the client can try
+    /// one renewal and two reconnects before it gives up the lock.
     ReplyTimeout {
         /// The requested reply timeout.
         reply_timeout: Duration,
@@ -427,7 +428,7 @@ pub enum ConfigError {
         /// The length of the prefix in bytes.
         len: usize,
     },
-    /// The number that was passed to `fence_above` is too large: no fencing token can exceed it.
+    /// The number that was passed to `fence_above` is too large. The store cannot create a fencing token above that number.
     FenceAbove(u64),
     /// `waiter_lease` is shorter than 100 ms or longer than 30 days. This option sets how long a waiter keeps its place in the queue of a
     /// fair lock after each attempt.

@@ -5,8 +5,8 @@
 //! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::handle_transmitted`].
 //! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
-//! Read the clock before you call `transmit`. A request's send time is the `now` of the `transmit` call in which its first byte was
-//! accepted.
+//! Read the clock before you call `transmit`, and pass that time as `now`. When the transport accepts the first byte of a request, the
+//! connection records this `now` as the request's send time.
 //!
 //! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If you continued to use the connection,
 //! later replies could be assigned to the wrong requests. [`Connection::end`] reports for each unanswered request whether the server may
@@ -163,7 +163,7 @@ pub struct Connection<T> {
 }
 
 impl<T: Copy> Connection<T> {
-    /// Creates a connection that is closed.
+    /// Creates a connection. It starts in the closed state.
     pub fn new(config: ConnectionConfig) -> Connection<T> {
         let scanner = Scanner::new(config.limits);
         Connection {
@@ -508,7 +508,7 @@ fn match_reply<T: Copy>(
     }
 }
 
-/// Returns the fault for a reply that belongs to no request.
+/// Returns the `ConnectionFault` to report when a reply does not match any request.
 fn fault_for_unexpected_reply(
     error: Option<&[u8]>,
     expects_reply: bool,

@@ -197,7 +197,7 @@ pub enum Failure {
     Server(ServerError),
     /// There was no connection, or it was lost before the reply.
     Connection(ConnectionFault),
-    /// The server granted the lock, but its reply arrived so late that too little of the lease was left.
+    /// The server granted the lock, but most of the lease had already passed when the reply arrived.
     SlowReplies,
     /// Too many attempts of this request got no reply.
     TooManyUnanswered,

@@ -42,8 +42,8 @@ pub const MAX_FENCE: u64 = (1 << 53) - 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FenceFault {
-    /// The caller asked for a fence above a value that is too high. Fences are based on timestamps, and this value (the `floor` argument of
-    /// [`new_fence`]) is more than a day ahead of the store's clock.
+    /// The caller's lower bound for the fence (the `floor` argument of [`new_fence`]) is too high. Fences are based on timestamps, and this
+    /// bound is more than a day ahead of the store's clock.
     FenceAboveTooHigh,
     /// The last fence of this lock is more than a day ahead of the store's clock.
     CounterTooHigh,
@@ -51,7 +51,7 @@ pub enum FenceFault {
     InvalidCounter,
 }
 
-/// Returns the fence for a grant. `now_us` is the time of the grant: Unix time in microseconds, by the store's clock.
+/// Returns the fence (fencing token) for a lock that is being granted. `now_us` is the store's current Unix time in microseconds.
 ///
 /// The fence is higher than `counter`, which is the last fence of this lock, and higher than `floor`. It is never lower than `now_us`.
 ///

@@ -9,7 +9,8 @@ use crate::record::{Bytes, KeyInfo, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
-/// The store deletes its unneeded records whenever the number of records has doubled, but only if it has at least this many records.
+/// The minimum number of records at which the store deletes unneeded ones. The store deletes them again whenever the number of records has
+/// doubled and this minimum is reached.
 const MIN_RECORDS_FOR_SWEEP: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.
@@ -121,7 +122,7 @@ mod tests {
     use crate::leases::{LeaseId, LeaseRequest, LeaseTable, Op, Options};
     use crate::names::Names;
 
-    /// A process with its store.
+    /// A simulated process that has its own in-memory store.
     struct Process {
         leases: LeaseTable,
         store: MemoryStore,

@@ -116,7 +116,7 @@ impl Names {
         Ok(())
     }
 
-    /// Converts a key back to the name of its lock. Returns `None` if no lock name results in this key, as is the case for a helper key.
+    /// Converts a key back to the name of its lock. Returns `None` if `key` is not the key of a lock, for example if it is a helper key.
     ///
     /// ```
     /// use tenure_core::names::Names;
@@ -245,7 +245,7 @@ pub fn escape_text(text: &[u8]) -> String {
         .iter()
         .filter_map(|marker| text.windows(marker.len()).position(|part| part == *marker))
         .min();
-    // The error may quote a token or the arguments of the command. Both can be secret, so cut the text where they begin.
+    // The error may quote a token or the arguments of the command. Both can be confidential, so cut the text off before either appears.
     let end = secret_start
         .unwrap_or(text.len())
         .min(MAX_ERROR_MESSAGE_LEN);

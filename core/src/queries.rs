@@ -74,7 +74,7 @@ pub enum Query<'a> {
     ReleaseByToken {
         /// The name of the lock, 1 to 1,024 bytes.
         name: &'a [u8],
-        /// The token of the holder, which is compared byte for byte. Anyone who knows this token can release the lock.
+        /// The holder's token. It must match the key's value byte for byte. Anyone who knows this token can release the lock.
         token: &'a [u8],
     },
     /// Returns what the store reports about itself.
@@ -121,7 +121,7 @@ pub enum QueryStep<'a> {
         /// The label of the client that removes the token. The store records this label, so that the holder can find out who released the
         /// lock.
         released_by: &'a str,
-        /// If set, remove only this token. If the key has another token, reply as if the key were free.
+        /// If set, the store removes only this token. If the key contains a different token, the store replies as if the lock were free.
         expected_token: Option<&'a [u8]>,
     },
     /// Read information about the store itself, and add it to [`store_facts`](Queries::store_facts). Then call
@@ -176,8 +176,8 @@ pub struct Queries {
 impl Queries {
     /// Creates an empty table of queries. A query fails if it has no result after `timeout`.
     ///
-    /// A list query gets a new `timeout` after each page. If a list query has to start over because the connection was lost, further pages
-    /// do not extend its deadline.
+    /// For a list query, the timeout starts again after each page of results. But once a lost connection has forced the query to start
+    /// over, its deadline stays fixed.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -250,8 +250,8 @@ impl Queries {
 
     /// Cancels a query. Set `unsent` to `true` if no byte of the query's current step has been sent.
     ///
-    /// If the query releases a lock and was already sent, it stays pending until its reply arrives. The client still needs the reply, so
-    /// that it can notify the lock's holder and waiters in this process.
+    /// A query that force-releases a lock is an exception: once sent, it stays pending until its reply arrives. The client needs the reply,
+    /// because it must notify any requests in this process that hold the lock or wait for it.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
         let is_unanswered_force_release = self.is_unanswered_force_release(id, unsent);
         match self.pending.get_mut(&id) {
@@ -281,8 +281,8 @@ impl Queries {
 
     // ---- inputs ----
 
-    /// Handles the token that a [`QueryStep::Read`] found in the next key. It is enough to pass the first 256 bytes of the token. Pass
-    /// `None` if the key's value is not a string.
+    /// Handles the token stored in one of the keys of a [`QueryStep::Read`]. The store must report the keys in order. It is enough to pass
+    /// the first 256 bytes of the token. Pass `None` if the key's value is not a string.
     pub fn handle_token(&mut self, id: QueryId, token: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.lock_info = Some(LockInfo::of(token));
@@ -350,8 +350,8 @@ impl Queries {
         self.record_holders(id, live.map(|(token, _)| &token[..]));
     }
 
-    /// Records the last fencing token that the store issued for the key that the query is reading. `counter` is that number as decimal
-    /// digits, or `None` if the store has none. Call this after [`handle_token`](Queries::handle_token).
+    /// Records the last fencing token of the query's current key. `counter` contains the fencing token as decimal digits, or is `None` if
+    /// the store has no fencing token for this key. Call this after [`handle_token`](Queries::handle_token).
     pub fn handle_last_fence(&mut self, id: QueryId, counter: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.last_fence = counter.and_then(decimal::parse);
@@ -480,8 +480,8 @@ impl Queries {
         }
     }
 
-    /// Ends all queries when the client closes. The `withdraw` callback tries to remove a query's current step from the transmit buffer. It
-    /// must return `false` if any byte of the step has been sent.
+    /// Ends all queries. Call this when the client closes. The `withdraw` callback tries to remove a query's pending commands from the
+    /// transmit buffer. It must return `false` if any byte of these commands has been sent.
     pub fn close(&mut self, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((id, _)) = self.pending.first_key_value() {
             let id = *id;

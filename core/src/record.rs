@@ -18,11 +18,11 @@ use crate::store::{
 };
 use crate::time::micros;
 
-/// The store remembers who released a lock by force. It keeps this information for the remaining time of the lease, clamped to this range:
-/// one minute to 30 days, in microseconds.
+/// The store remembers who released a lock by force. It keeps this information for the rest of the lease, but for at least one minute and
+/// at most 30 days. These are the two limits, in microseconds.
 const FORCE_RELEASE_NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
-/// The maximum number of waiters that one command moves from the queue to the holders of a shared lock.
+/// One command grants a shared lock to at most this many waiters.
 const MAX_GRANTS_PER_COMMAND: usize = 100;
 
 /// The bytes of a key or a token.
@@ -31,8 +31,8 @@ pub type Bytes = Box<[u8]>;
 /// The data that a store keeps for one lock. All times are Unix time in microseconds, on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// The holder, or all holders of a shared lock. A holder whose lease has expired stays in this list, and can still renew its lease,
-    /// until a command removes it.
+    /// The holder, or all holders of a shared lock. An expired holder stays in this list until a command removes the entry. Until then,
+    /// the holder can still renew its lease.
     pub holders: Vec<HolderEntry>,
     /// The fence that the holders of a shared lock have in common.
     pub shared_fence: Option<u64>,
@@ -40,7 +40,7 @@ pub struct Record {
     pub queue: Vec<QueueEntry>,
     /// The last fence that was created.
     pub fence: Option<u64>,
-    /// A note that records who released the lock by force, and the expiry time of the note.
+    /// A note that records who released the lock by force. The second value is the time at which the note expires.
     pub force_release_note: Option<(Bytes, u64)>,
 }
 
@@ -58,14 +58,14 @@ pub struct HolderEntry {
 /// A waiter in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueEntry {
-    /// The token that identifies the waiter. When the waiter's turn comes, the store records this token as a holder. This keeps the lock
-    /// taken until the waiter claims it.
+    /// The token that identifies the waiter. When the waiter's turn comes, the store adds this token to the lock's holders. The lock then
+    /// stays taken until the waiter claims it.
     pub token: Bytes,
     /// The time at which the waiter joined the queue. The waiter with the earliest time gets the lock first.
     pub joined_at: u64,
     /// The time at which the waiter loses its place in the queue, unless it makes another attempt.
     pub until: u64,
-    /// How long the lock stays reserved for the waiter when its turn comes.
+    /// How long the waiter has to claim the lock once it is this waiter's turn. During this time, the store keeps the lock taken.
     pub lease: Duration,
     /// How many clients can hold the lock at the same time, as specified in this waiter's request.
     pub sharing: Sharing,
@@ -189,8 +189,8 @@ impl Record {
 
     /// Whether the record can be deleted.
     ///
-    /// A record with a fence is kept until the current time in microseconds is greater than that fence. A new fence is never less than the
-    /// current time, so fences keep increasing even after the record is deleted.
+    /// A new fencing token is never less than the current time in microseconds. The store keeps a record until its clock has passed the
+    /// record's fencing token. So fencing tokens keep increasing even after the record is deleted.
     pub fn can_be_deleted(&self, now: u64) -> bool {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
@@ -346,8 +346,8 @@ impl Record {
                 let waiter_token = tokens.waiter_token();
                 self.leave_queue(waiter_token.as_bytes());
                 self.holders.retain(|holder| !has_own_token(holder));
-                // When a waiter's turn comes, the store adds its `waiter_token` to `holders` to keep a place free for it. If this request
-                // has such an entry, remove that entry too.
+                // When a waiter's turn comes, the store saves it a place by adding the waiter's token to `holders`. If `holders` contains
+                // the `waiter_token` of this request, remove that token too.
                 let previous_holder_count = self.holders.len();
                 let is_reserved = |holder: &HolderEntry| {
                     holder.until > now && *holder.token == *waiter_token.as_bytes()
@@ -374,7 +374,7 @@ impl Record {
         }
     }
 
-    /// Hands the lock over to the first waiter, which leaves the queue. If nobody waits, nothing changes.
+    /// Removes the first waiter from the queue and gives it the lock. Does nothing if nobody is waiting.
     fn hand_over_to_first_waiter(&mut self, now: u64) {
         let token = self.first_waiter().map(|waiter| waiter.token.clone());
         let Some(waiter) = token.and_then(|token| self.leave_queue(&token)) else {
@@ -383,8 +383,8 @@ impl Record {
         self.holders = vec![HolderEntry {
             token: waiter.token,
             until: now + micros(waiter.lease),
-            // This entry keeps all other clients out until the waiter acquires the lock with its next attempt. So the entry is exclusive,
-            // even if the waiter wants a shared lock.
+            // No other client may get the lock before this waiter acquires it with its next attempt. So make the entry exclusive, even if
+            // the waiter wants a shared lock.
             sharing: Sharing::Exclusive,
         }];
     }
@@ -434,11 +434,11 @@ impl Record {
             .position(|holder| *holder.token == *token)
     }
 
-    /// Returns the state to report when the request's token is not among the holders.
+    /// Returns the state of the lock, as reported to a request that is not one of the holders.
     fn state_if_token_is_missing(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
-            // Do not report the other holders of a shared lock. Otherwise, the client would wrongly conclude that another holder has
-            // overwritten the client's token.
+            // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten
+            // the client's token.
             true => KeyState {
                 force_release_note: self.unexpired_force_release_note(now),
                 ..KeyState::new(KeyHolder::Nobody)
@@ -489,7 +489,7 @@ impl Record {
         Ok(self.fence)
     }
 
-    /// Returns a new queue entry for a waiter. A waiter that is already queued keeps its place: its `joined_at` never increases.
+    /// Returns a new queue entry for a waiter. If the waiter is already queued, its `joined_at` never increases, so it keeps its place.
     fn queue_entry(&self, now: u64, token: &[u8], waiter: &Waiter) -> QueueEntry {
         let existing_entry = self.queue.iter().find(|entry| *entry.token == *token);
         let joined_at = now.saturating_sub(micros(waiter.waited));

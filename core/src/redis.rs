@@ -12,8 +12,8 @@
 //! 4. Sleep until [`deadline`](RedisClient::deadline), until the transport is readable, or until another thread makes a request. If some
 //!    bytes could not be sent, also wake up when the transport is writable.
 //!
-//! Pass a fresh `now` to every call. If several threads share the client, any of them can make a request. That thread must then call
-//! `poll_output` itself, as in step 3.
+//! Pass the current time as `now` in every call. If several threads share the client, any of them can make a request. After making a
+//! request, a thread must call `poll_output` itself and handle the output, as in step 3 above.
 //!
 //! ```
 //! use core::time::Duration;
@@ -91,7 +91,7 @@ const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 #[must_use]
 pub enum Output<'a> {
-    /// Report this event to the caller that has requested or holds the lock.
+    /// Report this event to the caller that requested the lock.
     Lease(leases::LockEvent),
     /// Return this result to the caller that made the query.
     Query(QueryResult),
@@ -634,8 +634,8 @@ impl RedisClient {
         self.state = ConnectionState::Down(now + self.reconnect_delay());
     }
 
-    /// Returns a random delay before the next attempt to connect. The maximum delay doubles with every failure. If the client holds locks,
-    /// the delay is at most a quarter of the shortest reply timeout among these locks.
+    /// Returns how long to wait before reconnecting. The delay is random, and its maximum doubles with every failure. If the client holds
+    /// locks, the delay is at most a quarter of their shortest reply timeout.
     fn reconnect_delay(&mut self) -> Duration {
         let max_delay = INITIAL_RECONNECT_BACKOFF * (1 << self.failed_connections.min(7));
         let max_delay = max_delay

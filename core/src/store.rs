@@ -94,8 +94,8 @@ pub enum Action<'a> {
         /// token. The attempts that may have written the holder's current token come first. The remaining attempts got no reply, so they
         /// may have left a token in the key too.
         attempts: &'a [u32],
-        /// The first `holder_token_count` entries of `attempts` may have written the holder's current token. The store sets `was_held` in
-        /// [`Reply::Released`] only if it finds the token of one of these entries.
+        /// How many attempts may have written the holder's current token. These attempts come first in `attempts`. The store sets
+        /// `was_held` in [`Reply::Released`] only if one of them wrote the token that is in the key.
         holder_token_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -107,16 +107,16 @@ pub enum Action<'a> {
 pub enum AfterRelease<'a> {
     /// Deletes the key.
     Delete,
-    /// Keeps other clients from acquiring the lock for this duration. The store replaces the holder's token with a dummy token
-    /// ([`TokenFactory::placeholder`]). If the token in the key was left behind by an attempt that got no reply, the store deletes the key.
+    /// Keeps the lock taken for this duration. The store replaces the holder's token with a dummy token ([`TokenFactory::placeholder`]).
+    /// But if the key contains the token of an attempt that got no reply, the store just deletes the key.
     KeepLocked(Duration),
-    /// Hands the key over to the first waiter in the queue, or deletes it if nobody waits. If this request is still in the queue, the store
-    /// removes it first.
+    /// Hands the key over to the first waiter in the queue, or deletes the key if nobody is waiting. Before that, the store removes the
+    /// releasing request from the queue if it is still there.
     HandOver {
         /// How long the releasing request keeps its place in the queue after an attempt: its [`Waiter::lease`].
         waiter_lease: Duration,
-        /// The next request in the releasing process that waits for this lock. The store adds this request to the lock's queue. If the
-        /// request is already in the queue, it keeps its place.
+        /// The process that releases the lock may have other requests waiting for it. This field contains the first of them. The store adds
+        /// that request to the lock's queue. If the request is already in the queue, it keeps its place.
         next_request: Option<(TokenFactory<'a>, Waiter)>,
     },
 }
@@ -133,8 +133,8 @@ pub struct QueueOptions {
 /// A waiter in the queue of a fair lock. [`TokenFactory::waiter_token`] identifies it.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
-    /// How long the waiter keeps its place in the queue after its last attempt. When the waiter's turn comes, the store reserves the lock
-    /// for it for the same length of time.
+    /// How long the waiter keeps its place in the queue after its last attempt. When its turn comes, the waiter has the same amount of
+    /// time to claim the lock.
     pub lease: Duration,
     /// How long the request has waited so far.
     pub waited: Duration,
@@ -214,8 +214,9 @@ pub enum KeyHolder<'a> {
     Nobody,
     /// The key has this token.
     Token(Cow<'a, [u8]>),
-    /// The key has a token that the client already knows. `Some(attempt)` means that this request wrote the token in that attempt. `None`
-    /// means that the token belongs to another holder, and that the store has already reported it in a [`ReplyPart::KeyHolder`].
+    /// The key has a token that the client already knows. If this request wrote the token, the field is the number of the attempt that
+    /// wrote it. If the field is `None`, the token belongs to another holder, and the store has already reported it in a
+    /// [`ReplyPart::KeyHolder`].
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SharedHolders,
@@ -335,7 +336,7 @@ pub struct OwnedCommand {
     fence: Option<u64>,
     sharing: Sharing,
     unanswered_attempts: Box<[u32]>,
-    /// A copy of the command's action, without the data that the action borrowed. The fields `attempts` and `next_request` own that data.
+    /// The command's action, with its borrowed data removed. Copies of that data are in the fields `attempts` and `next_request`.
     action: Action<'static>,
     attempts: Box<[u32]>,
     next_request: Option<(OwnedTokenFactory, Waiter)>,

@@ -144,7 +144,7 @@ pub enum DeadlineReason {
     RenewDue,
     /// The client gives up a held lock, because no renewal was confirmed in time.
     GiveUp,
-    /// The key may have changed. A holder checks its key, and a waiter makes another attempt.
+    /// The key may have changed. If the request holds the lock, it reads the key. If the request is waiting, it makes another attempt.
     KeyReadDue,
     /// A waiting request makes its next attempt.
     Retry,
@@ -154,7 +154,7 @@ pub enum DeadlineReason {
     ReleaseReplyOverdue,
     /// The client tries again to remove leftover tokens from the server.
     CleanUpRetry,
-    /// Every token that the request may have left on the server has expired, so the client no longer needs to delete any.
+    /// The request's leftover tokens have all expired on the server, so the client no longer needs to delete them.
     AllTokensExpire,
     /// A reply is overdue, so the client closes the connection.
     ReplyOverdue,

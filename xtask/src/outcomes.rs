@@ -143,8 +143,8 @@ impl OutcomeTable {
              - *ends*: the request fails at once, because waiting cannot help.\n\
              - *n/a*: the event does not affect a waiting request.\n\n\
              In the column *tests*, a name with underscores is a test function: `git grep \"fn NAME\"` finds \
-             its file. Most of these tests\nrun on [every store](runtimes.md) on which the event can happen. A test whose name has \
-             hyphens runs on Redis and\nValkey (`tests/src/rows`).\n\n\
+             its file. Most of these tests\nrun on [every store](runtimes.md) where the tested event can happen. A name with \
+             hyphens is a test in `tests/src/rows`, which runs\non Redis and Valkey.\n\n\
              `cargo xtask outcomes` generates this page from `tests/outcomes.toml`.\n",
         );
         let mut groups: Vec<&str> = Vec::new();

@@ -59,7 +59,7 @@ pub(super) fn acquire_and_release(
     })
 }
 
-/// Measures how long a waiting client needs to acquire a lock after another client has released the lock.
+/// Measures the time between one client releasing a lock and a waiting client acquiring it.
 pub(super) fn hand_over(
     store: &SelectedStore,
     lease: Duration,

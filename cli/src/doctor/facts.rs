@@ -315,7 +315,7 @@ mod tests {
             check_clock(&info, query_start_and_end).status
         };
         assert_eq!(status(5_000, (at(4_000), at(6_000))), CheckStatus::Ok);
-        // This query runs from 4 s to 60 s on the local clock. The server's time (5 s) is within that range, so the clocks may agree.
+        // By the local clock, this query starts at 4 s and ends at 60 s. The server's time (5 s) is in that range, so the check passes.
         assert_eq!(status(5_000, (at(4_000), at(60_000))), CheckStatus::Ok);
         assert_eq!(status(7_100, (at(4_000), at(6_000))), CheckStatus::Warn);
         assert_eq!(status(2_900, (at(4_000), at(6_000))), CheckStatus::Warn);

@@ -28,7 +28,7 @@ const NAME_PREFIX: &str = "tenure-doctor";
 const LEASE: Duration = Duration::from_secs(5);
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
-/// How long a client waits for the reply to a renewal before it reconnects, if the lease is 1 s. `tenure doctor` warns if the 99th
+/// With a lease of 1 s, a client reconnects if a renewal gets no reply within this time. `tenure doctor` warns if the 99th
 /// percentile of the measured round trips is longer than this.
 const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 /// How long to wait until the server reports that a lock was released.
@@ -47,8 +47,8 @@ impl<'a> Probe<'a> {
 
     /// Measures how long the store takes to reply to `inspect`. An error reply also counts as a round trip.
     ///
-    /// Returns `None` if the store is a file or an SQL database and reports an error. After such an error, the client may have to
-    /// reconnect, which would distort the measurement.
+    /// Returns `None` if a file-based store or an SQL database reports an error. After such an error, the client may have to reconnect,
+    /// which would distort the measurement.
     pub(super) fn measure_round_trips(&self) -> Option<Check> {
         let mut durations = Vec::with_capacity(ROUND_TRIP_COUNT);
         for _ in 0..ROUND_TRIP_COUNT {
@@ -90,8 +90,8 @@ impl<'a> Probe<'a> {
             Err(error) => {
                 let fix = advice_for(&error, self.required_acl_permissions());
                 let check = Check::fail("acquire", message(&error), fix);
-                // Continue only after a permission error from Redis or Valkey. A database requires the same permissions for all operations,
-                // so it would refuse the remaining checks too.
+                // Skip the remaining checks, unless this is a permission error from Redis or Valkey. A database would refuse those checks
+                // too, because it requires the same permissions for all operations.
                 if !matches!(error, Error::Denied(_)) || message_and_advice(&error).is_some() {
                     return vec![check];
                 }
@@ -148,7 +148,7 @@ impl<'a> Probe<'a> {
                 },
             ),
             check_optional_feature("at-least", "+eval +evalsha +get +set", || {
-                // Release the lock before its minimum hold time ends. A later release would not test all the permissions listed above.
+                // Release the lock before its minimum hold time ends. Only such an early release tests all the permissions listed above.
                 let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
                 let request = self.locks.lock(format!("{name}:at-least"));
                 release(request.options(options).wait(LEASE).acquire()?)
@@ -266,7 +266,7 @@ fn release(lock: Lock) -> Result<bool, Error> {
     lock.release().map(|released| released.confirmed)
 }
 
-/// Returns the message of an error. If the server has denied access, keeps only the text that the server has sent.
+/// Returns the message of an error. If the server has denied access, the result is `refused: ` followed by the server's own text.
 fn message(error: &Error) -> String {
     if let Some((message, _)) = message_and_advice(error) {
         return match error {

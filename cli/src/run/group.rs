@@ -14,10 +14,10 @@ pub(super) enum Group {
 }
 
 impl Group {
-    /// Sends a signal. `command` is the process ID of the command. Pass `None` if the command was already reaped, because the system may
-    /// have reused its ID.
+    /// Sends a signal. `command` is the process ID of the command. Once the command has been reaped, the system may reuse this ID, so pass
+    /// `None` instead.
     pub(super) fn send_signal(self, command: Option<Pid>, signal: Signal) {
-        // An error only means that the process has already ended.
+        // Ignore errors: they mean that the process has already ended.
         if let Group::AllProcesses(group) = self {
             let _ = kill_process_group(group, signal);
         }

@@ -1,7 +1,8 @@
 //! The guard process, which kills the command if `tenure` itself is killed.
 //!
-//! The guard process creates a process group, which the command joins later. So `tenure` can move this group to the foreground of the
-//! terminal before the command starts and tries to read input. While the guard process lives, the system cannot reuse the group's ID.
+//! The guard process creates a process group, which the command joins later. This lets `tenure` move the group to the foreground of the
+//! terminal before the command starts. The command can then read input at once. While the guard process lives, the system cannot reuse the
+//! group's ID.
 //!
 //! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe closes when `tenure` dies for any reason.
 //! The guard process then kills its group, including itself. After a normal run, `tenure` kills the guard process.

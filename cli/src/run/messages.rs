@@ -29,7 +29,7 @@ impl Messages {
         self.is_verbose
     }
 
-    /// Prints a message only with `--verbose` or on a terminal.
+    /// Prints a message if `--verbose` is set or standard error is a terminal. Prints nothing if `--quiet` is set.
     pub(super) fn print_verbose(&self, text: &str) {
         if self.is_verbose {
             self.print_always(text);

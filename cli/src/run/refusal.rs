@@ -68,8 +68,8 @@ impl Refusal {
             return Ok(report_nested_run(args, name, messages, event_log));
         }
         if let (Refusal::TimedOut(Holder::UNKNOWN), None) = (self, &reply) {
-            // The store did not reply, so it is unknown whether the lock is held. Do not exit with `--conflict-exit-code`: that status can
-            // be 0, which would hide the failure.
+            // The store did not reply, so the lock may or may not be taken. Do not use the exit status from `--conflict-exit-code`. That
+            // status can be 0, which would hide the failure.
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }

@@ -23,7 +23,7 @@ pub(super) fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<Ru
     thread::scope(|scope| {
         for lock in extra_locks {
             let thread = thread::Builder::new().name("tenure-release".to_owned());
-            // If the thread cannot be started, the lock is dropped. Dropping also releases the lock, but does not report a result.
+            // If the thread cannot be started, `lock` is dropped. This still releases the lock, but sends no `Released` event.
             let _ = thread.spawn_scoped(scope, move || release(lock));
         }
         release(lock);

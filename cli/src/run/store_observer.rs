@@ -1,4 +1,4 @@
-//! Observes the connection of the client to the store.
+//! Observes the client's connection to the store.
 
 use std::sync::mpsc::Sender;
 

@@ -45,11 +45,11 @@ pub(super) struct Supervisor<'a> {
 /// How a command ended.
 struct FinishedCommand {
     process_end: ProcessEnd,
-    /// `false` if a signal arrived or a lock was lost before the command could start.
+    /// Whether the command was started. A signal or the loss of a lock can prevent the start.
     was_started: bool,
     /// The locks that were already reported as lost.
     lost_names: Vec<OsString>,
-    /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
+    /// Whether `tenure` received TERM or INT, or the user ended the command with a key such as Ctrl-C.
     shutdown_requested: bool,
 }
 
@@ -85,9 +85,9 @@ const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
 /// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
 /// killed process never runs its own code again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that killed processes may need to exit on a busy machine. After a lock is lost, the command must end before another client can
-/// acquire the lock. `tenure` sends KILL at least this long before that deadline. If the deadline is less than 4 s away, `tenure` allows
-/// only a quarter of the remaining time for the processes to exit.
+/// How long a process can take to exit after KILL on a busy machine. After a lock is lost, the command must end before another client can
+/// acquire the lock. `tenure` sends KILL at least this long before that deadline. If the deadline is less than 4 s away, `tenure` uses a
+/// quarter of the remaining time instead of this constant.
 const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
 
 impl Supervisor<'_> {
@@ -261,7 +261,7 @@ impl Supervisor<'_> {
             return RunResult {
                 process_end: ProcessEnd::Status(args.lost_exit_code),
                 reason: "lost",
-                // Do not restart the command if the loss was noticed only during the release: the command had already finished.
+                // If `tenure` did not notice the loss until it released the lock, the command had already finished. Do not restart it.
                 should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
             };
         }
@@ -375,7 +375,7 @@ impl RunningCommand<'_> {
                     let process_end = self.choose_how_to_exit(process_end);
                     self.command_end = Some(process_end);
                     self.shutdown_requested |= matches!(process_end, ProcessEnd::KeyboardSignal(_));
-                    // If the command was ended by `tenure` or from the keyboard (Ctrl-C), end the rest of its process group too. The other
+                    // If Ctrl-C or a signal from `tenure` killed the command, terminate the rest of its process group too. The other
                     // processes received the same signal, but may have ignored it.
                     let ended_on_request = match process_end {
                         ProcessEnd::Signal(signal) => self.sent_signals.contains(&signal),
@@ -404,10 +404,11 @@ impl RunningCommand<'_> {
         }
     }
 
-    /// Decides how `tenure` itself ends. Normally, it uses the command's exit status or signal (`process_end`). There are two exceptions:
+    /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as the command (`process_end`). There are
+    /// two exceptions:
     ///
-    /// - If the command was ended from the keyboard (Ctrl-C), `tenure` also sends the signal to its own process group.
-    /// - If the command survived an INT from `tenure`, and `tenure` later ended it with KILL, `tenure` terminates itself with INT.
+    /// - If a signal from the keyboard (such as Ctrl-C) ended the command, `tenure` also sends that signal to `tenure`'s own process group.
+    /// - If `tenure` sent INT to the command and later had to end the command with KILL, then `tenure` terminates itself with INT.
     fn choose_how_to_exit(&self, process_end: ProcessEnd) -> ProcessEnd {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
@@ -543,7 +544,7 @@ impl RunningCommand<'_> {
             return self.send_signal(Signal::CONT);
         }
         if !shell_can_resume_this_process() {
-            // No shell could resume the command later. So if the terminal has suspended the command (as with Ctrl-Z), resume it now.
+            // If the terminal has suspended the command (as with Ctrl-Z), resume the command now. There is no shell that can do it later.
             if is_stopped_by_terminal {
                 self.send_signal(Signal::CONT);
             }
@@ -557,8 +558,8 @@ impl RunningCommand<'_> {
 
     /// Handles TSTP: suspends the command and `tenure`.
     fn suspend_command_and_self(&mut self) {
-        // With --foreground, the terminal has also sent TSTP to the command. So do nothing here: `handle_command_stop` suspends `tenure`
-        // once the command is suspended.
+        // With --foreground, the terminal has also sent TSTP to the command. So do nothing here. Once the command is suspended,
+        // `handle_command_stop` will suspend `tenure` too.
         let waits_for_command_to_suspend =
             self.supervisor.args.foreground && self.terminal.is_some();
         if waits_for_command_to_suspend || !shell_can_resume_this_process() {
@@ -593,8 +594,8 @@ impl RunningCommand<'_> {
                 losses.push((OsStr::from_bytes(lock.name()), lost));
             }
         }
-        // Handle the most urgent loss first, because it may require an immediate KILL. Handling a less urgent loss first would send TERM
-        // and CONT, which would let the command run again.
+        // Start with the lost lock that leaves the command the least time to stop, because that lock may require an immediate KILL. If
+        // another lock came first, `tenure` could send TERM and CONT, and the suspended command would run again.
         losses.sort_by_cached_key(|(_, lost)| self.supervisor.lock.stop_window(lost));
         for (name, lost) in losses {
             self.handle_loss(name, &lost);

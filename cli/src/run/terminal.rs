@@ -1,5 +1,5 @@
-//! Moves the command to the foreground of the terminal, and later moves `tenure` back. Only the foreground process group can read from a
-//! terminal.
+//! Moves the command to the foreground of the terminal, and later returns `tenure` to the foreground. Only the foreground process group can
+//! read from a terminal.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, stdin, stdout};

@@ -74,7 +74,7 @@ pub(super) fn acquire_all(
                 Err(wait_result) => return Ok(wait_result),
             }
         }
-        // An earlier lock may have been lost while this process waited for a later one. In that case, release all locks and start again.
+        // While this process waited for one lock, it may have lost another. In that case, release all locks and start again.
         if acquired.0.iter().all(|lock| lock.is_held())
             && let Some(index) = names.iter().position(|name| **name == *args.name)
         {
@@ -107,8 +107,8 @@ fn acquire_one(
         .map_err(|error| cannot_spawn_error(&error))?;
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
     let mut holder_poller = None;
-    // `tenure` looks up the holder only to show it in messages, or to detect a deadlock. Waiting would deadlock if this process was started
-    // by the `tenure run` that holds the lock.
+    // Look up the holder only if a message will show it, or if a deadlock is possible. A deadlock occurs if the holder is the `tenure run`
+    // that started this process.
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
     let may_deadlock =
         inherited_locks::has_inherited_locks() && args.wait_limit() != WaitLimit::NoWait;
@@ -203,7 +203,7 @@ fn send_request(
             WaitLimit::For(_) => request.acquire().map(Attempt::Acquired),
             WaitLimit::Forever => loop {
                 match request.clone().acquire() {
-                    // A request fails if too many attempts get no reply, even if it has no time limit. Keep waiting with a new request.
+                    // Even a request without a time limit fails if too many attempts get no reply. Start a new request and keep waiting.
                     Err(error @ Error::Unavailable(_)) => {
                         let _ = sender.send(RunEvent::StoreProblem(Some(error.to_string())));
                         thread::sleep(RETRY_DELAY);
@@ -234,7 +234,7 @@ fn start_polling_holder(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free. Skip the write test below, because the name would be too long with `PROBE_LOCK_SUFFIX`.
+                        // The lock is free. Do not request the test lock below, because its name would be too long.
                         None if name.len() + PROBE_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }

@@ -54,8 +54,8 @@ pub(super) fn path() -> Option<PathBuf> {
 
 /// Returns whether this process runs as root and the folder belongs to another user.
 ///
-/// Under `sudo`, `HOME` can still point to the original user's home directory. If root created the store there, that user could no longer
-/// open it.
+/// Under `sudo`, `HOME` can still point to the original user's home directory. If root were to create the store there, that user would be
+/// unable to open it.
 fn runs_as_root_in_folder_of_another_user(folder: &Path) -> bool {
     let mut existing_folders = folder
         .ancestors()

@@ -28,7 +28,7 @@ pub(super) enum StoreSource {
 /// The folder that contains the system-wide settings.
 const MACHINE_SETTINGS_FOLDER: &str = "/etc/tenure";
 
-/// Returns the URL of the store and where it is configured, or `None` if no store is configured.
+/// Returns the store's URL and the source of that URL. Returns `None` if no store is configured.
 pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSource)>, ExitError> {
     if let Some(url) = &args.store {
         return match url.is_empty() {

@@ -81,8 +81,7 @@ pub(super) struct EngineClient<E: Engine> {
     waiters_in_backoff: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckForChanges`] is queued or running.
     last_checked_at: Option<Tick>,
-    /// The shortest `give_up_after` setting among the granted locks. The value is reset when the client acquires a lock while it holds no
-    /// other lock.
+    /// The shortest `give_up_after` setting among the granted locks. Once the client holds no locks, the next grant resets this value.
     shortest_give_up_after: Duration,
     clock_comparison: ClockComparison,
     /// Whether the locks belong to a database session.
@@ -129,7 +128,7 @@ impl<E: Engine> EngineClient<E> {
         match self.connection {
             EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
                 self.connection = EngineState::Opening;
-                // A blocking caller may open the store on its own thread, so limit the timeout to the time until the caller's deadline.
+                // Opening the store may block a caller's thread, so time out at the earliest deadline of any caller.
                 let due = self.leases.earliest_caller_deadline().at(now);
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
                 // Opening the store can hang. Keep the timeout short, so that the client can try again before its locks are lost.
@@ -173,8 +172,7 @@ impl<E: Engine> EngineClient<E> {
     /// Returns the timeout for an operation.
     fn op_timeout(&self, op: &Op, now: Tick) -> Duration {
         let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
-            // This call to the store may block the caller's own thread. Limit the timeout to how long the caller can still wait for the
-            // lock.
+            // The operation may block the thread that requested the lock. So limit the timeout to the request's remaining wait time.
             Some(Deadline::At(at, DeadlineReason::WaitTimeout)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
@@ -339,8 +337,8 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
         match error.fault {
-            // The store is open, but temporarily unusable. Treat this like a lost connection. The client then retries a failed release only
-            // until the lock has expired.
+            // The store is open, but temporarily unusable. Treat this like a lost connection, so that the client stops retrying a failed
+            // release once the lock has expired.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
             _ => self.reopen(now, error, EngineState::Open),
@@ -374,8 +372,8 @@ impl<E: Engine> EngineClient<E> {
                 Job::Open | Job::CheckForChanges => {}
             }
         }
-        // This call sets each lock's deadline for retrying a release. The call is needed even if the store failed to open. The client may
-        // have queued a renewal while it tried to open the store, and queuing a renewal clears the deadline.
+        // For each lock, set the deadline after which the client stops retrying a release. Do this even if the store failed to open.
+        // Queuing a renewal clears the deadline, and the client may have queued one while it was opening the store.
         self.leases.handle_connection_down(now);
         let failure = Failure::Connection(fault);
         self.queries.handle_connection_failed(failure, text);
@@ -413,7 +411,7 @@ fn withdraw_query<E: Engine>(jobs: &JobQueue<E>, id: QueryId) -> bool {
     !jobs.withdraw(is_job_of_query).is_empty()
 }
 
-/// Creates a closure that executes the next step of a query on the store. The closure returns a callback, which processes the result.
+/// Creates a closure that makes a query's next call to the store. The closure returns a callback, which processes the store's answer.
 fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJob<E>> {
     Some(match queries.step(id)? {
         QueryStep::Read { keys } => {
@@ -456,7 +454,7 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                     engine.force_release(&key, &released_by, expected_token.as_deref(), timeout)?;
                 Ok(Box::new(move |now, queries, leases| {
                     if token.is_some() {
-                        // A request of this client may hold the released lock or wait for it. Tell that request that the key has changed.
+                        // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
                         leases.handle_key_changed(now, &key);
                     }
                     queries

@@ -62,8 +62,8 @@ pub trait Engine: Send + 'static {
     /// for one minute, whichever is longer.
     ///
     /// # Errors
-    /// Returns an error if the removal failed. After an error, the token still exists, unless
-    /// [`maybe_executed`](StoreError::maybe_executed) is set.
+    /// Returns an error if the removal failed. If the error has [`maybe_executed`](StoreError::maybe_executed) set, the store may have
+    /// removed the token anyway. Otherwise, the token still exists.
     fn force_release(
         &mut self,
         key: &[u8],
@@ -129,14 +129,14 @@ pub struct PollingSettings {
     /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
     /// attempt after each change. Default: `false`.
     pub reports_all_changed_keys: bool,
-    /// The delay between two calls of [`Engine::changes`] while locks are held and no request waits. If `interval_while_waiting` is longer,
-    /// the client uses that value. Default: 500 ms.
+    /// The delay between two calls of [`Engine::changes`] while the client holds locks but is not waiting for any. The actual delay is
+    /// never shorter than `interval_while_waiting`. Default: 500 ms.
     ///
     /// A holder can take this long to notice that its lock was released by force. To make the holder notice sooner, the store can call the
     /// [`ChangeNotifier`].
     pub interval_while_held: Duration,
-    /// Whether the client calls [`Engine::changes`] even if it holds no lock and no request waits. Use this if your implementation of
-    /// `changes` also releases expired locks. Default: `false`.
+    /// Whether the client calls [`Engine::changes`] even when it is not holding or waiting for any lock. Set this to `true` if your
+    /// implementation of `changes` also releases expired locks. Default: `false`.
     pub poll_while_idle: bool,
 }
 
@@ -151,8 +151,8 @@ impl Default for PollingSettings {
     }
 }
 
-/// Makes the client call [`Engine::changes`] at once. This is useful for stores whose server sends change notifications. It can be used
-/// from any thread.
+/// Makes the client call [`Engine::changes`] at once. This is useful for stores whose server sends change notifications. You can use a
+/// `ChangeNotifier` from any thread.
 #[derive(Clone)]
 pub struct ChangeNotifier(Arc<dyn Fn() + Send + Sync>);
 

@@ -46,7 +46,7 @@ pub(super) fn stop_waiting(change_notifier: &ChangeNotifier, key: &[u8]) {
     }
 }
 
-/// Wakes the next client that waits for this key. Never wakes the client that has released the lock, which `change_notifier` identifies.
+/// Wakes the next client that waits for this key. Skips the client that released the lock. `change_notifier` identifies that client.
 pub(super) fn wake_next(change_notifier: &ChangeNotifier, key: &[u8]) {
     let Ok(mut waiting) = WAITING_CLIENTS.try_lock() else {
         return;

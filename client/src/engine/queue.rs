@@ -24,14 +24,14 @@ use crate::process::OwnerProcess;
 use crate::watchers;
 
 /// While the client holds a lock with a short lease, it reduces the timeout of each call to the store, but never below this value. A higher
-/// value would let a hanging call delay renewals for longer. With a lower value, the client could mistake a wait for a row lock for a
-/// broken connection.
+/// value would let a hanging call delay renewals for longer. With a lower value, a call could time out while it is only waiting for a row
+/// lock. The client would then assume that the connection is broken.
 pub(super) const SHORT_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
-/// A blocking call to the store, such as a file or a database.
+/// A blocking call to the store. The store can be a file or a database, for example.
 pub(super) enum Job<E> {
     Open,
     /// Check whether other clients have changed anything.
@@ -65,13 +65,13 @@ pub(super) struct FinishedJob {
     /// Three clock readings, taken just before the call to the store. In order: the runtime's clock, the store's clock, and the runtime's
     /// clock again.
     pub(super) clock_readings: (Tick, u64, Tick),
-    /// How often to check the store for changes, as returned by [`Engine::polling_settings`] after the call to the store.
+    /// How often to check the store for changes. The value is read from [`Engine::polling_settings`] when the call has finished.
     pub(super) polling_settings: PollingSettings,
 }
 
 /// A store that implements `Engine`, and the queue of blocking calls (jobs) to that store.
 pub(super) struct JobQueue<E> {
-    /// `None` after the client has ended.
+    /// The store. `None` once the queue has stopped and its last call has finished.
     engine: Mutex<Option<E>>,
     state: Arc<Mutex<QueueState<E>>>,
     /// Whether the store has reported a change since the last call of [`Engine::changes`].
@@ -125,7 +125,7 @@ impl<E: Engine> JobQueue<E> {
         lock(&self.state).jobs.push_back((job, timeout));
     }
 
-    /// Removes and returns the queued calls to the store for which `matches` returns `true`. Calls that have started are not affected.
+    /// Removes and returns every queued store call for which `matches` returns `true`. Calls that have started are not affected.
     pub(super) fn withdraw(&self, matches: impl Fn(&Job<E>) -> bool) -> Jobs<E> {
         let mut state = lock(&self.state);
         let jobs = std::mem::take(&mut state.jobs).into_iter();
@@ -187,7 +187,7 @@ impl<E: Engine> JobQueue<E> {
     /// Executes the next queued call to the store, or several queued commands in one batch. If another thread is using the store and `wait`
     /// is `false`, returns `None` instead of blocking.
     ///
-    /// Returns `None` if it did not call the store. Otherwise returns `Some` with the driver's waker, or `Some(None)` if there is no waker.
+    /// Returns `Some` if a call was executed. The inner `Option` contains the driver's waker, if there is one.
     fn run_next_job(&self, wait: bool) -> Option<Option<Waker>> {
         let mut engine = match self.engine.try_lock() {
             Ok(engine) => engine,
@@ -196,8 +196,8 @@ impl<E: Engine> JobQueue<E> {
         };
         let engine = engine.as_mut()?;
         let (job, timeout) = lock(&self.state).jobs.pop_front()?;
-        // Read the clocks before calling the store, because the client counts the lease from this reading. With a later reading, the client
-        // might keep using a lock that has already expired in the store.
+        // Read the clocks before calling the store, because the client treats this time as the start of the lease. With a later start time,
+        // the client might keep using a lock that has already expired in the store.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match job {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),
@@ -278,7 +278,7 @@ impl<E: Engine> JobRunner for JobQueue<E> {
         let queue = Arc::clone(&self);
         let thread_builder = thread::Builder::new().name("tenure-store".to_owned());
         if thread_builder.spawn(move || queue.run_worker()).is_err() {
-            // The worker thread could not be started, so make the queued calls to the store on the current thread.
+            // The worker thread could not be started, so the current thread executes the queued store calls.
             lock(&self.state).has_worker = false;
             let driver_waker = std::iter::from_fn(|| self.run_next_job(true)).last();
             driver_waker.flatten().into_iter().for_each(Waker::wake);
@@ -302,8 +302,8 @@ impl<E> Drop for JobQueue<E> {
     }
 }
 
-/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckForChanges`] and wakes the
-/// driver. The driver then makes sure that the client asks the store what has changed.
+/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckForChanges`], which asks
+/// the store what has changed. The notifier also wakes the driver, which makes sure that the queued call runs.
 fn create_change_notifier<E: Engine>(
     state: &Arc<Mutex<QueueState<E>>>,
     was_notified: &Arc<AtomicBool>,

@@ -32,7 +32,7 @@ impl ServerClock {
         self.last_sent_at_us.set(self.local_us());
     }
 
-    /// Updates the estimate with the timestamp from a reply. The server must have read its clock after the last call of
+    /// Updates the estimate with the timestamp from a reply. Pass only a timestamp that the server took after your last call to
     /// [`record_send_time`](ServerClock::record_send_time).
     pub fn handle_reply(&self, server_us: i64) {
         let least = server_us - self.local_us();

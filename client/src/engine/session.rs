@@ -53,7 +53,7 @@ pub trait Session: Send + 'static {
     /// Returns an error if a statement failed. Some of the names may then still be locked.
     fn unlock(&mut self, names: &[Self::Name], timeout: Duration) -> Result<(), StoreError>;
 
-    /// Returns which session has locked each of these names.
+    /// For each lock in `names`, returns the database session that holds it, if any.
     ///
     /// # Errors
     /// Returns an error if the server did not reply. If the session has ended, this method must fail even if `names` is empty. The client
@@ -64,7 +64,7 @@ pub trait Session: Send + 'static {
     /// Returns facts about the server and its settings, as pairs of a name and a value.
     ///
     /// # Errors
-    /// Returns an error if the server does not report the facts.
+    /// Returns an error if the request for the server's information fails.
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
     /// Gives the session its [`ChangeNotifier`]. The session should call the notifier when the server closes the connection. Default: the

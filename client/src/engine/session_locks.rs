@@ -21,8 +21,8 @@ const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 /// expires, `SessionLocks` reports that key as changed. A request that is still waiting then tries again. If the lock is still taken, that
 /// attempt adds a new entry.
 const AWAITED_KEY_LIFETIME: Duration = Duration::from_secs(5);
-/// How long [`Engine::changes`] keeps returning the keys of lost locks after a session has ended. The client checks each returned key,
-/// finds that the lock is lost, and notifies the holder.
+/// When a session ends, its locks are lost. [`Engine::changes`] keeps returning their keys for this long. The client checks each returned
+/// key, finds that the lock is lost, and notifies the holder.
 const LOST_KEY_RETENTION: Duration = Duration::from_secs(5);
 
 /// An [`Engine`] whose locks belong to one [`Session`].
@@ -41,8 +41,8 @@ pub struct SessionLocks<S: Session> {
     locked: HashMap<S::Name, LockedName>,
     /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
-    /// The keys whose locks were lost when the session ended. [`Engine::changes`] keeps reporting each key until a reply has told the
-    /// client about the loss, but not after `loss_report_deadline`.
+    /// The keys whose locks were lost when the session ended. [`Engine::changes`] reports these keys until `loss_report_deadline`. A key
+    /// is removed from this set once a reply has told the client about the loss.
     lost_keys: HashSet<Bytes>,
     loss_report_deadline: Tick,
     change_notifier: ChangeNotifier,
@@ -54,8 +54,8 @@ struct LockedName {
     key: Bytes,
     token: Bytes,
     lease: Duration,
-    /// The end of the lease. After this time, the client unlocks the name on the server. Until the server confirms the lock, `held_until`
-    /// is in the past, so the lock counts as expired.
+    /// The end of the lease. After this time, the client releases the lock on the server. This field starts as a time in the past, so the
+    /// lock counts as expired until the server confirms it.
     held_until: Tick,
 }
 
@@ -234,8 +234,8 @@ impl<S: Session> SessionLocks<S> {
         granted.into_iter().map(reply).map(Ok).collect()
     }
 
-    /// Locks the names that are free. If the session has ended, this method opens a new session and tries again. It does so only if the
-    /// old session held no locks (`had_no_locks`).
+    /// Tries to acquire the lock for each name. If the session has ended and held no locks (`had_no_locks`), this method opens a new
+    /// session and tries again.
     fn lock(
         &mut self,
         names: &[S::Name],
@@ -336,7 +336,7 @@ impl<S: Session> SessionLocks<S> {
         commands_with_names.iter().map(reply).collect()
     }
 
-    /// Decides whether to keep the session after an error, and returns the error for the client.
+    /// Decides whether to keep the session after an error. Returns the error that the store should report.
     ///
     /// Keeps the session if it is alive and holds at least one lock. Otherwise closes the session. The server then releases all locks of
     /// the session, even those that the client does not know about because a reply was lost.
@@ -389,15 +389,15 @@ impl<S: Session> SessionLocks<S> {
     /// Sets the session's idle timeout to the longest lease among its locks. If the client freezes, the server ends the idle session, so
     /// the locks become free soon after their leases end.
     ///
-    /// The idle timeout never closes the session before a lease has ended. A lease starts when the client sends a statement. The server's
-    /// idle timer starts later, after that statement has arrived.
+    /// All leases end before the idle timeout closes the session. This is because a lease starts when the client sends a statement, but the
+    /// server's idle timer starts only after that statement has arrived.
     fn set_idle_timeout(&mut self) {
         let longest_lease = self.locked.values().map(|locked| locked.lease).max();
         self.session.set_idle_timeout(longest_lease);
     }
 
-    /// Releases the locks whose leases have ended. Returns the keys that waiting requests should try to acquire again. A key is returned if
-    /// its lock is now free, or if its entry in `awaited_keys` is older than [`AWAITED_KEY_LIFETIME`].
+    /// Releases the locks whose leases have ended. Returns the keys whose waiters should try again. These are the keys in
+    /// `awaited_keys` that are now free, or whose entries are older than [`AWAITED_KEY_LIFETIME`].
     fn check_changes(&mut self, timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
         let expired_name = |(name, locked): (&S::Name, &LockedName)| {
@@ -422,14 +422,14 @@ impl<S: Session> SessionLocks<S> {
         Ok(changed)
     }
 
-    /// Stops checking whether the lock with this key is free, until a request finds it taken again.
+    /// Stops polling the lock with this key. Polling resumes the next time a request finds that the lock is taken.
     fn remove_awaited_key(&mut self, key: &[u8]) {
         if self.awaited_keys.remove(key).is_some() {
             local_waiters::stop_waiting(&self.change_notifier, key);
         }
     }
 
-    /// Returns which session has locked each of these names.
+    /// For each name, returns the database session that has locked it, if any.
     fn owners(&mut self, names: &[S::Name], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
         match self.session_error() {
             Some(error) => Err(error),
@@ -485,8 +485,8 @@ impl<S: Session> Engine for SessionLocks<S> {
             }
         }
         if self.session_error.is_some() {
-            // The reply to a renewal or release already reports that the lock is lost. Remove the keys of these commands from `lost_keys`,
-            // so that no loss is reported twice.
+            // The session has ended, so the replies to renewals and releases already report their locks as lost. Remove those locks from
+            // `lost_keys`, so that no loss is reported twice.
             let is_acquire =
                 |command: &Command<'_>| matches!(command.action, Action::Acquire { .. });
             let renewals_and_releases = commands.iter().filter(|command| !is_acquire(command));

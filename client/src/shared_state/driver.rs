@@ -23,7 +23,7 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of rounds (read, handle timeouts, write) before the driver yields to other tasks.
 const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 
-/// At shutdown, how long the client waits for each reply to a release.
+/// How long the client waits at shutdown for the server to confirm the next release.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
 /// At shutdown, how long the client waits in total for the server to confirm all releases.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
@@ -82,8 +82,8 @@ impl Future for Driver {
         if !self.has_main_driver_ended {
             self.has_main_driver_ended = self.main_driver.as_mut().poll(cx).is_ready();
         }
-        // The second connection is only for locks that wait for replicas, so most clients never use it. While it is unused, poll
-        // `second_driver` only to register a new waker or to shut it down.
+        // The second connection is only for locks that wait for replicas, so most clients never use it. If the connection is unused, poll
+        // `second_driver` only when the waker has changed or the main driver has ended.
         let is_used = &self.blocking_reader.uses_second_connection;
         let last_waker = self.second_driver_waker.as_ref();
         let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));
@@ -180,8 +180,8 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
                 state.reader_selector.invalidate_read_permit();
             }
             if received.may_have_more {
-                // Process all received data before checking for timeouts. The data could contain the reply to a renewal that would
-                // otherwise time out.
+                // Read the remaining data before checking for timeouts. Otherwise a renewal could time out although its reply has
+                // already arrived.
                 shared.flush(state, now, wakers);
                 continue;
             }
@@ -261,7 +261,7 @@ impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
 }
 
 impl<M: Machine, R: Runtime> Shared<M, R> {
-    /// Blocks until the pending releases have been written to the file or database. Does nothing for other stores.
+    /// If the store is a file or a database, blocks until it has executed the pending releases. Does nothing for other stores.
     pub(super) fn wait_for_release_jobs(&self) {
         let Some(job_runner) = &self.job_runner else {
             return;

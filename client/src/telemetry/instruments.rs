@@ -13,7 +13,7 @@ pub(super) trait Instruments {
     fn write(&self, metric: Metric, value: f64, labels: impl Iterator<Item = Label>);
 }
 
-/// The metrics that the module `telemetry` documents.
+/// A metric. The documentation of the `telemetry` module describes each one.
 #[derive(Clone, Copy)]
 pub(super) enum Metric {
     AcquireDuration,

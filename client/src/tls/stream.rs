@@ -21,7 +21,7 @@ use crate::runtime::Stream;
 pub(crate) struct TlsStream<S> {
     stream: S,
     tls: ClientConnection,
-    /// An error that could not be returned when it occurred. The next read returns this error, after all received data.
+    /// An error that could not be returned when it occurred. Reads first return all received data, and then this error.
     pending_error: Option<io::Error>,
 }
 

@@ -47,7 +47,7 @@ impl<'a> UrlQuery<'a> {
         Ok(query)
     }
 
-    /// Parses the parameters that `known` lists. Returns them together with a query string of all other parameters.
+    /// Parses the parameters listed in `known`. Returns them, along with a query string that contains all other parameters.
     pub(super) fn parse_known_parameters(
         text: &'a str,
         known: &str,
@@ -102,7 +102,7 @@ impl<'a> UrlQuery<'a> {
         value.map(|value| parse_duration(name, value)).transpose()
     }
 
-    /// Returns a parameter that is the path of a file.
+    /// Returns the value of the parameter `name` as a file path.
     #[cfg(feature = "tls")]
     pub(crate) fn path(&self, name: &str) -> Result<Option<std::path::PathBuf>, Error> {
         match self.text(name)? {

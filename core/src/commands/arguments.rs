@@ -19,8 +19,8 @@ const CLIENT_CACHING: [Arg<'_>; 3] = [
 ];
 
 impl Exchange {
-    /// Calls `on_command` with the arguments of each command. Send the commands in the order of these calls. Pass the arguments to
-    /// [`encode`](crate::resp::encode), or convert them for another client library.
+    /// Calls `on_command` with the arguments of each command. You must send the commands to the server in the same order. You can pass the
+    /// arguments to [`encode`](crate::resp::encode), or convert them for another client library.
     ///
     /// Returns the number of commands that were passed to `on_command`. Expect the same number of replies from the server.
     pub fn commands(&self, command: &Command<'_>, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {

@@ -126,7 +126,8 @@ impl Exchange {
     /// Handles the reply to one command of a lock operation. `reply.tag` is the `Exchange` that the command belongs to. If the operation
     /// needs more commands, this function returns a new `Exchange`, whose commands you must send next.
     ///
-    /// An `Exchange` can consist of several commands, and `partial_reply` collects their replies. Use one [`PartialReply`] for each connection.
+    /// An `Exchange` can consist of several commands, and `partial_reply` collects their replies. Use one [`PartialReply`] for each
+    /// connection.
     #[must_use = "the operation is not complete before the returned exchange was sent"]
     #[inline(always)]
     pub fn handle_reply(
@@ -163,11 +164,11 @@ impl Exchange {
         ))
     }
 
-    /// Ends the operation because the connection was lost before all replies arrived. Pass `false` for `maybe_executed` only if no byte of
-    /// the commands in this `Exchange` was sent.
+    /// Ends the operation because the connection was lost before all replies arrived. `maybe_executed` must be `true` if you have sent even
+    /// one byte of this operation's commands.
     ///
-    /// Call this once for each `Exchange` that is still waiting for a reply. Start with the oldest one, because the replies in `partial_reply`
-    /// belong to it. After the last one, call [`LeaseTable::handle_connection_down`].
+    /// Call this once for each `Exchange` (the commands of one operation) that is still waiting for a reply. Start with the oldest
+    /// `Exchange`, because `partial_reply` contains its replies. When you are done, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
         now: Tick,
@@ -181,8 +182,8 @@ impl Exchange {
             core::mem::take(partial_reply)
                 .parsed_reply
                 .filter(|(parsed_reply, _)| {
-                    // If the lock requires replicas, a `Granted` reply counts only after `WAIT` has confirmed the write. The reply to `WAIT`
-                    // will never arrive now, so ignore the `Granted` reply.
+                    // Ignore a `Granted` reply if the lock requires replicas. Such a lock is acquired only when `WAIT` confirms the write,
+                    // and the reply to `WAIT` can no longer arrive.
                     let is_granted = matches!(
                         parsed_reply,
                         ParsedReply::Reply(store::Reply::Granted { .. })
@@ -190,9 +191,9 @@ impl Exchange {
                     !(is_granted && self.replicas.is_some())
                 });
         let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
-            // The result of the operation is known. Only replies to additional commands are missing.
+            // An earlier reply already gave the result of the operation, so the missing replies are not needed.
             Some((ParsedReply::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
-            // An earlier reply showed that the server did not execute the operation. The client was going to retry with other commands.
+            // An earlier reply showed that the server did not execute the operation. The client has not retried it yet.
             Some((ParsedReply::Resend(form), sent_at)) => {
                 (form.fallback_reply(op.kind), false, sent_at)
             }
@@ -223,7 +224,7 @@ impl Exchange {
         self.op.fair && is_acquire && matches!(self.form, CommandForm::Script(_))
     }
 
-    /// Whether a single script releases all tokens of the request. Otherwise the client sends one command for each token.
+    /// Whether a single script releases all tokens of the request. If `false`, the client sends one command for each token.
     pub(super) fn releases_with_one_script(&self) -> bool {
         self.op.fair || self.op.keep_locked
     }
@@ -265,8 +266,8 @@ impl Exchange {
         let reads_ttl = self.form.reads_ttl();
         let parsed_reply =
             if let Some((parsed_reply, _)) = partial_reply.parsed_reply.take_if(|_| !reads_ttl) {
-                // An earlier reply contained the result of the operation. This reply answers either `WAIT` or the `GET` that subscribes to
-                // changes of the key.
+                // An earlier reply contained the result of the operation. The current reply belongs to a later command: either `WAIT`, or
+                // the `GET` that subscribes to the key.
                 if self.subscribes && reply.remaining_replies == confirmation_replies {
                     let details = &mut partial_reply.details;
                     self.handle_subscription_reply(
@@ -302,7 +303,7 @@ impl Exchange {
             let (sent_at, details) = (reply.sent_at, partial_reply.details);
             return self.apply_reply(now, sent_at, leases, capabilities, parsed_reply, details);
         }
-        // Report a loss of the lock immediately, without waiting for the last reply.
+        // If this reply shows that the lock is lost, report the loss now. Do not wait for the operation's remaining replies.
         if let ParsedReply::Reply(reply) = &parsed_reply {
             if let Some(loss) = self.key_loss(reply, leases) {
                 leases.handle_key_loss(now, op.id, loss);
@@ -470,8 +471,8 @@ impl Exchange {
     }
 
     /// Handles a reply to a release. A request can have several tokens to remove, one for each attempt. The client sends either one script
-    /// for all tokens, or one command per token. If it sends separate commands, it starts with the tokens that prove that this request held
-    /// the lock.
+    /// for all tokens, or one command per token. With separate commands, the tokens that the request wrote as the holder come first. If the
+    /// server deletes one of those tokens, the request still held the lock.
     fn parse_release(
         &self,
         reply: &Response<'_, Exchange>,
@@ -489,7 +490,7 @@ impl Exchange {
                             < lease.attempts_to_clean_up().holder_token_attempts().len(),
                     )
                 };
-                // If the release is sent as one script, a positive reply always means that the request still held the lock.
+                // If a single script releases all tokens, `count > 0` always means that the request held the lock until the release.
                 let is_held = count > 0
                     && (self.releases_with_one_script() || is_token_of_held_lock() == Some(true));
                 details.was_held |= is_held;
@@ -500,8 +501,8 @@ impl Exchange {
         match details.error {
             _ if reply.remaining_replies > 0 => None,
             None => Some(released_reply(details.was_held)),
-            // One command failed, but another one may have released the lock (`was_held`). Report `was_held` with the error. Otherwise the
-            // client would retry the release, find no key, and wrongly conclude that the lock was lost.
+            // One command failed, but another one may have released the lock. In that case, `was_held` is `true`. Report it along with the
+            // error. Otherwise the client would retry the release, find no key, and wrongly conclude that the lock was lost.
             Some(error) => Some(capabilities.handle_error(form, &op, error, details.was_held)),
         }
     }
@@ -523,7 +524,7 @@ impl Exchange {
             capabilities.tracking = Tracking::Off;
         }
         if let ParsedReply::Reply(store::Reply::Refused(key_state)) = &mut parsed_reply {
-            // The client also uses `PTTL` to subscribe to changes of the key. If `PTTL` failed, the client cannot rely on notifications.
+            // This `PTTL` also subscribes the client to changes of the key. If `PTTL` failed, the client cannot rely on notifications.
             let will_notify = self.subscribes
                 && !details.subscription_failed
                 && capabilities.tracking == Tracking::On;
@@ -564,14 +565,15 @@ impl Exchange {
         } else if matches!(error, None | Some(ServerError::WrongType)) {
             details.is_subscribed =
                 capabilities.tracking == Tracking::On && !details.subscription_failed;
-            // For a shared lock, `GET` fails with `WRONGTYPE`, because the key is a sorted set. This error does not count as a change.
+            // For a shared lock, `GET` fails with `WRONGTYPE`, because the key is a sorted set. This error does not mean that the key
+            // has changed.
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
             details.key_has_changed = has_other_token && error.is_none();
         }
         let mut outcome = None;
         if let ParsedReply::Reply(store::Reply::Refused(key_state)) = parsed_reply {
-            // The key may have changed between the refused attempt and this `GET`. The waiter needs to react only if the lock is now free,
-            // or has been handed over to it.
+            // The key may have changed between the refused attempt and this `GET`. The waiter needs to react only if the key is now gone
+            // or contains one of the waiter's own tokens.
             let is_own_token = token.is_some_and(|token| {
                 tokens.waiter_token().as_bytes() == token || tokens.attempt_of(token).is_some()
             });
@@ -619,8 +621,8 @@ impl Exchange {
         expected_token.is_some_and(|expected_token| expected_token.as_bytes() == token)
     }
 
-    /// Identifies the holder from the token in the key. If the token belongs to another request, this method passes it to `leases` right
-    /// away, because `token` points into the receive buffer, which will be overwritten.
+    /// Uses the key's token to identify the holder. If the token belongs to another request, this method passes the token to `leases` right
+    /// away. It cannot do so later, because `token` points into the receive buffer, which will be overwritten.
     fn identify_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
         let tokens = leases.tokens(self.op.id);
         let own_attempt = tokens.and_then(|tokens| tokens.attempt_of(token));
@@ -632,8 +634,8 @@ impl Exchange {
 
     /// Guesses who holds the lock when the server reports a token mismatch without returning the actual token.
     ///
-    /// This request may have sent a renewal that writes a new token, and received no reply. In that case, this method assumes that the key
-    /// contains the new token. Otherwise, it assumes that nobody holds the lock.
+    /// If an earlier renewal tried to write a new token and got no reply, this method assumes that the key contains the new token.
+    /// Otherwise, it assumes that nobody holds the lock.
     fn guess_holder_after_mismatch(&self, leases: &LeaseTable) -> ParsedReply {
         let rotated_attempt = leases
             .lease(self.op.id)
@@ -682,7 +684,7 @@ impl Exchange {
         let mut is_free = false;
         if let store::Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
-            // If another request holds the lock, read the key's TTL next, to learn when that lease ends.
+            // If another request holds the lock, read the key's TTL to find out when the holder's lease ends.
             let requests_lock = matches!(
                 op.kind,
                 OpKind::Acquire { .. } | OpKind::ReplaceOldToken { .. }
@@ -708,11 +710,11 @@ impl Exchange {
             self.subscribe_later(leases, capabilities);
         }
         let may_have_changed = match &reply {
-            // The lock became free before the client subscribed to its key, so the server will not send a notification. Act as if a
-            // notification had arrived.
+            // The lock became free before the client subscribed to the lock's key, so the server will not send a notification. Treat the
+            // key as changed anyway.
             store::Reply::Refused(_) if is_free => self.subscribes,
             store::Reply::Granted { .. } | store::Reply::Refused(_) => {
-                // The client reads the key before `WAIT` waits for the replicas. The key may have changed during that wait.
+                // The client read the key first, and then waited for the replicas. The key may have changed during that wait.
                 let was_notified = self.subscribes
                     && self.replicas.is_some()
                     && leases.has_pending_notification(op.id);
@@ -732,7 +734,7 @@ fn is_renewal(kind: OpKind) -> bool {
     matches!(kind, OpKind::Renew { .. } | OpKind::RotateToken { .. })
 }
 
-/// Returns the number of the attempt whose token the operation expects in the key.
+/// If the operation expects the key to contain a specific token, returns the attempt number of that token.
 fn attempt_of_expected_token(kind: OpKind) -> Option<u32> {
     match kind {
         OpKind::ReplaceOldToken { old, .. } | OpKind::RotateToken { old, .. } => Some(old),

@@ -65,8 +65,8 @@ impl QueryExchange {
         QueryExchange { id, script_form }
     }
 
-    /// Calls `on_command` with the arguments of each command. Send the commands in the same order. Returns the number of commands, or 0 if
-    /// the query has ended.
+    /// Calls `on_command` with the arguments of each command. The caller must send the commands in that order. Returns the number of
+    /// commands, or 0 if the query has ended.
     pub fn commands(self, queries: &Queries, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {
         let mut command_count = 0;
         let mut on_command = |args: &[Arg<'_>]| {
@@ -178,8 +178,8 @@ impl QueryExchange {
                     leases.handle_key_changed(now, key);
                 }
             }
-            // The server deletes any expired key that a query reads. In these two cases, the client cannot tell which keys were deleted.
-            // `SCAN` does not list expired keys. For a cancelled query (`None`), the client no longer knows which keys it asked for.
+            // The server deletes any expired key that a query reads. After a `SCAN`, the client cannot tell which keys were deleted,
+            // because the reply omits them. After a cancelled query (`None`), the client no longer knows which keys it asked for.
             (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
                 leases.handle_maybe_expired(now);
             }

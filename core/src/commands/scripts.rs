@@ -34,8 +34,8 @@ pub enum ScriptForm {
 impl CachedScripts {
     /// Returns how to send a script: as text until the server has executed it once on this connection, and as a hash after that.
     ///
-    /// Trying the hash first would be risky. If the server replies with `NOSCRIPT`, the client has to resend the script as text. If a
-    /// process exited right after sending a release, it would never resend the script, and the lock would stay taken.
+    /// It would be risky to start with the script's hash. The server could reply with `NOSCRIPT`, and the client would have to send the
+    /// text. A process that exits right after sending a release would never send the text, so the lock would stay taken.
     pub(super) fn form_for(self, script: &Script) -> ScriptForm {
         match self.0 & script.cache_bit {
             0 => ScriptForm::Text,
@@ -43,7 +43,7 @@ impl CachedScripts {
         }
     }
 
-    /// Records whether the server has cached the script, based on the server's reply.
+    /// Records whether the reply shows that the server has cached the script.
     pub(super) fn handle_reply(&mut self, script: &Script, error: Option<ServerError>) {
         match error {
             None => self.0 |= script.cache_bit,
@@ -60,7 +60,7 @@ impl Script {
             OpKind::Acquire { .. } if op.fair => &ACQUIRE_FAIR,
             OpKind::ReplaceOldToken { .. } if op.shared => &ACQUIRE_FAIR,
             OpKind::Acquire { .. } | OpKind::ReplaceOldToken { .. } if op.fenced => &ACQUIRE_FENCED,
-            // This arm also matches fair locks. `HAND_OVER` would give the lock to the first waiter before the minimum hold time ends.
+            // Use this script for fair locks too, because `HAND_OVER` would pass the lock on before the minimum hold time ends.
             OpKind::Release if op.keep_locked => &RELEASE_WITH_MIN_HOLD,
             OpKind::Release if op.fair => &HAND_OVER,
             OpKind::Release => &RELEASE,
@@ -142,9 +142,9 @@ v,set=false,true end "
 /// The key of a shared lock is a sorted set with three kinds of members:
 ///
 /// - The token of a holder. The score is the expiry time of the holder's lease.
-/// - A limit on the number of holders. The limit expires when the last lease that requested it expires. The score is that expiry time,
-///   negated.
-/// - The fence, with the prefix `f`. The score is negative.
+/// - A limit on the number of holders. Several holders can request the same limit, and it expires with the last of their leases. The score
+///   is that expiry time, negated.
+/// - The letter `f`, followed by the fencing token that the holders share. This member has a negative score.
 macro_rules! count_holders {
     () => {
         "local held,most,common=0,1/0,nil \
@@ -159,8 +159,8 @@ if held==0 then redis.call('DEL',KEYS[1]) set,most,common=false,1/0,nil end end 
 /// Defines two Lua functions. `add` adds a holder to a shared lock. `admit` takes waiters from the queue and adds them as holders, at most
 /// 100 at once.
 ///
-/// A waiter's queue entry contains a TTL and a token. `admit` adds that token to the holders, with that TTL. For a shared lock, the entry
-/// ends with the maximum number of holders, or with `*` if there is no limit.
+/// A waiter's queue entry contains a TTL and a token. `admit` uses them to make the waiter a holder. For a shared lock, the last field of
+/// the entry is the maximum number of holders, or `*` if there is no limit.
 macro_rules! add_holders {
     () => {
         "local function add(token,last,limit) \
@@ -208,8 +208,8 @@ redis.call('PEXPIREAT',q,last) redis.call('PEXPIREAT',a,last) "
 ///
 /// If the waiter is already in the queue, the script uses the lower of the old and the new score:
 ///
-/// - If a command reaches the server late, the new score is too high and would move the waiter back in the queue. With the old score, the
-///   waiter keeps its place.
+/// - If a command reaches the server late, the waiter's newly computed score is too high. The script keeps the old score, so the waiter
+///   does not lose its place in the queue.
 /// - If the server's clock is set back, new waiters get lower scores and overtake older waiters. Each older waiter regains its place at its
 ///   next attempt, when its score is recomputed with the changed clock.
 macro_rules! compute_score {
@@ -263,9 +263,9 @@ pub const RELEASE: Script = Script {
 
 /// Releases a lock by force. The script deletes the key even if another program wrote it.
 ///
-/// If the key belongs to a lock, the script records the forced release as a note in a helper key. The note contains the caller's label and
-/// the removed token, or `*` if all holders of a shared lock were removed. The note is kept for the rest of the lease, but for at least a
-/// minute and at most 30 days.
+/// If the key belongs to a lock, the script writes the caller's label and the removed token to a helper key. If the script removes all
+/// holders of a shared lock, it writes `*` in place of the token. The helper key expires when the lease would have ended, but its TTL is at
+/// least a minute and at most 30 days.
 ///
 /// Arguments: the label, and optionally a token. If a token is given, the script removes only the holder with that token.
 ///
@@ -320,8 +320,9 @@ local t=redis.call('TIME') local now=t[1]*1000000+t[2] ",
     cache_bit: 16,
 };
 
-/// Renews the lease of one holder of a shared lock. Returns 1 if the lease was renewed. Otherwise returns the token of the exclusive
-/// holder, or false if there is none. The script is safe to retry: it also succeeds if the key already contains the new token.
+/// Renews the lease of one holder of a shared lock. Returns 1 if the lease was renewed. If the lock is now held exclusively, returns the
+/// token of that holder. Returns 0 if the key is neither a string nor a sorted set, and false in all other cases. The script is safe to
+/// retry: it also succeeds if the key already contains the new token.
 ///
 /// Arguments: the old token, the TTL in milliseconds, the new token, and the maximum number of holders (`*` for no limit). The two tokens
 /// differ only if token rotation is on.
@@ -344,8 +345,8 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 
 /// Acquires a fair or a shared lock. The request gets the lock in two cases:
 ///
-/// - The lock has already been handed over to this request.
-/// - The lock has room for another holder, and no other request has waited longer.
+/// - This request was first in the queue, and the server is already keeping the lock for it.
+/// - The lock has room for another holder, and no request in the queue has waited longer than this one.
 ///
 /// A request that does not get the lock joins the queue. If the lock is free but another waiter is first in the queue, the script hands the
 /// lock over to that waiter. For a shared lock, the script is safe to retry: it also succeeds if this token already holds the lock.
@@ -354,8 +355,8 @@ redis.call('PEXPIREAT',KEYS[1],redis.call('ZRANGE',KEYS[1],-1,-1,'WITHSCORES')[2
 /// the second set, the score is the time when the entry expires. Each attempt keeps the entry alive for a fixed duration, called the
 /// *waiter lease*.
 ///
-/// A queue entry has the form `lease token`, where `lease` is the waiter lease in milliseconds. The script writes `token` to the key when
-/// it hands the lock over to the waiter.
+/// A queue entry has the form `lease token`, where `lease` is how many milliseconds the entry stays alive after each attempt. To hand the
+/// lock over to the waiter, the script writes `token` to the lock's key.
 ///
 /// Each attempt tells the server how long the request has already waited. This lets the script restore the request's place in the queue
 /// after an outage or a loss of data.
@@ -438,8 +439,8 @@ return {v,redis.call('PTTL',KEYS[1])}"
 /// - a count `n`: the lock counts as held only if the key contains one of the first `n` tokens of the request
 /// - all tokens of the request
 ///
-/// Returns 1 if the lock was held, otherwise 0. Like [`RENEW_SHARED`], this script works even if the server is out of memory. The server
-/// checks its memory only at a script's first write, and this script's first write needs no memory.
+/// Returns 1 if the request still held the lock, otherwise 0. Like [`RENEW_SHARED`], this script works even if the server is out of memory.
+/// The server checks its memory only at a script's first write, and this script's first write needs no memory.
 pub const HAND_OVER: Script = Script {
     text: concat!(
         "local v,set=redis.pcall('GET',KEYS[1]),false \
@@ -482,8 +483,8 @@ if found then local h=redis.call('ZRANGE',q,0,0) if h[1] then ",
 /// - a count `n`: the lock counts as held only if the key contains one of the first `n` tokens of the request
 /// - all tokens of the request
 ///
-/// Returns 1 if the lock was held. Also returns 1 if the key already contains the placeholder, the value that keeps the lock taken until
-/// the minimum hold time ends. If the server has no memory to write the placeholder, the old token stays in the key until that time.
+/// Returns 1 if this request held the lock, or if the key already contains the given placeholder. The placeholder keeps the lock taken
+/// until the minimum hold time ends. If the server is out of memory, the script keeps the old token in the key until that time instead.
 pub const RELEASE_WITH_MIN_HOLD: Script = Script {
     text: concat!(
         read_token!(),
@@ -531,9 +532,9 @@ mod tests {
         }
     }
 
-    /// The script computes the expiry time of the counter from the fence, and not from the clock. So the counter does not expire too early
-    /// if the clock of the server is set back. The script formats numbers as integers, because Lua would print a large number with an
-    /// exponent.
+    /// The script uses the fencing token, not the clock, to compute when the fence counter expires. So the counter does not expire too
+    /// early if the server's clock is set back. The script formats numbers as integers, because Lua would otherwise print large numbers in
+    /// scientific notation.
     #[test]
     fn s14_fence_counter_expires_when_the_fence_is_one_day_old() {
         let expected_write = "SET',KEYS[2],string.format('%.0f',n),'PXAT',string.format('%.0f',math.ceil(n/1000)+86400000)";

@@ -28,7 +28,7 @@ pub enum ServerKind {
     Unknown,
 }
 
-/// Reads the reply to `HELLO`, which is a map. In RESP2, it is an array in which keys and values alternate.
+/// Reads the reply to `HELLO`. In RESP3, the reply is a map. In RESP2, it is an array in which keys and values alternate.
 ///
 /// # Errors
 /// Fails if the server is a node of a cluster, because clusters are not supported.

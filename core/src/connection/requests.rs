@@ -116,7 +116,7 @@ impl<T: Copy> Requests<T> {
         }
     }
 
-    /// Returns whether the client has sent enough of the oldest request for the server to reply.
+    /// Returns whether a reply to the oldest request can arrive yet. This depends on how much of the request the client has sent.
     ///
     /// If a request consists of several commands, the server can reply to the first command while the client is still sending. The last
     /// reply, however, can arrive only after the whole request was sent.
@@ -127,7 +127,7 @@ impl<T: Copy> Requests<T> {
         self.started_request_count > 0 && self.queue.front().is_some_and(can_be_answered)
     }
 
-    /// Assigns a reply to the first request, and removes the request if this was its last reply. Returns `None` if no reply is expected.
+    /// Counts one reply for the oldest request. Removes that request once it has all its replies. Returns `None` if no reply is expected.
     pub(super) fn handle_reply(&mut self) -> Option<AnsweredRequest<T>> {
         if !self.expects_reply() {
             return None;

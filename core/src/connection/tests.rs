@@ -450,7 +450,7 @@ fn bytes_that_arrive_after_the_connection_ended_are_ignored() {
     // Simulate bytes that the transport read before the connection ended, but delivers only now.
     feed(&mut connection, b"+PONG\r\n");
     assert!(matches!(connection.poll(), Ok(None)));
-    // The next connection must ignore these bytes too.
+    // The next connection must not mistake the late `PONG` for the reply to its handshake.
     connection.open();
     send_all(&mut connection);
     feed(&mut connection, HELLO_REPLY.as_bytes());

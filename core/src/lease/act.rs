@@ -23,7 +23,7 @@ impl Lease {
                 own_attempt: Some(seen_attempt),
                 ..
             } if self.was_written_by_this_holder(kind, seen_attempt) => {
-                // The key contains a token that this holder wrote. The write has succeeded, although the client never saw a confirmation.
+                // The key contains a token that this holder wrote. So that write succeeded, although the client never saw a confirmation.
                 self.continue_with_token(seen_attempt);
                 Input::FoundOwnToken
             }
@@ -32,12 +32,12 @@ impl Lease {
                 ..
             } if matches!(self.state, State::Acquiring | State::ReplacingOldToken) => {
                 self.confirmed_attempt = seen_attempt;
-                // The key contains the token of `seen_attempt`, and the next operation will try to replace it. If that fails, the client
-                // must delete the token when the request ends, so remember the attempt.
+                // The key contains the token of `seen_attempt`, and the next operation will try to replace this token. The replacement can
+                // fail, so remember the attempt. The client can then delete the token when the request ends.
                 //
-                // `remember_attempt` also limits the number of attempts. Without the limit, a proxy that sends every command twice would
-                // cause an endless loop. The second copy of each command would find the token that the first copy has just written, and the
-                // client would try to replace that token.
+                // `remember_attempt` also limits the number of attempts. This prevents an endless loop if a proxy sends every command
+                // twice. In that case, the first copy of a command writes a token, and the second copy finds that token in the key. The
+                // client then sends a new command to replace the token, and the same thing happens again.
                 match self.remember_attempt(seen_attempt) {
                     true => Input::FoundOwnToken,
                     false => Input::FinalFailure,
@@ -48,9 +48,9 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
-                // If the key contains a token of this request, remember to delete that token when the request ends. The exception is a held
-                // lock with token rotation. There, a clone of this process may have written the token, and deleting it would take the lock
-                // away from the clone.
+                // If the key contains a token of this request, remember to delete that token when the request ends. Skip this step if the
+                // lock is held and every renewal writes a new token. In that case, a clone of this virtual machine may have written the
+                // token. Deleting the token would take the lock away from the clone.
                 if let Some(seen_attempt) =
                     own_attempt.filter(|_| !(self.rotates_tokens() && self.state.is_held()))
                 {
@@ -69,8 +69,8 @@ impl Lease {
                 Input::FinalFailure
             }
             Outcome::Gone => {
-                // The key does not exist, so there is no holder to report. Set `last_failure`, because `None` would mean that the server
-                // has reported a holder.
+                // The key does not exist, so there is no holder to report. Record a failure, because `last_failure == None` would mean that
+                // the server has reported a holder.
                 self.last_failure = Some(Failure::NoReply);
                 self.handle_refused(KeyLoss::Gone, Some(now), false)
             }
@@ -101,8 +101,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                // The server refused the attempt because its memory is full, but this request may be in the server's queue anyway. When
-                // this process releases a lock, the release command can add the next local waiter to that queue, even if memory is full.
+                // A server that is out of memory refuses the attempt, but this request may be in the server's queue anyway. An earlier
+                // release by this process may have added the request to the queue, because releases work even without free memory.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
                     self.mark_maybe_in_queue();
                 }
@@ -134,8 +134,8 @@ impl Lease {
             // The previous holder released the lock before its lease ended, and the client noticed this only by polling. So a notification
             // was missed.
             //
-            // If the previous holder's lease has expired (`now >= end`), a missing notification proves nothing. The server sends none when
-            // a holder of a shared lock expires.
+            // If the previous holder's lease has expired (`now >= end`), the server may never have sent a notification. For a shared lock,
+            // the server does not report that a holder's lease has expired.
             self.watch.notification = Some(Notification::Missed);
         }
         self.attempts_to_clean_up.may_be_in_queue = false;
@@ -151,8 +151,7 @@ impl Lease {
         Input::Granted
     }
 
-    /// Handles a reply that shows that the key is missing or contains another token. `valid_until` is the end of the holder's lease, if
-    /// known.
+    /// Handles a refusal: the key is missing, or it contains another token. `valid_until` is the time when that token expires, if known.
     fn handle_refused(
         &mut self,
         key_loss: KeyLoss,

@@ -1,6 +1,6 @@
 //! Each attempt to acquire a lock writes a different token. This module tracks which of these tokens may still be on the server.
 
-/// The maximum number of unanswered attempts of a request. A request that exceeds this limit fails.
+/// A request fails if more than this number of its attempts get no reply.
 const MAX_UNANSWERED_ATTEMPTS: usize = 6;
 
 /// The capacity of `AttemptsToCleanUp`. It has room for two attempts beyond `MAX_UNANSWERED_ATTEMPTS`:
@@ -11,8 +11,8 @@ const CAPACITY: usize = MAX_UNANSWERED_ATTEMPTS + 2;
 
 /// A short list of the attempts that may have left a token on the server.
 ///
-/// The list starts with the attempts that may have written the holder's current token. The last attempt that the server confirmed comes
-/// first. It is followed by any renewals that tried to write a new token but got no reply.
+/// The list starts with the attempts that may have written the holder's current token. The first entry is the most recently confirmed
+/// attempt. It is followed by any renewals that tried to write a new token but got no reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptsToCleanUp {
     attempts: [u32; CAPACITY],
@@ -20,7 +20,7 @@ pub struct AttemptsToCleanUp {
     holder_token_count: u8,
     /// Whether the request may have a place in the queue of a fair lock.
     pub(super) may_be_in_queue: bool,
-    /// Whether an earlier release command may have removed the tokens, although the server did not confirm it.
+    /// Whether an earlier release command had an unknown outcome. That command may already have removed the tokens.
     pub(super) may_have_been_removed: bool,
 }
 
@@ -30,8 +30,8 @@ impl AttemptsToCleanUp {
         &self.attempts[..usize::from(self.len)]
     }
 
-    /// Returns the attempt numbers of the tokens that the holder may currently have on the server. The request holds the lock as long as
-    /// the key contains one of these tokens.
+    /// Returns the attempts that may have written the holder's current token. The request holds the lock as long as the key contains a
+    /// token from one of these attempts.
     pub fn holder_token_attempts(&self) -> &[u32] {
         &self.attempts[..usize::from(self.holder_token_count)]
     }
@@ -65,7 +65,8 @@ impl AttemptsToCleanUp {
         self.insert(0, attempt);
     }
 
-    /// Adds a token rotation that got no reply. It becomes the last entry of [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts).
+    /// Records that a renewal tried to write a new token, but got no reply. Appends the renewal's attempt number to
+    /// [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts).
     pub(super) fn push_unanswered_token_rotation(&mut self, attempt: u32) {
         self.insert(usize::from(self.holder_token_count), attempt);
     }

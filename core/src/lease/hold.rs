@@ -7,7 +7,7 @@ use super::{Cause, KeyLoss, Lease, LeaseEvent, LeasePhase, Loss, State};
 use crate::error::Failure;
 use crate::time::Tick;
 
-/// The state of a granted lock. It is kept until the lock has been removed from the server.
+/// The state of a granted lock. The client keeps this state until the lock has been removed from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HoldState {
     /// When the client sent the last command that acquired or renewed the lock. The lock's validity is counted from this time.
@@ -16,8 +16,8 @@ pub(super) struct HoldState {
     pub(super) granted_at: Option<Tick>,
     /// How the key was lost: deleted or overwritten. `None` until a reply shows a loss.
     pub(super) key_loss: Option<KeyLoss>,
-    /// The deadline for reporting a release or a loss. If the server has not replied by this time, the lease reports the event without the
-    /// reply.
+    /// The client waits for the server's reply before it reports that the lock was released or lost. It stops waiting at this deadline, and
+    /// reports the event anyway.
     pub(super) reply_deadline: Option<Tick>,
 }
 
@@ -60,7 +60,7 @@ impl Lease {
         }
     }
 
-    /// Returns the latest time at which a renewal can be sent. A later renewal would keep the lock valid beyond
+    /// Returns the deadline for sending renewals. A renewal sent after this deadline would keep the lock valid for longer than
     /// [`max_hold`](crate::config::LeaseConfig::max_hold).
     fn renewals_allowed_until(&self) -> Option<Tick> {
         let max_hold_end = self.hold()?.granted_at? + self.timing().max_hold()?;
@@ -75,7 +75,7 @@ impl Lease {
 
     /// Extends the lock's validity after a renewal that was sent at `sent_at`. Never moves the expiry to an earlier time.
     pub(super) fn extend_validity(&mut self, sent_at: Tick) {
-        // The lock must not count as valid for longer than `max_hold`, even if the server still has the key.
+        // Never extend the validity beyond `max_hold`, even if the server keeps the key for longer.
         let latest = self.renewals_allowed_until().unwrap_or(Tick::MAX);
         if let LeasePhase::Granted(hold) = &mut self.phase {
             hold.validity_start = hold.validity_start.max(sent_at.min(latest));
@@ -85,9 +85,8 @@ impl Lease {
     /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
     /// left, or if the lock was never granted.
     ///
-    /// When the holder releases the lock, the store must block other clients for the duration that this method returns. This applies only
-    /// if the key contains [the holder's token](super::AttemptsToCleanUp::holder_token_attempts). If the key contains a token from a failed
-    /// attempt, the store deletes that token at once.
+    /// If a release finds [the holder's token](super::AttemptsToCleanUp::holder_token_attempts) in the key, the store must keep the lock
+    /// taken for the returned duration. If the release finds a token from a failed attempt, the store deletes that token at once.
     pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_to_clean_up.holder_token_attempts().is_empty())
@@ -106,8 +105,8 @@ impl Lease {
     /// Records that the key was deleted or overwritten, so the lock no longer counts as held. Call this as soon as you know of the loss,
     /// even if more replies to the current operation are still to come.
     ///
-    /// The `Lost` event is emitted once the current operation completes. It is delayed by at most
-    /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout), counted from this call. If the lease has already run out, this call
+    /// The `Lost` event is emitted when the current operation completes, but no later than
+    /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout) after this call. If the lease has already run out, this call
     /// does nothing, because the key may simply have expired.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
@@ -166,11 +165,11 @@ impl Lease {
             stop_by = hold.validity_start + self.timing().validity();
             self.attempts_to_clean_up
                 .push_confirmed(self.confirmed_attempt);
-            // The client does not know who holds the lock now. Set `last_failure`, because `None` would mean that the holder is known.
+            // If `last_failure` is `None`, it means that the client knows who holds the lock. That is no longer true, so set a failure.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.needs_check_after_reconnect() {
-            // The key no longer contains our token, so the client does not have to delete that token. A delayed renewal cannot restore the
-            // token, because the server will refuse the renewal.
+            // The key no longer contains our token, so there is nothing to delete. Even if a delayed renewal still reaches the server,
+            // the server refuses it, so the token cannot come back.
             self.attempts_to_clean_up.remove_held_lock_attempts();
         }
         self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));

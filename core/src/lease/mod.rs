@@ -79,7 +79,7 @@ pub(crate) struct LeaseSettings {
     timing: Timing,
     /// The reply timeout of every operation except renewals, in milliseconds.
     reply_timeout_ms: u32,
-    /// The longest delay between two attempts of a waiter that gets notifications, in milliseconds.
+    /// Even if the store sends notifications, a waiter tries again after at most this many milliseconds.
     max_poll_interval_ms: u32,
     /// How long the request keeps its place in the queue after an attempt, in milliseconds. `None` if the lock is not fair.
     waiter_lease_ms: Option<NonZeroU32>,
@@ -109,11 +109,11 @@ pub struct Lease {
     state: State,
     phase: LeasePhase,
     settings: LeaseSettings,
-    /// When the client next tries to acquire the lock, to renew it, or to delete this request's tokens from the store.
+    /// The time of the next attempt to acquire the lock, to renew it, or to delete this request's tokens from the store.
     next_action_at: Option<Tick>,
     /// The time by which all tokens of this request will have expired on the server. After this time, the client no longer needs to delete
-    /// them. The field is set when the connection is lost or deleting the tokens fails. It is cleared when an operation writes or renews a
-    /// token.
+    /// them. The client sets this field when it loses the connection, or when it fails to delete the tokens. It clears the field when an
+    /// operation writes or renews a token.
     all_tokens_expire_at: Option<Tick>,
     /// The last failure. It is reset to `None` when a reply shows who holds the lock.
     last_failure: Option<Failure>,
@@ -128,8 +128,8 @@ pub struct Lease {
     attempts_to_clean_up: AttemptsToCleanUp,
     rotation: TokenRotation,
     watch: KeyWatch,
-    /// The next event for the driver. While this field is set, `report` discards new events. The final event is not affected, because it is
-    /// stored in `end_event`.
+    /// The next event for the driver. While this field is set, `report` discards new events. The final event has its own field,
+    /// `end_event`, so it is never discarded.
     next_event: Option<LeaseEvent>,
     /// The final event, which reports how the request or the held lock has ended. `None` after the driver has taken the event.
     end_event: Option<LeaseEvent>,
@@ -189,8 +189,8 @@ impl Lease {
         self
     }
 
-    /// Makes the lock fair if `waiter_lease` is set. A fair lock is granted in the order of the requests, and the store keeps a queue of
-    /// the waiters. A waiter keeps its place for `waiter_lease` after each attempt.
+    /// Makes the lock fair if `waiter_lease` is set. The store queues the waiters for a fair lock, and grants it in the order of their
+    /// requests. `waiter_lease` is how long a waiter stays in the queue after each attempt.
     ///
     /// The store must maintain the queue of waiters. On [`OpKind::Acquire`], the store grants the lock only if the request is first in
     /// line, and otherwise adds the request to the queue. On [`OpKind::Release`], the store also removes the request from the queue.
@@ -200,8 +200,8 @@ impl Lease {
         self
     }
 
-    /// Turns a request that is already waiting into a [fair](Lease::with_fairness) request. After each attempt, the waiter keeps its place in
-    /// the queue for [`DEFAULT_WAITER_LEASE`], 5 s.
+    /// Turns a request that is already waiting into a [fair](Lease::with_fairness) request. After each attempt, the waiter keeps its place
+    /// in the queue for [`DEFAULT_WAITER_LEASE`], 5 s.
     pub fn make_fair(&mut self) {
         self.settings.waiter_lease_ms = NonZeroU32::new(millis(DEFAULT_WAITER_LEASE));
         self.mark_maybe_in_queue();
@@ -210,8 +210,8 @@ impl Lease {
     /// Remembers that this request may be in the store's queue for a fair lock. If the request ends without the lock, the client removes it
     /// from that queue.
     ///
-    /// A request can be in the store's queue even before its first attempt. This happens when another request in the same process releases
-    /// the lock: the release command adds that process's next waiting request to the queue.
+    /// A request can be in the store's queue even before its first attempt. When a process releases the lock, the release command adds
+    /// that process's next waiting request to the queue.
     fn mark_maybe_in_queue(&mut self) {
         self.attempts_to_clean_up.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
@@ -266,7 +266,7 @@ impl Lease {
         &self.settings.timing
     }
 
-    /// Returns the attempts whose tokens may still be on the server. [`OpKind::Release`] deletes these tokens.
+    /// Returns the attempts that may have left a token on the server. [`OpKind::Release`] deletes these tokens.
     pub fn attempts_to_clean_up(&self) -> &AttemptsToCleanUp {
         &self.attempts_to_clean_up
     }
@@ -287,7 +287,7 @@ impl Lease {
         matches!(self.current_op, CurrentOp::Due(_))
     }
 
-    /// Returns whether the outcome of operation `seq` is still expected.
+    /// Returns whether this `Lease` is still waiting for the outcome of operation `seq`.
     pub fn awaits_reply(&self, seq: Seq) -> bool {
         matches!(self.current_op, CurrentOp::Taken(_)) && self.seq == seq
     }
@@ -343,7 +343,7 @@ impl Lease {
                 at(reply_deadline, DeadlineReason::ReleaseReplyOverdue)
                     .or_earlier(clean_up_deadline())
             }
-            // After a loss, the lease waits until the guard is dropped. There is no deadline for this, unless the client is closing.
+            // The lock is lost. Wait until the caller drops the guard. This wait has a deadline only if the client is closing.
             State::Lost => at(self.next_action_at, DeadlineReason::AllTokensExpire),
             State::CleaningUp => clean_up_deadline(),
             State::Done => Deadline::Never,
@@ -363,8 +363,8 @@ impl Lease {
         | OpKind::RotateToken { attempt, .. }
         | OpKind::Renew { attempt } = kind
         {
-            // Advance the attempt counter only when the driver takes the operation. If the operation is cancelled before that, the next
-            // attempt can reuse its number.
+            // Advance the attempt counter only when the driver takes the operation. If the operation is cancelled earlier, its attempt
+            // number stays free for the next attempt.
             self.attempt = self.attempt.max(attempt);
             self.all_tokens_expire_at = None;
         }
@@ -387,7 +387,7 @@ impl Lease {
         self.next_event.take().or_else(|| self.end_event.take())
     }
 
-    /// Returns a cancelled operation. The driver has already received this operation from `poll_op`, but it is no longer needed.
+    /// Returns an operation that was cancelled after the driver received it from `poll_op`.
     ///
     /// If no byte of the operation has been sent, do not send it, and call [`handle_unsent`](Lease::handle_unsent).
     pub fn poll_cancelled_op(&mut self) -> Option<LeaseOp> {
@@ -455,13 +455,14 @@ impl Lease {
         (self.next_event, self.end_event) = (None, None);
     }
 
-    /// Ends the lease because the client is being closed. A waiting request fails, and a held lock is reported as lost.
+    /// Call this when the client closes. If the request is still waiting, it fails. If the request holds the lock, the lock is reported as
+    /// lost.
     pub fn close(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Close, now);
         if self.state == State::Lost && self.next_action_at.is_none() {
             // The client deletes the key of a lost lock only when the caller drops the guard. If the caller leaks the guard, the client
-            // must still be able to close. So stop waiting for the drop once the key has expired.
+            // must still be able to close. So wait for the guard to be dropped only until the key expires.
             self.all_tokens_expire_at = Some(now + self.timing().lease());
             self.next_action_at = self.all_tokens_expire_at;
         }
@@ -495,7 +496,8 @@ impl Lease {
         }
     }
 
-    /// Handles the loss of the connection. For operations that were sent, also call [`handle_outcome`](Lease::handle_outcome).
+    /// Handles the loss of the connection. If an operation was sent but has not been answered, you must also call
+    /// [`handle_outcome`](Lease::handle_outcome) for it.
     pub fn handle_connection_down(&mut self, now: Tick) {
         let (lease, validity) = (self.timing().lease(), self.timing().validity());
         // With a fair lock, a waiter's token can stay on the server for twice `waiter_lease`. It can spend one `waiter_lease` in the queue.
@@ -513,8 +515,8 @@ impl Lease {
     /// Handles a failure to connect. The request fails if it is limited to a single attempt to acquire the lock, or if the failure is
     /// permanent.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
-        // Only a request that is waiting for a connection can fail here. This does not affect a held lock, or a request that is deleting
-        // its tokens from the store. If an operation was already sent, the driver reports that operation's failure with `handle_outcome`.
+        // Only a request that is waiting for a connection can fail here. Held locks are not affected, and neither are requests that are
+        // deleting their tokens. If an operation was already sent, the driver reports that operation's failure with `handle_outcome`.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
             State::ReplacingOldToken | State::Confirming => self.has_op(),

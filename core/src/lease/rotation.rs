@@ -1,5 +1,5 @@
-//! Token rotation: every renewal writes a new token. TokenRotation detects a cloned virtual machine that believes it holds the same lock as the
-//! original.
+//! Token rotation: every renewal writes a new token. If a virtual machine is cloned while it holds a lock, both copies believe that they
+//! are the holder. With token rotation, only the first copy to renew keeps the lock.
 
 use core::mem::replace;
 
@@ -13,7 +13,7 @@ pub(super) enum TokenRotation {
     /// The server is out of memory and cannot store a new token. The next renewal keeps the current token. Later renewals write new tokens
     /// again.
     Paused,
-    /// The key has a new token that the replicas have not confirmed. Renewals keep this token until the replicas confirm one of them.
+    /// The key has a new token that the replicas have not confirmed. The holder keeps this token until the replicas confirm a renewal.
     AwaitingReplicas,
 }
 
@@ -32,8 +32,8 @@ impl Lease {
         self
     }
 
-    /// Pass `true` if [replicas](crate::replicas) have to confirm every write. If renewals write new tokens, the holder then still
-    /// recognizes its lock after a failover that brings back the previous token.
+    /// Pass `true` if [replicas](crate::replicas) have to confirm every write. This matters when each renewal writes a new token,
+    /// because a failover can bring back the previous token. With `true`, the holder still recognizes that token as its own.
     pub fn with_replicas(mut self, has_replicas: bool) -> Lease {
         self.settings.has_replicas = has_replicas;
         self
@@ -41,7 +41,7 @@ impl Lease {
 
     /// Returns the attempt numbers of the holder's tokens. If the key contains any of these tokens, the holder still has the lock. The
     /// first number belongs to the token that the server confirmed last. The others belong to renewals that sent a new token but got no
-    /// reply, from oldest to newest. With replicas, the list can end with a previous token that a failover may bring back.
+    /// reply. The oldest renewal comes first. With replicas, the last number can belong to an earlier token that a failover may bring back.
     pub fn own_token_attempts(&self) -> impl Iterator<Item = u32> + '_ {
         let unanswered_rotations = self
             .attempts_to_clean_up
@@ -65,8 +65,8 @@ impl Lease {
         matches!(self.current_op, CurrentOp::Due(OpKind::RotateToken { .. }))
     }
 
-    /// Makes the renewal that is due keep the current token instead of writing a new one. Call this if no random bytes are available for a
-    /// new token.
+    /// If a token rotation is due, replaces it with a renewal that keeps the current token. Call this if no random bytes are available for
+    /// a new token.
     pub fn renew_with_same_token(&mut self) {
         if self.is_token_rotation_due() {
             self.current_op = CurrentOp::Due(OpKind::Renew {
@@ -75,8 +75,8 @@ impl Lease {
         }
     }
 
-    /// Call this when the server has refused an operation because the key contains an unexpected token. `seen_attempt` is the attempt
-    /// number in that token. Returns whether this holder wrote the token itself.
+    /// Returns whether this holder wrote the token that is in the key. `seen_attempt` is the attempt number in that token. Call this when
+    /// an unexpected token has caused the server to refuse an operation.
     ///
     /// There are two ways in which the key can get a newer token than the holder expects:
     ///
@@ -93,7 +93,8 @@ impl Lease {
                     .contains(&seen_attempt))
     }
 
-    /// Continues with the token of `seen_attempt`. This holder wrote that token, but did not know that the write had succeeded.
+    /// Makes the token of `seen_attempt` the holder's current token. The holder wrote it earlier, but did not know that the write had
+    /// succeeded.
     pub(super) fn continue_with_token(&mut self, seen_attempt: u32) {
         let previous_attempt = replace(&mut self.confirmed_attempt, seen_attempt);
         self.attempts_to_clean_up.remove(seen_attempt);
@@ -130,8 +131,8 @@ impl Lease {
             }
             OpKind::RotateToken { attempt, .. } => {
                 self.confirmed_attempt = attempt;
-                // Forget the earlier token rotations that got no reply. They can no longer succeed, because the token that they would
-                // replace is gone.
+                // Stop tracking earlier token rotations that got no reply. They can no longer succeed, because the key no longer contains
+                // the token that they expect.
                 self.attempts_to_clean_up.remove_held_lock_attempts();
             }
             OpKind::Renew { .. } if self.rotation == TokenRotation::Paused => {

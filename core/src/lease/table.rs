@@ -1,7 +1,7 @@
 //! The transition table of a lease.
 //!
-//! [`RULES`] lists what a lease does on each input in each state. A late or repeated input may match no rule, and is then ignored. A test
-//! uses the rules to generate the state diagram in `docs/architecture.md`.
+//! [`RULES`] lists how each state reacts to each input. If no rule matches, the input is ignored. This can happen to a late or repeated
+//! input. A test uses the rules to generate the state diagram in `docs/architecture.md`.
 
 /// The states of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -15,8 +15,8 @@ pub enum State {
     Acquiring,
     /// The lock is taken, or the last attempt failed. The request waits before its next attempt.
     Backoff,
-    /// The lock was granted to an earlier attempt of this request, but the reply was lost. The client now takes over the lock by replacing
-    /// that attempt's token with a new one.
+    /// An earlier attempt by this request acquired the lock, but the reply was lost. To claim the lock, the client is replacing that
+    /// attempt's token with a new one.
     ReplacingOldToken,
     /// The lock was granted, but the reply came so late that too little of the lease is left. The lease is renewed once before the caller
     /// gets the lock.
@@ -25,7 +25,7 @@ pub enum State {
     Held,
     /// The lock is held, and a renewal is due or was sent.
     Renewing,
-    /// The lock is held, but its key may have changed. A command that reads the key is due or was sent.
+    /// The lock is held, but its key may have changed. The client is about to read the key, or is waiting for the reply to that read.
     Checking,
     /// The holder has released the lock and waits for the reply.
     Releasing,
@@ -62,11 +62,11 @@ pub enum Input {
     /// The lock was granted, but the reply was slow: less than half of the validity period is left. The client renews the lock once before
     /// returning it to the caller. If less than a quarter is left after that renewal, the request fails.
     GrantedLate,
-    /// The operation was refused: the key does not exist, or has the token of another client.
+    /// The store refused the operation, because the key is missing or contains another client's token.
     Refused,
     /// The store refused to grant the lock. The request is limited to one attempt, so it ends.
     FinalRefusal,
-    /// The key contains a token that this request has written, even if the write was never confirmed.
+    /// The key contains a token that this request has written. It does not matter whether the store confirmed that write.
     FoundOwnToken,
     /// A release command has removed the holder's token from the server.
     TokenRemoved,
@@ -81,9 +81,10 @@ pub enum Input {
     Unsent,
     /// The operation may have been executed, but its reply was lost.
     ReplyLost,
-    /// The key may have changed. In response, a holder checks that the key still has its token, and a waiter tries to acquire the lock.
+    /// The key may have changed. If the request holds the lock, it checks that its token is still in the key. If the request is waiting, it
+    /// tries to acquire the lock.
     KeyChanged,
-    /// It is time to try again to acquire the lock, or to delete the tokens that this request may have left on the server.
+    /// It is time for a retry. The request retries either acquiring the lock, or deleting the tokens that it may have left on the server.
     RetryDue,
     /// The next renewal is due.
     RenewDue,
@@ -235,7 +236,7 @@ pub const RULES: &[Rule] = rules! {
     Held Renewing Checking: Abandon => ReportAbandoned, Done;
     Held Renewing Checking: Drop => RememberToken CleanUp, CleaningUp;
 
-    // Transitions after the lock was released or lost, or the request has ended.
+    // The transitions for a lock that was released or lost, and for a request that has ended.
     Releasing: TokenRemoved => ReportReleased, Done;
     Releasing: TokenNotFound => ReportLossBeforeRelease, Done;
     Releasing: Failed FinalFailure => CleanUpLater, Releasing;

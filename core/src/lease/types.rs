@@ -17,7 +17,7 @@ pub struct LeaseOp {
     pub kind: OpKind,
 }
 
-/// What an operation does. The attempts of a request are numbered, and each attempt has its own token.
+/// The kind of an operation. A request can make several attempts to acquire its lock. Each attempt has a number and its own token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
     /// If the key does not exist, writes the token of `attempt`. The key expires when the lease ends.
@@ -25,8 +25,8 @@ pub enum OpKind {
         /// The number of this attempt. It determines which token the store writes.
         attempt: u32,
     },
-    /// Replaces the token of attempt `old` with the token of `attempt`, and restarts the lease. The client sends this operation if attempt
-    /// `old` acquired the lock, but its reply was lost.
+    /// Replaces the token of an earlier attempt (`old`) with a new token, and restarts the lease. The client sends this operation if the
+    /// earlier attempt acquired the lock, but the reply was lost.
     ReplaceOldToken {
         /// The attempt number of the new token.
         attempt: u32,
@@ -43,7 +43,7 @@ pub enum OpKind {
     },
     /// Renews the lease if the key still contains the token of `attempt`.
     Renew {
-        /// The attempt number of the token that the key should contain.
+        /// The number of the attempt that wrote the holder's token.
         attempt: u32,
     },
     /// Checks whether the key still has the token of `attempt`.
@@ -80,7 +80,7 @@ pub enum Outcome {
     Gone,
     /// The store has executed [`OpKind::Release`].
     Released {
-        /// Whether the lock was still held at the time of the release. `true` if the key contained one of the holder's tokens.
+        /// Whether this request still held the lock at the time of the release. `true` if the key contained one of the holder's tokens.
         /// [`AttemptsToCleanUp::holder_token_attempts`](super::AttemptsToCleanUp::holder_token_attempts) identifies these tokens.
         was_held: bool,
     },
@@ -113,7 +113,7 @@ impl Outcome {
     }
 }
 
-/// An event that the `Lease` state machine reports to the caller that has requested the lock or holds it.
+/// An event that the `Lease` state machine reports to the caller that requested the lock.
 ///
 /// A request ends with exactly one of `Acquired`, `HeldByOther`, `TimedOut` and `Failed`. An acquired lock ends with exactly one of `Lost`,
 /// `Released` and `Abandoned`. Once the future or the guard has been dropped, no more events are reported.

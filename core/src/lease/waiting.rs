@@ -15,10 +15,10 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
 const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// How long the server may take to reply to the next waiter in this process, after the process has released the lock.
+/// When this process releases a lock, its next waiter expects a reply from the server within this time.
 ///
-/// If the wait ends without a reply within this time, the waiter reports `TimedOut`, as if the lock were still taken. If the wait ends
-/// later and there is still no reply, the waiter reports `Failure::NoReply`.
+/// A waiter can reach its deadline before the server replies. If the deadline is at most this long after the release, the waiter reports
+/// `TimedOut`, as if the lock were still taken. If the deadline is later, the waiter reports `Failure::NoReply`.
 const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
@@ -42,12 +42,12 @@ pub(super) struct Waiting {
     pub(super) last_held_at: Option<Tick>,
     /// The round-trip time of the last command, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
-    /// The number of failed attempts. `None` if the request is about to time out and schedules no more attempts. A change of the key still
-    /// triggers an attempt.
+    /// The number of failed attempts. `None` if the request is about to time out. In that case, the request schedules no more attempts, but
+    /// it still tries again if the key changes.
     failed_attempts: Option<u8>,
 }
 
-/// What is known about the holder from the last reply.
+/// What the last reply said about the holder.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct KnownHolder {
     /// The end of the holder's lease.
@@ -58,13 +58,13 @@ pub(super) struct KnownHolder {
 /// How a request learns that the key has changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ChangeDetection {
-    /// The store sends no notification. The request learns of the change with its next attempt.
+    /// The store sends no notification. The request notices a change of the key only when it next tries to acquire the lock.
     #[default]
     Polling,
     /// The store sends a notification.
     Notification,
-    /// The request expects a notification, but its next attempt is also scheduled long before the holder's lease ends. If that attempt
-    /// finds the lock free and no notification has arrived, the client knows that it has missed one.
+    /// The request expects a notification, but will also try again long before the holder's lease ends. If that attempt finds the lock
+    /// free and no notification has arrived, the client knows that it has missed a notification.
     NotificationAndEarlyPoll,
 }
 
@@ -121,11 +121,11 @@ impl Lease {
         }
     }
 
-    /// Tells this request what another request in the same process has learned about the lock. This information decides how an
-    /// unsuccessful wait ends: with a timeout if the lock is known to be taken, and with an error otherwise.
+    /// Tells this request what another request in the same process has learned about the lock. This matters when the wait runs out. If
+    /// this request knows by then that the lock is taken, it reports a timeout. Otherwise, it reports an error.
     ///
-    /// If the other request knows who holds the lock, pass `None` as `failure`. Otherwise, pass that request's last failure. If the other
-    /// request was the holder, pass the time at which it released the lock as `released_at`.
+    /// `failure` is the last failure of the other request, or `None` if that request knows who holds the lock. `released_at` is the time at
+    /// which the other request released the lock, or `None` if it was not the holder.
     pub fn learn_from_other_request(
         &mut self,
         failure: Option<Failure>,
@@ -144,7 +144,7 @@ impl Lease {
         }
     }
 
-    /// Forgets the holder, because the key may have changed since the last reply.
+    /// Discards what the last reply said about the lock's holder. Call this when the key may have changed since that reply.
     pub(super) fn forget_holder(&mut self) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             wait.holder = KnownHolder::default();
@@ -195,8 +195,8 @@ impl Lease {
             .min(wait.last_attempt_at())
             .max(now + Duration::from_micros(1));
         self.next_action_at = Some(next_attempt_at);
-        // If the next attempt finds the lock free although no notification has arrived, the client has missed a notification. This is true
-        // only if the attempt reaches the server long before the holder's lease ends. Otherwise, the key may simply have expired.
+        // The next attempt may find the lock free although no notification has arrived. If the holder's lease is far from its end, this
+        // shows that the client has missed a notification. Near the end of the lease, the key may simply have expired.
         let time_to_arrival = (next_attempt_at + wait.round_trip_time()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification
@@ -212,8 +212,8 @@ impl Lease {
         let is_reply_overdue =
             last_held_at.is_some_and(|at| now > at + MAX_REPLY_TIME_AFTER_RELEASE);
         if is_reply_overdue && self.attempts_to_clean_up.contains(self.attempt) {
-            // Another request in this process has released the lock, and the server has not answered this request since then. The client
-            // does not know whether the lock is taken, so report an error instead of a timeout.
+            // This process was the last known holder of the lock, and the current attempt has received no reply. The client does not know
+            // whether the lock is taken, so report an error instead of a timeout.
             self.last_failure.get_or_insert(Failure::NoReply);
         }
         match self.last_failure {

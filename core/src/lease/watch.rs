@@ -26,12 +26,12 @@ pub(super) struct KeyWatch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification came before the client had read the key to subscribe to its changes. This can happen when the client acquires a
-    /// lock whose old key has expired. The store then deletes the old key and reports the deletion.
+    /// The notification arrived before the client had subscribed to the key. This can happen when the client acquires a lock whose old key
+    /// has expired. The store then deletes the old key and reports the deletion.
     Unexpected,
     /// The client was subscribed to the key when the notification arrived. A client subscribes to a key by reading it.
     Expected,
-    /// An attempt found the lock free, but the store had not sent the expected notification.
+    /// The previous holder released the lock, but no notification arrived. The client noticed the release only by polling.
     Missed,
 }
 
@@ -43,8 +43,8 @@ pub(super) enum KeyReadSchedule {
     /// The client will read the key at `earliest_read_at`. It schedules such a read after the lock is granted, after a read has failed, and
     /// when notifications arrive too fast.
     Due,
-    /// A grant or renewal is under way. Afterwards, the client must read the key, because the server reports changes only for keys that
-    /// were read.
+    /// The client is acquiring or renewing the lock, and must read the key afterwards. The server reports changes only for keys that the
+    /// client has read.
     DueAfterWrite,
 }
 
@@ -100,16 +100,17 @@ impl Lease {
         self.watch.notification.take_if(is_missed).is_some()
     }
 
-    /// Schedules a read of the key for 100 ms after the current grant or renewal. Reading a key subscribes the client to notifications
-    /// about changes to that key.
+    /// Schedules a read of the key. The read is due 100 ms after the client sent the command that acquired or renewed the lock. Reading a
+    /// key subscribes the client to notifications about changes to that key.
     ///
     /// When the store has granted or renewed the lock, call this method before [`handle_outcome`](Lease::handle_outcome). You can skip
-    /// this method if the commands that acquired or renewed the lock have also read the key.
+    /// the call if you already read the key as part of that operation.
     pub fn schedule_first_key_read(&mut self) {
         self.watch.key_read_schedule = KeyReadSchedule::DueAfterWrite;
     }
 
-    /// Handles a notification that the key has probably changed. A waiter tries to acquire the lock, and a holder reads the key.
+    /// Handles a notification that the key has probably changed. If the request is waiting, it tries to acquire the lock. If the request
+    /// holds the lock, it reads the key.
     ///
     /// If an operation is already under way, the client sends no extra command. The reply to that operation arrives after the notification,
     /// so the reply shows the new state of the key. The exception is a write that waits for replicas. Its reply is delayed and may be out
@@ -142,12 +143,12 @@ impl Lease {
 
     /// Schedules a new attempt, which subscribes the waiter to the key again.
     ///
-    /// Call this when a holder in the same process abandons a shared lock. The holder's last renewal may still be in flight. When that
-    /// renewal writes to the key, the server stops notifying this process about the key. The client ignores the reply to the renewal, so
-    /// without this call, nothing would wake the waiter.
+    /// Call this on a waiter when a holder in the same process abandons a shared lock. The holder's last renewal may still be in flight.
+    /// When that renewal writes to the key, the server stops notifying this process about the key. The client also ignores the reply to
+    /// the renewal. Without this call, nothing would wake the waiter.
     ///
-    /// The waiter needs a new attempt even if it already has one in flight. The store may execute that attempt before the holder's renewal.
-    /// In that case, the renewal cancels the waiter's subscription to the key.
+    /// The waiter needs a new attempt even if it already has one in flight. The store might execute the in-flight attempt first, and the
+    /// holder's renewal second. The renewal would then cancel the waiter's subscription to the key.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::ReplacingOldToken => self.watch.schedule_read(now),
@@ -156,11 +157,11 @@ impl Lease {
         }
     }
 
-    /// Tells a waiter that the key may have expired, although the server sent no notification. If the waiter does not know when the
-    /// holder's lease ends, it tries to acquire the lock again.
+    /// Tells a waiter that the key may have expired without a notification. The waiter makes another attempt to acquire the lock, unless
+    /// it knows when the holder's lease ends.
     ///
-    /// Call this after this process has sent another command that may have read the key. If that command finds the key expired, the server
-    /// deletes the key without notifying this process.
+    /// Call this after sending a command that may read the key, such as `SCAN`. If the key has expired, such a command deletes it, and the
+    /// server does not notify the sender.
     pub fn handle_maybe_expired(&mut self, now: Tick) {
         if self
             .waiting()
@@ -170,12 +171,12 @@ impl Lease {
         }
     }
 
-    /// Handles a new connection. A waiter tries to acquire the lock, and a holder renews its lease. If renewals are disabled or would
-    /// exceed `max_hold`, the holder only reads the key.
+    /// Handles a new connection. If the request is waiting, it tries to acquire the lock. If it holds the lock, it renews the lease. If
+    /// renewals are disabled or would exceed `max_hold`, the holder reads the key instead of renewing.
     pub fn handle_connection_up(&mut self, now: Tick) {
         self.check_expiry(now);
         if matches!(self.last_failure, Some(Failure::Connection(_))) {
-            // The connection works again, so the request must not report the old connection error.
+            // The connection works again, so replace the outdated connection error.
             self.last_failure = Some(Failure::NoReply);
         }
         self.watch.notification = None;

@@ -25,8 +25,8 @@ impl LeaseCell {
         }
     }
 
-    /// Replaces the `Lease` with a smaller representation, if its state allows that. `cached` lets leases with equal settings share one
-    /// `Arc`. If `cached` is empty or has different settings, this method stores the settings of this lease there.
+    /// Replaces the `Lease` with a smaller representation, if its state allows that. If `cached` contains the same settings as the `Lease`,
+    /// this method reuses that `Arc`. Otherwise, it creates a new `Arc` and stores it in `cached`.
     pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
         let Some(compact) = self.to_compact() else {
             return;

@@ -51,8 +51,8 @@ impl LeaseTable {
             .all_keys_deleted_at
             .is_some_and(|at| now < at + MAX_NOTIFICATION_GAP)
         {
-            // Do not count notifications right after `FLUSHDB` or `FLUSHALL`. The server notifies the client even if the command emptied
-            // only another database, and the client's keys are unchanged.
+            // Do not count notifications that arrive right after `FLUSHDB` or `FLUSHALL`. The server notifies the client no matter which
+            // database was emptied, so the client's keys may be unchanged.
             return;
         }
         let is_needless = match outcome {
@@ -80,8 +80,8 @@ impl LeaseTable {
         self.last_notification_at = now;
     }
 
-    /// Decides whether to wake a waiter in this process after an operation of `id` has ended with `outcome`. Returns the waiter and the
-    /// method that wakes it. The table must wake the waiter itself, because the store does not notify the process that changed the key.
+    /// Called when an operation of request `id` ends with `outcome`. If a waiter in this process must be woken, returns the waiter and the
+    /// method that wakes it. The store does not notify a process of its own changes, so the lease table has to wake the waiter.
     pub(super) fn waiter_to_wake_after(
         &self,
         id: LeaseId,
@@ -92,14 +92,13 @@ impl LeaseTable {
         let wake = match outcome {
             Outcome::Released { .. } => Lease::handle_lock_may_be_free,
             Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_lock_may_be_free,
-            // This process has written the key, and a write ends the subscription to the key's changes. Wake the waiter, so that its next
-            // attempt subscribes again.
+            // This process has written the key, so the server has stopped notifying it of changes. Wake the waiter, so that its next
+            // attempt subscribes to the key again.
             Outcome::Granted { .. } if is_shared => Lease::handle_lock_may_be_free,
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
                 Lease::handle_lock_may_be_free
             }
-            // The command may have read an expired key. Such a read makes the server delete the key, and the server does not notify this
-            // process of the deletion.
+            // The command may have read an expired key. In that case, the server deletes the key without notifying this process.
             Outcome::Refused { .. } | Outcome::Gone | Outcome::Failed { .. } => {
                 Lease::handle_maybe_expired
             }
@@ -110,10 +109,10 @@ impl LeaseTable {
         Some((self.id(self.next_waiter(slot)?), wake))
     }
 
-    /// Handles a notification about this key: a waiter tries to acquire the lock, and a holder reads the key.
+    /// Handles a notification that `key` has changed. If this client is waiting for the lock, it tries to acquire it. If it holds the lock,
+    /// it reads the key.
     ///
-    /// Calling this for an unchanged key costs only one command. If you do not call it after a change, waiters do not notice a free lock
-    /// until they poll again.
+    /// An unnecessary call costs only one command. If you miss a call, waiters notice that the lock is free only when they next poll.
     pub fn handle_key_changed(&mut self, now: Tick, key: &[u8]) {
         let now = self.advance_clock(now);
         if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {

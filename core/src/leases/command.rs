@@ -29,8 +29,8 @@ impl LeaseTable {
                     new_attempt: attempt,
                 }
             }
-            // `ReplaceOldToken` replaces the token of an earlier attempt with a new one. For a shared lock, `Acquire` has the same effect, because it
-            // removes the request's earlier tokens.
+            // For a shared lock, `Acquire` removes the tokens of the request's earlier attempts and writes a new token. So
+            // `ReplaceOldToken` can use the same action.
             OpKind::Acquire { attempt } | OpKind::ReplaceOldToken { attempt, .. } => {
                 fence = slot.fence_above();
                 let queue = op.fair.then(|| QueueOptions {
@@ -84,8 +84,8 @@ impl LeaseTable {
             .min(self.reply_timeout)
     }
 
-    /// Makes the request fair, so that it joins the store's queue. Call this when an exclusive request finds that other clients share the
-    /// lock. Without a place in the queue, the request could wait forever while new holders keep arriving.
+    /// Makes the request fair, so that it joins the store's queue. Call this if the request wants exclusive access, but other clients hold
+    /// the lock in shared mode. Without a place in the queue, the request could wait forever while new holders keep arriving.
     pub(crate) fn make_fair(&mut self, id: LeaseId) {
         let requested_at = self.now;
         if let Some(slot) = self.slot_mut(id) {
@@ -190,8 +190,8 @@ impl LeaseTable {
         }
     }
 
-    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Stores also use `Reply::Refused` to answer a successful read of the
-    /// key. If such a read finds the holder's own token, the outcome is `StillHeld`.
+    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Despite its name, `Reply::Refused` is also the reply to a successful
+    /// read of the key. If such a read finds the holder's own token, the outcome is `StillHeld`.
     fn outcome_from_key_state(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
         if let Some(force_release_note) = &key_state.force_release_note {
             self.record_force_release(op.id, force_release_note);
@@ -253,7 +253,7 @@ impl LeaseTable {
         let waiter_lease = slot.lease.waiter_lease();
         match waiter_lease {
             _ if op.keep_locked => {
-                // The rest of the minimum hold time becomes the key's TTL. It may have dropped to zero since `poll_op` returned this
+                // The rest of the minimum hold time becomes the key's TTL. This time may have run out after `poll_op` returned the
                 // operation. Use at least 1 ms, because the store needs a positive TTL.
                 let min_hold_left = slot.lease.min_hold_left(self.now).unwrap_or_default();
                 AfterRelease::KeepLocked(min_hold_left.max(Duration::from_millis(1)))
@@ -262,9 +262,9 @@ impl LeaseTable {
                 waiter_lease,
                 next_request: self.next_waiter(slot).and_then(|next| {
                     let next = &self.slots[next as usize];
-                    // The release command normally adds this process's next waiter to the store's queue. Skip this if the waiter has an
-                    // attempt in flight, and either the holder or the waiter asked for a shared lock. That attempt may already have
-                    // acquired the lock.
+                    // The release command normally adds this process's next waiter to the store's queue. But if the holder or the waiter
+                    // asked for a shared lock, the waiter may have an attempt in flight that has already acquired the lock. So for shared
+                    // locks, do not add a waiter that has an attempt in flight.
                     let is_under_way = matches!(
                         next.lease.state(),
                         State::Acquiring | State::ReplacingOldToken | State::Confirming
@@ -280,8 +280,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the index of the request in this process that is first in line for the same lock as `slot`. Returns `None` if that request
-    /// is `slot` itself or is not waiting.
+    /// Returns the index of the first request in this process's queue for `slot`'s lock. Returns `None` if that request is not waiting, or
+    /// if it is `slot` itself.
     pub(super) fn next_waiter(&self, slot: &Slot) -> Option<u32> {
         let first_in_queue = self.queues.first_in_queue(&self.slots, &slot.key)?;
         let first_request = &self.slots[first_in_queue as usize];
@@ -312,8 +312,8 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force. `force_release_note` is the store's record of who removed which holder. If the
-    /// removed holder was a different request, this method does nothing.
+    /// Remembers which client released this lock by force. `force_release_note` comes from the store, and names that client and the holder
+    /// that it removed. If that holder is not the request `id`, this method does nothing.
     fn record_force_release(&mut self, id: LeaseId, force_release_note: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;

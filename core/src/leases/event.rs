@@ -39,10 +39,10 @@ pub enum EventKind {
         /// The time at which the lock is lost unless its lease is renewed again.
         valid_until: Tick,
     },
-    /// A renewal failed. The lock is still held. The client repeats the renewal until it succeeds or the lock is lost.
+    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.
     RenewalFailed(ErrorReport),
-    /// This client no longer holds the lock, because the key was deleted or has another token. The event `Lost` follows and reports the
-    /// cause.
+    /// This client no longer holds the lock, because the key was deleted or contains a different token. A later `Lost` event reports
+    /// the cause.
     NoLongerHeld,
     /// The lock was lost.
     Lost {
@@ -53,7 +53,7 @@ pub enum EventKind {
     },
     /// The holder has released the lock.
     Released {
-        /// Whether the server has confirmed the release. If not, the client keeps trying until the key has expired.
+        /// Whether the server has confirmed the release. If `false`, the client retries the release until it succeeds or the key expires.
         confirmed: bool,
     },
     /// The holder has stopped renewing the lease. The lock stays taken until the lease expires.

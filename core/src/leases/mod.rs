@@ -91,8 +91,8 @@ struct LastSeen {
 struct LeaseExtras {
     /// The number that the fencing token must exceed, if a fencing token was requested.
     ///
-    /// Do not update this number when the store grants the lock with a fencing token. If that reply arrives too late, the request may have
-    /// to acquire the lock again. All holders of a shared lock have the same fencing token, so the request must accept that token again.
+    /// Do not raise this number to the fencing token that the store grants. If the grant arrives too late, the request may have to acquire
+    /// the lock again. A shared lock can then return the same fencing token, because all its holders share one. The request must accept it.
     fence_above: Option<u64>,
     /// The fencing token of the grant.
     fence: Option<u64>,
@@ -171,7 +171,7 @@ pub struct LeaseTable {
     last_notification_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     all_keys_deleted_at: Option<Tick>,
-    /// A copy of the settings of one recent lease. To save memory, held leases with the same settings share this copy.
+    /// A cached copy of a recent lease's settings. Held leases that have the same settings point to this copy, which saves memory.
     cached_settings: Option<Arc<LeaseSettings>>,
 }
 
@@ -217,8 +217,8 @@ impl LeaseTable {
         self
     }
 
-    /// Sets the longest delay between two attempts of a waiter that gets notifications. Values below 400 ms are raised to 400 ms. Default:
-    /// 10 s.
+    /// Sets the longest delay between a waiter's attempts to acquire the lock. This limit applies only if the store sends notifications.
+    /// Values below 400 ms are raised to 400 ms. Default: 10 s.
     pub fn with_max_poll_interval(mut self, interval: Duration) -> LeaseTable {
         self.max_poll_interval = interval;
         self
@@ -236,7 +236,7 @@ impl LeaseTable {
         self.slot(id).map(|slot| &*slot.lease)
     }
 
-    /// Returns the key of a lease, which is empty if the lease is no longer in the table.
+    /// Returns the key of a lease, or an empty slice if the lease is no longer in the table.
     pub fn key(&self, id: LeaseId) -> &[u8] {
         self.slot(id).map_or(&[], |slot| &slot.key)
     }
@@ -298,8 +298,8 @@ impl LeaseTable {
         self.min_over_held_locks(|lease| lease.timing().lease() - lease.timing().validity())
     }
 
-    /// Returns the earliest deadline of the locks that are being acquired or released. The driver should not block much beyond this
-    /// deadline, because a caller may be waiting for the result.
+    /// Returns the earliest deadline of the locks that are being acquired or released. A caller may be waiting for one of these locks, so
+    /// the driver should not stay blocked for long after this deadline.
     pub fn earliest_caller_deadline(&self) -> Deadline {
         let not_held = self.slots.iter().filter(|slot| !slot.state.is_held());
         let deadlines = not_held.map(|slot| slot.lease.deadline());
@@ -403,13 +403,13 @@ impl LeaseTable {
         self.update_lease(now, op.id, |lease, now| lease.handle_unsent(now, op.kind));
     }
 
-    /// Marks the lock as no longer held. Call this as soon as a partial reply shows that the key was deleted or overwritten. Call
-    /// [`handle_outcome`](LeaseTable::handle_outcome) when the whole reply has arrived.
+    /// Marks the lock as no longer held. Call this as soon as the first part of a reply shows that the key was deleted or overwritten. When
+    /// the whole reply has arrived, call [`handle_outcome`](LeaseTable::handle_outcome) as usual.
     pub fn handle_key_loss(&mut self, now: Tick, id: LeaseId, key_loss: KeyLoss) {
         self.update_lease(now, id, |lease, now| lease.handle_key_loss(key_loss, now));
     }
 
-    /// Handles a new connection: holders renew or check their locks at once, and waiters try again at once.
+    /// Handles a new connection. Every held lock is renewed or checked immediately. Every waiting request retries immediately.
     pub fn handle_connection_up(&mut self, now: Tick) {
         self.update_all(now, Lease::handle_connection_up);
     }

@@ -113,8 +113,8 @@ impl LeaseTable {
     /// Stops renewing the lease. The lock stays taken until the lease expires.
     pub fn abandon(&mut self, now: Tick, id: LeaseId) {
         // A renewal may still be in flight. When it writes the key, the server stops notifying this process about changes to the key.
-        // For a shared lock, the reply to the renewal normally makes this process's first waiter subscribe to the key again. But replies
-        // for an abandoned lease are ignored, so tell the waiter now.
+        // If the lock is shared, the first waiter in this process must then subscribe to the key again. Normally, the renewal's reply wakes
+        // that waiter. But `LeaseTable` ignores replies for an abandoned lease, so tell the waiter now.
         let shared_slot = self.slot(id).filter(|slot| slot.sharing().is_shared());
         let waiter =
             shared_slot.and_then(|slot| self.queues.first_in_queue(&self.slots, &slot.key));
@@ -131,8 +131,8 @@ impl LeaseTable {
         self.events.retain(|event| event.id != id);
     }
 
-    /// [Cancels](Lease::cancel) a request whose caller never got the lock. If the store has already granted the lock, it is released
-    /// without regard to the minimum hold time.
+    /// [Cancels](Lease::cancel) a request whose caller never got the lock. The store may already have granted the lock. In that case, the
+    /// client releases the lock and ignores the minimum hold time.
     pub fn cancel(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::cancel);
         self.events.retain(|event| event.id != id);

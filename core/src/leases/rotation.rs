@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::{LeaseTable, Slot};
 use crate::lease::{Lease, OpKind};
 
-/// The random bytes for the tokens of one lock that gets a new token at every renewal.
+/// The random bytes of one lock's tokens. Used only if every renewal writes a new token.
 #[derive(Clone, Default)]
 pub(super) struct TokenRotationSecrets {
     /// The random bytes of the next token.
@@ -20,8 +20,8 @@ impl TokenRotationSecrets {
 }
 
 impl LeaseTable {
-    /// Returns whether an operation that is due will write a new token. If so, call [`provide_random_bytes`](LeaseTable::provide_random_bytes) before
-    /// [`poll_op`](LeaseTable::poll_op).
+    /// Returns whether a queued renewal needs random bytes for a new token. If so, call
+    /// [`provide_random_bytes`](LeaseTable::provide_random_bytes) before [`poll_op`](LeaseTable::poll_op).
     pub fn needs_random_bytes(&self) -> bool {
         let is_due = |lease: &Lease| lease.is_token_rotation_due();
         self.leases_with_token_rotation > 0
@@ -35,9 +35,9 @@ impl LeaseTable {
     /// clone of this process gets different ones. If no random bytes are available, pass `None`. The renewals then keep their current
     /// tokens.
     ///
-    /// If you never call `provide_random_bytes`, each new token reuses the random bytes that you passed in `LeaseRequest::secret`. Two clones of
-    /// a process then write the same tokens, so each clone can renew or release the other's lock. After a lost reply, one clone can even
-    /// mistake the other's token for its own, so that both keep the lock.
+    /// If you never call `provide_random_bytes`, each new token reuses the random bytes that you passed in `LeaseRequest::secret`. Two
+    /// clones of a process (for example, from a VM snapshot) then write the same tokens. Each clone can renew or release the other's lock.
+    /// If a reply is lost, one clone can even mistake the other's token for its own. Both clones then keep the lock.
     ///
     /// ```
     /// # use core::time::Duration;
@@ -73,8 +73,8 @@ impl LeaseTable {
             }
             match (random, &mut slot.extras) {
                 (Some(random), Some(extras)) => {
-                    // `secret` is the random part of the new token, and must differ between leases. `random` is the same for all leases, so
-                    // XOR it with the lease's existing random value, `slot.secret`.
+                    // Each lease needs different random bytes for its new token, but `random` is the same for all leases. So XOR `random`
+                    // with this lease's own random bytes, `slot.secret`.
                     let mut secret = random;
                     secret
                         .iter_mut()
@@ -89,8 +89,8 @@ impl LeaseTable {
 }
 
 impl Slot {
-    /// If the operation is a renewal that writes a new token, stores the random part of that token. Call this when the driver fetches an
-    /// operation to send.
+    /// Stores the random part of the new token that a renewal writes. Does nothing for other operations. Call this when the driver fetches
+    /// an operation to send.
     pub(super) fn save_token_rotation_secret(&mut self, kind: OpKind) {
         if let (OpKind::RotateToken { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);

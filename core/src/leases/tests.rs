@@ -112,7 +112,7 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     grant_all(&mut leases, START);
     let due_at = |id: &LeaseId| leases.lease(*id).unwrap().deadline().at(START).unwrap();
     let first = ids.iter().map(due_at).min().unwrap();
-    // A renewal can be sent early, to join the batch of the first renewal. It can be early by at most 1/64 of the 200 ms renewal interval.
+    // When the first renewal is due, the table also sends all renewals that are due within the next 1/64 of the renewal interval (200 ms).
     let due_soon_until = first + MS * 200 / 64;
     let mut expected: Vec<LeaseId> = ids
         .iter()
@@ -149,9 +149,9 @@ fn s9_cleanup_wakes_a_waiter_in_the_same_process() {
     assert_eq!(leases.poll_op(START).map(|op| op.id), Some(waiter));
 }
 
-/// The caller abandons a shared lock while a renewal is under way. The renewal writes the key, which unsubscribes the process from
-/// notifications. Another request in this process is waiting for the same lock. The table must wake that request, so that it subscribes
-/// again.
+/// The caller abandons a shared lock while a renewal is under way. When the renewal writes the key, the server stops notifying this process
+/// of changes. Another request in this process is waiting for the same lock. `LeaseTable` must wake that request, so that it subscribes to
+/// the key again.
 #[test]
 fn s9_abandoning_a_shared_lock_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();

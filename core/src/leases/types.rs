@@ -64,13 +64,13 @@ pub struct Options {
     /// The maximum number of waiters in the queue, including the new request. If the queue is full, the request fails with
     /// [`Failure::QueueFull`](crate::error::Failure::QueueFull).
     ///
-    /// The limit applies to the local queue of this process. For a [fair](Options::fair_waiter_lease) or shared lock, it also applies to
-    /// the store's queue, where each process counts as one waiter.
+    /// The limit applies to the waiters within this process. A [fair](Options::fair_waiter_lease) or shared lock also has a queue in the
+    /// store, where each process counts as one waiter. The limit applies to that queue too.
     pub max_waiters: Option<u32>,
     /// If set, [replicas](crate::replicas) have to confirm every write.
     pub replicas: Option<Replicas>,
-    /// How many clients can hold the lock at the same time. A shared lock is granted in the order of the requests, as with
-    /// [`fair_waiter_lease`](Options::fair_waiter_lease).
+    /// How many clients can hold the lock at the same time. A shared lock is always [fair](Options::fair_waiter_lease): requests get it in
+    /// the order in which they were made.
     pub sharing: Sharing,
     /// Whether every renewal [writes a new token](crate::lease::Lease::with_token_rotation). Each new token needs random bytes, which you pass
     /// to [`LeaseTable::provide_random_bytes`](super::LeaseTable::provide_random_bytes).
@@ -92,7 +92,7 @@ pub struct Op {
     pub fair: bool,
     /// Whether several clients can hold the lock at the same time.
     pub shared: bool,
-    /// The replicas that have to confirm the operation if it is a write.
+    /// How many replicas have to confirm the operation. Applies only to writes.
     pub replicas: Option<Replicas>,
     /// Whether this release has to [keep the lock taken](crate::store::AfterRelease::KeepLocked) until its minimum hold time ends.
     pub keep_locked: bool,

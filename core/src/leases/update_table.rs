@@ -1,4 +1,5 @@
-//! Updates the table after a lease has changed: its events, its operation, its place in the queue and its deadline.
+//! Updates the lease table after the state of a lock request has changed. The table tracks each request's events, next operation, place in
+//! the queue and deadline.
 
 use alloc::boxed::Box;
 use core::mem::replace;
@@ -16,7 +17,7 @@ impl LeaseTable {
     }
 
     /// Refuses a single-attempt request without asking the store, because this process already holds the lock. `holder` is the index of the
-    /// lease that holds it.
+    /// request that holds the lock.
     pub(super) fn refuse_locally(&mut self, now: Tick, id: LeaseId, holder: u32) {
         let kind = EventKind::HeldByOther(self.local_holder(now, holder));
         self.events.push_back(LockEvent { id, kind });
@@ -149,8 +150,7 @@ impl LeaseTable {
         last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone())
     }
 
-    /// Tells request `to` what request `from` has last seen: who held the lock, and which error occurred. Both requests are for the same
-    /// lock.
+    /// Copies the last known holder and the last error from one request to another. Both requests are for the same lock.
     pub(super) fn copy_last_seen(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
         let is_held_by_this_process = source.state.is_held() && source.lease.state() != State::Lost;
@@ -163,8 +163,8 @@ impl LeaseTable {
             (None, last_seen)
         } else {
             let last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
-            // Copy the error only if it is a temporary server or connection error. Any other error may have been caused by options that
-            // only the source request uses.
+            // Copy the error only if it is a temporary server or connection error. Other errors may be caused by the options of request
+            // `from`, and request `to` may have different options.
             let failure = source.lease.last_failure().map(|failure| match failure {
                 Failure::Server(_) | Failure::Connection(_) if failure.is_temporary() => failure,
                 _ => Failure::NoReply,
@@ -190,7 +190,7 @@ impl LeaseTable {
         let slot = &self.slots[index as usize];
         let (place, was_held) = (slot.place, slot.state.is_held());
         match slot.lease.state() {
-            // Once a request holds a shared lock, remove it from this client's queue. The next request can then try to acquire the lock.
+            // A request leaves this client's queue once it holds a shared lock. The next request can then try to acquire the lock.
             state if state.is_held() && slot.sharing().is_shared() => match place.is_queued {
                 true => self.advance_local_queue(now, index),
                 false => None,

@@ -14,7 +14,7 @@ pub enum TokenKind {
     Unfenced,
     /// The lock is held, and its holder has a fence.
     Fenced,
-    /// The store is keeping a fair lock for the waiter whose turn has come. That waiter has not acquired the lock yet.
+    /// The lock is fair, and the store has set it aside for the next waiter in line. That waiter has not acquired the lock yet.
     Reserved,
     /// The lock was released, but the key stays taken until the minimum hold time ends.
     MinHoldPlaceholder,
@@ -175,8 +175,8 @@ impl Token {
         Token::label_of(self.as_bytes()).unwrap_or_default()
     }
 
-    /// Returns the label of a token from a server. Returns `None` if another program wrote the value. Such a value can be secret, so do not
-    /// show it.
+    /// Returns the label in `token`, a value that was read from a server. Returns `None` if a program other than Tenure wrote the value.
+    /// Such a value may be confidential, so do not show it.
     pub fn label_of(token: &[u8]) -> Option<&str> {
         Token::parse(token).map(|parsed| parsed.label)
     }

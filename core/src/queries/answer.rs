@@ -38,8 +38,8 @@ pub struct LockInfo {
     pub released_early: bool,
     /// For a shared lock, the labels of all holders except the one in `label`.
     pub other_holders: Vec<Box<str>>,
-    /// When each of the `other_holders` requested the lock, in the same order. Each entry is a Unix time in milliseconds on that holder's
-    /// clock, and is for display only.
+    /// The times at which the other holders requested the lock, in the same order as `other_holders`. Each entry is a Unix time in
+    /// milliseconds on that holder's clock, and is for display only.
     pub other_holders_requested_at_ms: Vec<Option<u64>>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
@@ -51,7 +51,7 @@ pub struct LockInfo {
 pub enum Warning {
     /// The key never expires. If its holder is gone, the lock stays taken until it is released by force.
     NeverExpires,
-    /// Another program wrote the key's value. This value can be secret, so the client does not show it.
+    /// Another program wrote the key's value. The client does not show the value, because it may be confidential.
     ForeignValue,
     /// The value of the key is not a string, so nobody can acquire the lock.
     NotAString,

@@ -13,7 +13,7 @@ use crate::names::{Names, glob_pattern};
 const MAX_BATCH_SIZE: usize = 60;
 /// The preferred number of keys per page of a scan. A page of this size fits into one reply, even with the longest lock names.
 const PREFERRED_PAGE_SIZE: u64 = 64;
-/// The maximum number of keys to scan for one page. A query starts with fewer keys, and scans more if its pages contain few locks.
+/// The maximum number of keys to scan for one page. A query starts with a lower number, and doubles it after a page with few locks.
 const MAX_SCAN_COUNT: u64 = 4096;
 
 /// The state of a query between its steps.
@@ -25,7 +25,7 @@ pub(super) enum Progress {
     List(ListProgress),
     ForceRelease {
         key: Vec<u8>,
-        /// If set, only this token is removed.
+        /// If this is `Some`, the store removes only the holder with this token.
         expected_token: Option<Vec<u8>>,
     },
     /// What the store has reported so far.

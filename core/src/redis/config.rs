@@ -30,7 +30,8 @@ pub struct RedisConfig {
     /// Whether to subscribe to notifications of released and lost locks. Default: `true`. Without notifications, waiters poll, and a holder
     /// notices a loss only at its next renewal.
     pub notifications: bool,
-    /// The longest delay between two attempts of a waiter, if the server sends notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
+    /// The longest delay before a waiter tries again to acquire its lock. This setting applies when the server sends notifications.
+    /// Default: [`DEFAULT_MAX_POLL_INTERVAL`].
     pub max_poll_interval: Duration,
     /// Whether to check the server for settings that endanger locks, and to report them as
     /// [`ConnectionEvent::Risk`](super::ConnectionEvent::Risk). Default: `false`.

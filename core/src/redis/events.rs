@@ -19,7 +19,8 @@ pub enum ConnectionEvent {
     Up(ServerInfo),
     /// The connection was lost.
     Down(ConnectionFault),
-    /// The server does not notify clients when a lock is released, so waiters poll. This event is repeated only if the reason changes.
+    /// The server does not notify clients when a lock is released, so waiters poll. The event contains the reason. The client reports this
+    /// event again only if the reason changes.
     NoNotifications(NoNotifications),
     /// A server setting puts locks at risk. This event is repeated only if the setting changes.
     Risk(Risk),

@@ -20,8 +20,7 @@ impl RedisClient {
     /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the client is closed.
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// For a list query, each page of results restarts the timeout. After the query has lost its connection once, new pages no longer
-    /// restart the timeout.
+    /// For a list query, each page of results restarts the timeout, unless a lost connection has forced the query to start over.
     ///
     /// If the connection is lost, the client retries read-only queries. A query that releases a lock is retried only if it has not been
     /// sent yet. Otherwise it fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).

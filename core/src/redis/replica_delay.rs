@@ -7,8 +7,8 @@ use crate::replicas::Replicas;
 
 impl RedisClient {
     /// Returns the time to add to the reply timeout of the next command. The server executes commands in order, so a command is delayed
-    /// whenever an earlier command waits for replicas. The result assumes that the new command and every unanswered command wait for the
-    /// maximum time.
+    /// whenever an earlier command waits for replicas. The result assumes the worst case: the next command and all unanswered commands
+    /// each wait as long as possible.
     pub(super) fn replica_delay(&mut self, replicas: Option<Replicas>) -> Duration {
         let unanswered_count = self.connection.unanswered_count();
         if unanswered_count == 0 {

@@ -1,7 +1,7 @@
 //! Checks the server for settings that endanger locks.
 //!
-//! The checks run after each handshake. With [`RedisConfig::refuse_evicting_server`](super::RedisConfig::refuse_evicting_server), the client checks the
-//! eviction policy first, and only then uses the server.
+//! The checks run after each handshake. If [`RedisConfig::refuse_evicting_server`](super::RedisConfig::refuse_evicting_server) is set, the
+//! client checks the server's eviction policy before it uses the server for locks.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -31,7 +31,7 @@ impl RedisClient {
         self.submit_info_command(InfoSection::Memory);
     }
 
-    /// Encodes the next request for a section of `INFO`, if there is one.
+    /// Queues an `INFO` command for the next pending check. Does nothing if no check is pending.
     pub(super) fn submit_next_server_check(&mut self) {
         if let Some(section) = self.server_checks.pending_sections.pop() {
             self.submit_info_command(section);
@@ -62,8 +62,8 @@ impl ServerChecks {
         self.server_being_checked = None;
     }
 
-    /// Handles the reply to an `INFO` command that checks the server's settings. Returns the [`ServerInfo`] if the client was waiting for
-    /// this reply before using the server, and the eviction policy is acceptable.
+    /// Handles the reply to an `INFO` command that checks the server's settings. A client may have to check the eviction policy before it
+    /// uses the server. If this reply passes that check, this method returns the [`ServerInfo`].
     ///
     /// # Errors
     /// Fails if the server does not pass the check of its eviction policy. The error contains the reason and a message.

@@ -33,7 +33,7 @@ impl Buffer {
         Buffer::default()
     }
 
-    /// Returns the free memory after the bytes in the queue. If fewer than `min_len` bytes are free, the buffer makes room first.
+    /// Returns the free space at the end of the buffer. If fewer than `min_len` bytes are free, the buffer makes room first.
     #[inline]
     pub fn reserve_space(&mut self, min_len: usize) -> &mut [u8] {
         if self.memory.len() - self.end < min_len {
@@ -58,7 +58,7 @@ impl Buffer {
         &self.memory[start..end]
     }
 
-    /// Returns the free memory after the bytes in the queue, without allocating more.
+    /// Returns the unused space at the end of the buffer. Does not allocate.
     #[inline]
     pub(super) fn unused_memory(&mut self) -> &mut [u8] {
         &mut self.memory[self.end..]

@@ -12,7 +12,7 @@ const MAX_VALUES: usize = 32;
 const MAX_BYTES: usize = 64;
 
 impl fmt::Debug for Value<'_> {
-    /// Shows statuses and numbers, but only the length of a string. Errors are cut off after the first word, because the rest may quote
+    /// Shows statuses and numbers. For a string, shows only the length. For an error, shows only the first word, because the rest may quote
     /// secret arguments of the command.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         show_value(*self, f, &Cell::new(MAX_VALUES))

@@ -175,7 +175,7 @@ pub fn encoded_len(args: &[Arg<'_>]) -> usize {
     })
 }
 
-/// Writes a command to the start of `out` and returns its length. This does not allocate.
+/// Writes a command to the start of `out` and returns the number of bytes written. This function does not allocate.
 ///
 /// ```
 /// use tenure_core::resp::encode;

@@ -93,7 +93,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Reads a frame that a [`Scanner`](super::Scanner) has found. Attributes are skipped at every level.
+/// Reads a frame that a [`Scanner`](super::Scanner) has found. Skips all RESP3 attributes, including those of nested values.
 ///
 /// ```
 /// use tenure_core::resp::{read, Value};
@@ -114,7 +114,7 @@ pub fn read(frame: &[u8]) -> Value<'_> {
     values.next().unwrap_or(Value::Null)
 }
 
-/// The elements of an array, set or push, or the keys and values of a map.
+/// The elements of an array, a set, a push message or a map. The elements of a map are its keys and values.
 ///
 /// ```
 /// use tenure_core::resp::{read, Value};
@@ -216,7 +216,7 @@ impl<'a> Iterator for ValueIter<'a> {
 }
 
 impl<'a> ValueIter<'a> {
-    /// Reads the next value and skips its attributes.
+    /// Reads the next value. Skips any RESP3 attributes that precede it.
     #[inline(always)]
     fn read_value(&mut self) -> Option<Value<'a>> {
         let mut bytes = skip_values(self.rest, self.values_to_skip)?;

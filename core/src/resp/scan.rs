@@ -88,7 +88,7 @@ pub struct Scanner {
     expected: Expected,
     /// The type byte of the value that is being scanned.
     type_byte: u8,
-    /// The start of the line or the payload that is being processed.
+    /// The offset at which the current line or payload starts.
     content_start: usize,
     /// The number of bytes that were already processed.
     position: usize,
@@ -146,7 +146,7 @@ impl Scanner {
         }
     }
 
-    /// Finds the end of the frame at the start of `bytes`. Any bytes after the frame are ignored.
+    /// Finds the end of the first frame in `bytes`. Any bytes after that frame are ignored.
     ///
     /// - `Some(len)`: `bytes[..len]` is a complete frame for [`read`](super::read). In the next call, pass the bytes after it.
     /// - `None`: the frame is incomplete. When more bytes have arrived, append them to `bytes` and call this method again.

@@ -36,8 +36,8 @@ Redis8, Valkey9 and Redis7 are simulated servers of `tenure-sim`. The other stor
 const SCENARIOS: &str = "
 ## Scenarios
 
-Each cell shows how many runtimes run the scenario. `-` means that the store lacks a feature that the scenario needs. A name that begins
-with `s7`, for example, marks a test of [rule](safety.md#rules) S7.
+Each cell shows how many runtimes run the scenario. `-` means that the store lacks a feature that the scenario needs. Some scenario names
+begin with the number of the [safety rule](safety.md#rules) that they test, such as `s7`.
 
 ";
 

@@ -308,7 +308,7 @@ fn driver_also_flushes_the_buffer_of_the_inner_stream() {
 fn s5_accepted_data_counts_as_written_even_if_the_connection_breaks() {
     let (mut stream, _, inner) = open(usize::MAX);
     inner.wire().is_broken = true;
-    // The write must not fail, because some of the data may already have been sent.
+    // Some of the data may already have been sent, so `try_write` has to report success.
     assert_eq!(stream.try_write(b"hello").unwrap(), 5);
     assert!(
         !stream.is_flushed(),

@@ -1,4 +1,4 @@
-//! Tests that call the methods of a lease at random and check the safety rules after each call. They also check that every transition of
+//! These tests call the methods of `Lease` at random, and check the safety rules after each call. They also check that every transition in
 //! the state table occurs.
 
 use core::time::Duration;
@@ -15,7 +15,7 @@ use crate::time::{Deadline, Tick};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// A lease under test, with a record of its events and operations.
+/// The `Lease` state machine under test, and a record of the events and operations that it has produced.
 struct LeaseUnderTest {
     lease: Lease,
     now: Tick,
@@ -178,7 +178,7 @@ impl LeaseUnderTest {
                 );
                 assert!(!lease.is_held_at(now));
             }
-            // An earlier operation reports its outcome late.
+            // Simulate a late reply to an earlier operation.
             21 => lease.handle_outcome(now, (arg % 5) as u32, Outcome::Gone),
             22..=25 => {
                 if let Some(op) = lease.poll_op() {

@@ -162,7 +162,7 @@ fn s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
         replace_op.kind,
         OpKind::ReplaceOldToken { attempt: 3, old: 1 }
     );
-    // The client cannot connect, so the request fails. The token of attempt 1 is still on the server, so `Lease` schedules a release.
+    // The client cannot connect, so the request fails. The first attempt left its token on the server, so `Lease` schedules a release.
     lease.handle_outcome(START, replace_op.seq, no_reply(false));
     lease.handle_connection_failed(START, Failure::Connection(ConnectionFault::ConnectFailed));
     assert_eq!(
@@ -242,8 +242,8 @@ fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled_op(), Some(first_op));
-    // Dropping the guard has queued a release, in case the attempt wrote a token. When the driver reports that the attempt was never
-    // sent, the `Lease` cancels this release.
+    // The attempt to acquire the lock may have written a token, so `drop_guard` queued a release. When the driver reports that it never
+    // sent the attempt, the `Lease` cancels this release.
     let release_op = next_op(&mut lease);
     lease.handle_unsent(START, first_op.kind);
     assert_eq!(lease.state(), State::Done);
@@ -276,7 +276,8 @@ fn s6_dropping_a_request_between_attempts_starts_the_cleanup_at_once() {
     };
     lease.handle_outcome(START, second_op.seq, refused);
     assert_eq!(lease.state(), State::Backoff);
-    // Attempt 1 may have left a token on the server. The client releases it at once, because the process may end right after the drop.
+    // Attempt 1 may have left a token on the server. The client deletes that token at once, because the process may exit right after
+    // it drops the request.
     lease.drop_guard(START);
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
@@ -357,8 +358,8 @@ fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
 }
 
-/// When a lock is lost, the client asks the server for the cause before it reports the loss. That command can get stuck in the transmit
-/// buffer, where it never times out. So the lease needs its own deadline for the report.
+/// Before the client reports a lost lock, it sends a command to look up the cause. That command can get stuck in the transmit buffer, where
+/// it never times out. So `Lease` needs a separate deadline for reporting the loss.
 #[test]
 fn s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
     let mut lease = held_lease();
@@ -574,7 +575,7 @@ fn s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
         attempts_after_expiry += u32::from(now >= expires_at + MS * 2);
         lease.handle_timeout(now);
     }
-    // In a few runs, the random delay is so short that the attempt comes before the end of the lease.
+    // A few of the 200 attempts are not counted, because their random delay is too short.
     assert!(attempts_after_expiry > 170, "{attempts_after_expiry}");
 }
 

@@ -827,8 +827,8 @@ fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
         .map(|name| world.acquire(name, timing(LEASE), Wait::Forever))
         .collect();
     world.run(ms(5));
-    // Redis may delete an expired key only at the next access. An attempt to acquire a lock can therefore delete the previous holder's key,
-    // which causes a notification. Simulate this notification for every lock.
+    // Redis sometimes keeps an expired key until a command accesses it. An attempt to acquire a lock can therefore delete the previous
+    // holder's key, which causes a notification. Simulate this notification for every lock.
     for name in &names {
         let notification = format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n+lock:{name}\r\n");
         world

@@ -66,8 +66,8 @@ fn s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
             // Connecting takes longer than the reply timeout, but less than the connect timeout. The connection closes at most 1/5 of a
-            // lease after the last renewal, and reconnecting takes at most another 1/5. Together, that is less than the 2/3 of a lease
-            // after which the client gives up the lock.
+            // lease after the last renewal, and reconnecting takes at most another 1/5. That is early enough, because the client gives
+            // up the lock only after 2/3 of a lease.
             let slow_connect = ConnectResult::SucceedsAfter((lease / 5).min(ms(4_000)));
             let is_lost = is_lock_lost_in_outage(
                 lease,

@@ -66,7 +66,8 @@ fn check_events(events: &[(LeaseId, EventKind)], id: LeaseId) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
-    /// Random bytes, times and calls never cause a panic. Each request has at most one result, and each lock ends at most once.
+    /// The client never panics on random method calls, timestamps or replies. Each request has at most one result, and each lock ends at
+    /// most once.
     #[test]
     fn random_calls_and_replies_cause_no_panic(steps in prop::collection::vec((0u8..22, any::<u32>()), 0..200), check: bool, refuse_evicting_server: bool) {
         let mut config = RedisConfig::new(Names::new("", "me").unwrap());
@@ -231,7 +232,7 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
 fn unnecessary_driver_calls_change_nothing() {
     for seed in 1..30 {
         let (events, world) = simulate(seed, DriverMode::OnlyNecessaryCalls);
-        // Unnecessary calls must not change the events, their times or the commands that the client sends.
+        // Even if the driver makes unnecessary calls, the client must send the same commands and report the same events at the same times.
         let (events_again, world_again) = simulate(seed, DriverMode::UnnecessaryCalls);
         assert_eq!(events, events_again, "seed {seed}");
         assert_eq!(world.server.log, world_again.server.log, "seed {seed}");

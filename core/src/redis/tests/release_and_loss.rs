@@ -70,7 +70,7 @@ fn s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
     world.disconnect();
     world.run(ms(50));
     assert!(world.is_held(id));
-    // Delete the key. The delayed attempt 1 then creates it again. The lock was free for a while, so the release must report a loss.
+    // Delete the key. The first attempt arrives late and recreates it. The lock was free in between, so the release must report a loss.
     world.server.keys.clear();
     world.run(ms(3_000));
     assert_eq!(

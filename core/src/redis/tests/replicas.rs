@@ -214,7 +214,7 @@ fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
     let mut world = World::new(server_with_replicas(0));
     world.run(ms(30));
     let id = acquire(&mut world, Wait::Forever);
-    // The client has received the reply to its write. The server still waits for its replicas.
+    // The server replies to the client's write, but keeps waiting for the replicas to confirm that write.
     world.run(ms(100));
     let first_token = world.stored_token("a").expect("the write");
     let log_len = world.server.log.len();

@@ -131,8 +131,8 @@ fn s2_client_reads_buffered_replies_before_giving_up_a_lock() {
     while world.server.count_commands("IFEQ") == renewal_count {
         world.run(Duration::from_micros(100));
     }
-    // The reply to a renewal arrives during the pause. The pause ends after the time for giving up the lock (2.0 s), but before
-    // `valid_until` (2.7 s). The client must read the reply first, and keep the lock.
+    // The reply to a renewal arrives while the client is paused. Without that reply, the client would give up the lock at 2.0 s. The client
+    // resumes between 2.0 s and `valid_until` (2.7 s). It must read the reply first, and keep the lock.
     world.pause(ms(1_700));
     world.drive();
     assert!(world.is_held(id), "{:?}", world.events_of(id));

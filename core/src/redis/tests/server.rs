@@ -203,7 +203,7 @@ impl Server {
     /// Executes a command of the client. Returns the bytes that the server sends: earlier notifications, the reply, and new notifications.
     pub(super) fn execute_and_notify(&mut self, now: u64, args: &[Vec<u8>]) -> Vec<u8> {
         self.delete_expired_keys(now);
-        // Notifications about changes by other clients come first.
+        // Send the pending notifications before the reply.
         let mut bytes = core::mem::take(&mut self.unsent_notifications);
         let subscribe_on_next_read = core::mem::take(&mut self.subscribe_on_next_read);
         let keys_before = self.keys.clone();

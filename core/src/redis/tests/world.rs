@@ -106,7 +106,7 @@ pub(super) struct World {
     /// The one-way delay of the network.
     pub(super) latency: Duration,
     pub(super) connect_result: ConnectResult,
-    /// Whether all bytes are lost in both directions. A connection that has lost bytes stays broken.
+    /// Whether the network drops all bytes in both directions. Once a connection has lost any bytes, it never works again.
     pub(super) loses_all_bytes: bool,
     /// Whether the replies to all commands except `HELLO` are lost. The server still executes the commands.
     pub(super) loses_replies: bool,
@@ -294,7 +294,7 @@ impl World {
             .collect()
     }
 
-    /// Returns the last event of a lease, and the time of the event. Ignores the same kinds of events as [`World::events_of`].
+    /// Returns the last event of request `id`, and the time of that event. Ignores `Renewed`, `RenewalFailed` and `NoLongerHeld`.
     pub(super) fn last_event(&self, id: LeaseId) -> (Tick, &EventKind) {
         let mut events = self.events.iter().filter(|(_, event_id, kind)| {
             *event_id == id
