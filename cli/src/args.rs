@@ -256,7 +256,7 @@ impl Args {
     fn parse_arguments(arguments: &[OsString]) -> Result<Args, clap::Error> {
         let mut definition = Args::definition();
         let matches = definition.try_get_matches_from_mut(arguments)?;
-        if let Some(text) = unsupported_lead_option_message(&matches) {
+        if let Some(text) = error_for_unsupported_lead_option(&matches) {
             return Err(definition.error(ErrorKind::ArgumentConflict, text));
         }
         Args::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
@@ -317,7 +317,7 @@ fn missing_name_error(subcommand: &OsStr) -> clap::Error {
 }
 
 /// Returns an error message if the user gave `tenure lead` an option that only `tenure run` supports.
-fn unsupported_lead_option_message(matches: &ArgMatches) -> Option<&'static str> {
+fn error_for_unsupported_lead_option(matches: &ArgMatches) -> Option<&'static str> {
     let (_, lead_matches) = matches
         .subcommand()
         .filter(|(subcommand, _)| *subcommand == "lead")?;

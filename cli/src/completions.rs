@@ -20,12 +20,12 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<u8, ExitError> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Args::definition(), "tenure", &mut script);
     let script = String::from_utf8_lossy(&script).into_owned();
-    print(&add_command_completions(args.shell, script))?;
+    print(&add_completions_for_wrapped_command(args.shell, script))?;
     Ok(exit::SUCCESS)
 }
 
 /// Extends the script from `clap_complete`, so that the shell also completes `COMMAND` and `ARGS` in `tenure run NAME -- COMMAND ARGS`.
-fn add_command_completions(shell: Shell, script: String) -> String {
+fn add_completions_for_wrapped_command(shell: Shell, script: String) -> String {
     match shell {
         Shell::Bash => script + include_str!("completions/command.bash"),
         Shell::Fish => script + include_str!("completions/command.fish"),

@@ -64,7 +64,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
     let store = SelectedStore::find(&args.store)?;
     let (checks, is_connected) = match CheckedStore::connect(&store) {
         Ok(store) => (store.run_checks(), true),
-        Err(error) => (vec![failed_connection_check(&error)], false),
+        Err(error) => (vec![check_from_connection_error(&error)], false),
     };
     if args.json {
         let checks_json: Vec<Value> = checks.iter().map(Check::json).collect();
@@ -87,7 +87,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
 const FAILED_CHECK_EXIT_STATUS: u8 = 1;
 
 /// Converts a connection error into a failed check. The output shows this check as `reach`.
-fn failed_connection_check(error: &Error) -> Check {
+fn check_from_connection_error(error: &Error) -> Check {
     if let Some((message, advice)) = message_and_advice(error) {
         return Check::fail("reach", message, advice);
     }

@@ -33,7 +33,7 @@ pub(crate) const NOT_FOUND: u8 = 127;
 
 /// How the `tenure` process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ProcessEnd {
+pub(crate) enum ProcessExit {
     /// `tenure` exits with this status.
     Status(u8),
     /// `tenure` terminates itself with this signal, because it received the signal or because the signal killed the command.
@@ -55,11 +55,11 @@ pub(crate) struct ExitError {
     pub(crate) text: String,
 }
 
-impl ProcessEnd {
+impl ProcessExit {
     /// Returns the exit status that a shell shows in `$?`.
     pub(crate) fn status(self) -> u8 {
         match self {
-            ProcessEnd::Status(status) => status,
+            ProcessExit::Status(status) => status,
             _ => u8::try_from(128 + self.signal().unwrap_or_default()).unwrap_or(u8::MAX),
         }
     }
@@ -67,15 +67,15 @@ impl ProcessEnd {
     /// Returns the signal that ends this process, or `None` if the process exits with a status.
     pub(crate) fn signal(self) -> Option<i32> {
         match self {
-            ProcessEnd::Status(_) => None,
-            ProcessEnd::Signal(signal) => Some(signal),
-            ProcessEnd::KeyboardSignal(signal) => Some(signal.as_raw()),
+            ProcessExit::Status(_) => None,
+            ProcessExit::Signal(signal) => Some(signal),
+            ProcessExit::KeyboardSignal(signal) => Some(signal.as_raw()),
         }
     }
 
     /// Ends this process.
     pub(crate) fn exit_process(self) -> ! {
-        if let ProcessEnd::KeyboardSignal(signal) = self {
+        if let ProcessExit::KeyboardSignal(signal) = self {
             // Ctrl-C should also stop a shell script that called `tenure`. The script stops only if INT both reaches the shell and kills
             // `tenure`. So send the signal to the process group, which contains both the shell and `tenure`.
             let _ = kill_current_process_group(signal);
@@ -152,9 +152,9 @@ mod tests {
 
     #[test]
     fn exit_status_for_a_signal_is_128_plus_its_number() {
-        assert_eq!(ProcessEnd::Signal(15).status(), 143);
-        assert_eq!(ProcessEnd::Signal(SIGKILL).status(), 137);
-        assert_eq!(ProcessEnd::KeyboardSignal(Signal::INT).status(), 130);
-        assert_eq!(ProcessEnd::Status(3).status(), 3);
+        assert_eq!(ProcessExit::Signal(15).status(), 143);
+        assert_eq!(ProcessExit::Signal(SIGKILL).status(), 137);
+        assert_eq!(ProcessExit::KeyboardSignal(Signal::INT).status(), 130);
+        assert_eq!(ProcessExit::Status(3).status(), 3);
     }
 }

@@ -20,7 +20,7 @@ pub(crate) fn has_inherited_locks() -> bool {
 }
 
 /// Returns whether any holder of the lock is a `tenure run` that started this process, directly or indirectly.
-pub(crate) fn is_held_by_outer_run(name: &[u8], inspection: &Inspection) -> bool {
+pub(crate) fn is_held_by_enclosing_tenure_run(name: &[u8], inspection: &Inspection) -> bool {
     holder_limits_of_outer_runs(name, inspection)
         .iter()
         .any(Option::is_some)

@@ -105,7 +105,7 @@ impl LockStatus<'_> {
             .map(format_duration);
         let fence = inspection.and_then(|inspection| inspection.fence);
         let mut notes: Vec<&str> = Vec::new();
-        if self.is_held_by_outer_run() {
+        if self.is_held_by_enclosing_tenure_run() {
             notes.push("(this is you)");
         }
         if self.state() == Availability::ReleasedEarly {
@@ -150,7 +150,7 @@ impl LockStatus<'_> {
             let others = inspection.others.iter().map(|other| unescaped_label(other));
             json.insert("others".into(), others.collect());
         }
-        json.insert("you".into(), self.is_held_by_outer_run().into());
+        json.insert("you".into(), self.is_held_by_enclosing_tenure_run().into());
         let warnings = inspection
             .warnings
             .iter()
@@ -160,9 +160,10 @@ impl LockStatus<'_> {
     }
 
     /// Returns whether this process is a descendant of the `tenure run` that holds the lock.
-    fn is_held_by_outer_run(&self) -> bool {
-        self.inspection
-            .is_some_and(|inspection| inherited_locks::is_held_by_outer_run(self.name, inspection))
+    fn is_held_by_enclosing_tenure_run(&self) -> bool {
+        self.inspection.is_some_and(|inspection| {
+            inherited_locks::is_held_by_enclosing_tenure_run(self.name, inspection)
+        })
     }
 }
 

@@ -32,7 +32,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use args::{Args, StoreArgs, Subcommand};
 use clap::error::ErrorKind;
-use exit::{ExitError, ProcessEnd};
+use exit::{ExitError, ProcessExit};
 use store::SelectedStore;
 
 fn main() {
@@ -42,11 +42,11 @@ fn main() {
     }));
     let process_end = catch_unwind(AssertUnwindSafe(run_subcommand));
     process_end
-        .unwrap_or(ProcessEnd::Status(exit::BUG))
+        .unwrap_or(ProcessExit::Status(exit::BUG))
         .exit_process()
 }
 
-fn run_subcommand() -> ProcessEnd {
+fn run_subcommand() -> ProcessExit {
     let arguments: Vec<_> = std::env::args_os().collect();
     match Args::from_command_line(&arguments) {
         Ok(args) => match args.subcommand {
@@ -72,16 +72,16 @@ fn run_subcommand() -> ProcessEnd {
                 ));
             }
             match error.use_stderr() {
-                true => ProcessEnd::Status(exit::USAGE),
-                false => ProcessEnd::Status(exit::SUCCESS),
+                true => ProcessExit::Status(exit::USAGE),
+                false => ProcessExit::Status(exit::SUCCESS),
             }
         }
     }
 }
 
 /// Returns the exit status for the result of a subcommand. Prints the error if the subcommand has failed.
-fn report_result(result: Result<u8, ExitError>) -> ProcessEnd {
-    ProcessEnd::Status(result.unwrap_or_else(|failure| {
+fn report_result(result: Result<u8, ExitError>) -> ProcessExit {
+    ProcessExit::Status(result.unwrap_or_else(|failure| {
         eprintln!("tenure: {failure}");
         failure.status
     }))

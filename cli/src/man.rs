@@ -83,7 +83,7 @@ const ENVIRONMENT: [Definition; 5] = [
 ];
 
 /// The environment variables that `tenure run` sets for the command.
-const COMMAND_ENVIRONMENT: [Definition; 5] = [
+const VARIABLES_SET_FOR_COMMAND: [Definition; 5] = [
     ("TENURE_NAME", "Set for the command: the name of the lock."),
     (
         "TENURE_LEASE_MS",
@@ -192,7 +192,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
         last_sections.control("SH", ["ENVIRONMENT"]);
         add_entries(&mut last_sections, &ENVIRONMENT);
         if is_run_or_lead {
-            add_entries(&mut last_sections, &COMMAND_ENVIRONMENT);
+            add_entries(&mut last_sections, &VARIABLES_SET_FOR_COMMAND);
         }
         last_sections.control("SH", ["FILES"]);
         add_entries(&mut last_sections, &FILES);

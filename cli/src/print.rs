@@ -9,7 +9,7 @@ use serde_json::Value;
 use signal_hook::consts::SIGPIPE;
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::exit::{CANNOT_WRITE, ExitError, ProcessEnd};
+use crate::exit::{CANNOT_WRITE, ExitError, ProcessExit};
 use crate::text::{cut_to_width, pad_to_width};
 
 /// Whether to use colours.
@@ -50,7 +50,7 @@ pub(crate) fn print(text: &str) -> Result<(), ExitError> {
     let write_result = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     match write_result {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => {
-            ProcessEnd::Signal(SIGPIPE).exit_process()
+            ProcessExit::Signal(SIGPIPE).exit_process()
         }
         write_result => write_result.map_err(|error| {
             let text = format!("cannot write the output: {error}");

@@ -28,7 +28,7 @@ use tenure::blocking::Attempt;
 use tenure::{Error, Inspection, LockOptions, Lost, Released, Wait};
 
 use crate::args::{RunArgs, WaitLimit};
-use crate::exit::{self, ExitError, ProcessEnd};
+use crate::exit::{self, ExitError, ProcessExit};
 use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
 use events::EventLog;
@@ -77,7 +77,7 @@ impl CleanupResult {
 
 /// How a run ended. `reason` is reported in the `exit` event.
 struct RunResult {
-    process_end: ProcessEnd,
+    process_end: ProcessExit,
     reason: &'static str,
     /// Whether `tenure lead` must wait for the lock again. True if the lock was lost while the command ran and no signal has asked `tenure`
     /// to exit.
@@ -95,7 +95,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// because `tenure` still needs time to release its locks.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
-pub(crate) fn run(args: &RunArgs) -> ProcessEnd {
+pub(crate) fn run(args: &RunArgs) -> ProcessExit {
     let messages = Messages::start(args);
     let result = EventLog::open(args).map(|event_log| {
         let result = run_with_lock(args, &messages, &event_log).unwrap_or_else(|failure| {
@@ -104,7 +104,7 @@ pub(crate) fn run(args: &RunArgs) -> ProcessEnd {
         });
         event_log.report_exit(&result);
         if let Err(error) = event_log.flush() {
-            messages.print_always(&format!("some events were not written: {error}"));
+            messages.print_even_if_quiet(&format!("some events were not written: {error}"));
         }
         result
     });
@@ -125,7 +125,7 @@ fn run_with_lock(
     let (mut sender, mut inbox) = channel();
     let signal_sender = Arc::new(Mutex::new(sender.clone()));
     signals::spawn_signal_thread(Arc::clone(&signal_sender))
-        .map_err(|error| cannot_spawn_error(&error))?;
+        .map_err(|error| process_or_thread_error(&error))?;
     let store = SelectedStore::find(&args.store)?;
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
@@ -137,13 +137,13 @@ fn run_with_lock(
         }
         let name = escape_unprintable(args.name.as_bytes());
         messages.print(&format!("waiting to lead `{name}` again"));
-        (sender, inbox) = replace_channel(&signal_sender, &inbox);
+        (sender, inbox) = replace_event_channel(&signal_sender, &inbox);
     }
 }
 
 /// Replaces the event channel before `tenure lead` waits for the lock again. Threads from the previous run keep the old channel, so their
 /// late events cannot affect the next run. Unhandled signals are moved to the new channel.
-fn replace_channel(
+fn replace_event_channel(
     signal_sender: &Mutex<Sender<RunEvent>>,
     old_inbox: &Receiver<RunEvent>,
 ) -> (Sender<RunEvent>, Receiver<RunEvent>) {
@@ -195,7 +195,7 @@ fn run_once(
             let result = refusal.report(args, &name, &locks, messages, event_log);
             (result, CLOSE_TIMEOUT)
         }
-        WaitResult::Nested(name) => {
+        WaitResult::HeldByParentProcess(name) => {
             let result = refusal::report_nested_run(args, &name, messages, event_log);
             (Ok(result), CLOSE_TIMEOUT)
         }
@@ -278,7 +278,7 @@ fn lock_options(args: &RunArgs) -> LockOptions {
     options
 }
 
-fn cannot_spawn_error(error: &std::io::Error) -> ExitError {
+fn process_or_thread_error(error: &std::io::Error) -> ExitError {
     let text = format!("cannot start a process or thread: {error}");
     ExitError::new(exit::OS_ERROR, "no-process", text)
 }
@@ -286,7 +286,7 @@ fn cannot_spawn_error(error: &std::io::Error) -> ExitError {
 impl RunResult {
     fn from_signal(signal: i32) -> RunResult {
         RunResult {
-            process_end: ProcessEnd::Signal(signal),
+            process_end: ProcessExit::Signal(signal),
             reason: "signal",
             should_lead_again: false,
         }
@@ -296,7 +296,7 @@ impl RunResult {
 impl From<ExitError> for RunResult {
     fn from(failure: ExitError) -> RunResult {
         RunResult {
-            process_end: ProcessEnd::Status(failure.status),
+            process_end: ProcessExit::Status(failure.status),
             reason: failure.reason,
             should_lead_again: false,
         }
@@ -320,7 +320,7 @@ mod tests {
                 .unwrap();
         };
         send_events(1);
-        let (_, inbox) = replace_channel(&signal_sender, &old_inbox);
+        let (_, inbox) = replace_event_channel(&signal_sender, &old_inbox);
         send_events(2);
         let events: Vec<_> = inbox.try_iter().collect();
         assert!(matches!(

@@ -22,7 +22,7 @@ pub(crate) struct SchemaArgs {
 }
 
 pub(crate) fn schema(args: &SchemaArgs) -> Result<u8, ExitError> {
-    let store = SelectedStore::find_configured(&args.store)?;
+    let store = SelectedStore::from_args_or_settings(&args.store)?;
     let database = store.as_ref().and_then(|store| store.config().database());
     let database = database.filter(|url| !url.has_session_locks());
     let sql = match database.map(DatabaseUrl::kind) {

@@ -32,7 +32,7 @@ impl SelectedStore {
     /// Returns the configured store, or the default store if none is configured. The default store is the user's own SQLite file.
     pub(crate) fn find(args: &StoreArgs) -> Result<SelectedStore, ExitError> {
         check_open_file_limit()?;
-        match SelectedStore::find_configured(args)? {
+        match SelectedStore::from_args_or_settings(args)? {
             Some(store) => Ok(store),
             None if cfg!(feature = "sqlite") => {
                 SelectedStore::new(default_file::create_and_get_url()?, StoreSource::Default)
@@ -44,7 +44,9 @@ impl SelectedStore {
     }
 
     /// Returns the store that the user has selected with `--store`, an environment variable or a settings file. Does not open the store.
-    pub(crate) fn find_configured(args: &StoreArgs) -> Result<Option<SelectedStore>, ExitError> {
+    pub(crate) fn from_args_or_settings(
+        args: &StoreArgs,
+    ) -> Result<Option<SelectedStore>, ExitError> {
         let setting = find_store_url(args)?;
         setting
             .map(|(url, source)| SelectedStore::new(url, source))
@@ -53,14 +55,15 @@ impl SelectedStore {
 
     /// Returns a description for help texts: the store that `tenure` uses if `--store` is not given. Does not open the store.
     pub(crate) fn describe_for_help_text() -> String {
-        let description =
-            SelectedStore::find_configured(&StoreArgs { store: None }).map(|store| match store {
+        let description = SelectedStore::from_args_or_settings(&StoreArgs { store: None }).map(
+            |store| match store {
                 Some(store) => store.description(),
                 None => match default_file::path() {
                     Some(path) => format!("the file {} (default)", path.display()),
                     None => "none".to_owned(),
                 },
-            });
+            },
+        );
         // An error message has the form "problem; advice". Show only the problem, to keep the help text short.
         description.unwrap_or_else(|failure| {
             let text = failure.text.split(';').next();

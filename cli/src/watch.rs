@@ -161,7 +161,7 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
             WatchEvent::Interrupted => return Ok(()),
             WatchEvent::PollResult(Ok(listed)) => tracker.update(listed),
             WatchEvent::PollResult(Err(error)) => {
-                tracker.set_unreachable(fail_if_permanent(error)?)
+                tracker.mark_store_unreachable(fail_if_permanent(error)?)
             }
         };
         for change in new_changes {
@@ -232,7 +232,7 @@ impl ChangeTracker {
         changes
     }
 
-    fn set_unreachable(&mut self, error: Error) -> Vec<Change> {
+    fn mark_store_unreachable(&mut self, error: Error) -> Vec<Change> {
         match std::mem::replace(&mut self.is_unreachable, true) {
             true => Vec::new(),
             false => vec![Change::for_store("unreachable", Some(error.to_string()))],

@@ -19,11 +19,11 @@ use crate::lock_state::LockState;
 ///
 /// A caller's thread uses a `BlockingReader` as follows:
 ///
-/// - Before it sends a request, the thread calls [`acquire_read_permit`](BlockingReader::acquire_read_permit). The returned permit allows the thread
-///   to read the reply from the socket itself.
+/// - Before it sends a request, the thread calls [`acquire_read_permit`](BlockingReader::acquire_read_permit). The returned permit allows
+///   the thread to read the reply from the socket itself.
 /// - The thread polls the future of the request once. Then it calls [`may_keep_reading`](BlockingReader::may_keep_reading).
-/// - If `may_keep_reading` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and polls
-///   the future again. The thread repeats these three steps until `read_available` returns `false`.
+/// - If `may_keep_reading` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and
+///   polls the future again. The thread repeats these three steps until `read_available` returns `false`.
 /// - To stop waiting while the permit is still valid, the thread calls [`return_read_permit`](BlockingReader::return_read_permit).
 ///
 /// To use this type, a runtime must implement [`try_read`](crate::runtime::Stream::try_read) for its streams. The driver's thread can call
@@ -37,7 +37,7 @@ pub struct BlockingReader {
 
 /// Allows a caller's thread to wait on the socket in place of the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadPermit(u64);
+pub struct SocketReadPermit(u64);
 
 /// Buffers that a thread reuses for each call of [`BlockingReader::read_available`], to avoid allocations.
 #[derive(Debug, Default)]
@@ -47,22 +47,22 @@ pub struct ReusableBuffers {
 }
 
 impl BlockingReader {
-    /// Returns a `ReadPermit`, which allows the calling thread to read the reply to its next command directly from the socket. Returns
-    /// `None` if a command is already in flight, or if another thread has a permit.
+    /// Returns a `SocketReadPermit`, which allows the calling thread to read the reply to its next command directly from the socket.
+    /// Returns `None` if a command is already in flight, or if another thread has a permit.
     ///
-    /// If the calling thread gets a `ReadPermit`, the client sends that thread's next command without waking the driver. This method never
-    /// blocks.
+    /// If the calling thread gets a `SocketReadPermit`, the client sends that thread's next command without waking the driver. This method
+    /// never blocks.
     ///
-    /// In a forked process, every request fails, but this method can still return a `ReadPermit`. A forked process must not read from the
-    /// socket. Pass the `ReadPermit` only to [`return_read_permit`](BlockingReader::return_read_permit).
-    pub fn acquire_read_permit(&self) -> Option<ReadPermit> {
+    /// In a forked process, every request fails, but this method can still return a `SocketReadPermit`. A forked process must not read from
+    /// the socket. Pass the `SocketReadPermit` only to [`return_read_permit`](BlockingReader::return_read_permit).
+    pub fn acquire_read_permit(&self) -> Option<SocketReadPermit> {
         self.shared.acquire_read_permit()
     }
 
     /// Returns whether the calling thread should now wait on the socket for its reply, in place of the driver. Call this after polling the
     /// request's future for the first time. Returns `false` if the request sent no command, or if other commands are in flight. In both
     /// cases, the thread loses its permission to read from the socket (`permit`).
-    pub fn may_keep_reading(&self, permit: ReadPermit) -> bool {
+    pub fn may_keep_reading(&self, permit: SocketReadPermit) -> bool {
         self.shared.may_keep_reading(permit)
     }
 
@@ -71,7 +71,7 @@ impl BlockingReader {
     /// permission to wait on the socket (`permit`).
     pub fn read_available(
         &self,
-        permit: ReadPermit,
+        permit: SocketReadPermit,
         reusable_buffers: &mut ReusableBuffers,
     ) -> bool {
         self.shared.read_available(permit, reusable_buffers)
@@ -79,7 +79,7 @@ impl BlockingReader {
 
     /// Gives back `permit`, which lets the calling thread take over the socket from the driver and wait for a reply. Call this when the
     /// thread stops waiting.
-    pub fn return_read_permit(&self, permit: ReadPermit) {
+    pub fn return_read_permit(&self, permit: SocketReadPermit) {
         self.shared.return_read_permit(permit);
     }
 
@@ -96,38 +96,42 @@ opaque_debug! { BlockingReader }
 
 /// A type-erased view of the client's shared state.
 pub(crate) trait SharedReader: Send + Sync {
-    fn may_keep_reading(&self, permit: ReadPermit) -> bool;
-    fn read_available(&self, permit: ReadPermit, reusable_buffers: &mut ReusableBuffers) -> bool;
-    fn acquire_read_permit(&self) -> Option<ReadPermit>;
-    fn return_read_permit(&self, permit: ReadPermit);
+    fn may_keep_reading(&self, permit: SocketReadPermit) -> bool;
+    fn read_available(
+        &self,
+        permit: SocketReadPermit,
+        reusable_buffers: &mut ReusableBuffers,
+    ) -> bool;
+    fn acquire_read_permit(&self) -> Option<SocketReadPermit>;
+    fn return_read_permit(&self, permit: SocketReadPermit);
     fn pause_reading(&self) -> bool;
 }
 
-/// Decides which thread waits for data on the socket: the driver's or a caller's. The `in_flight_count` argument of the methods is the number of
-/// commands that still await a reply, or `None` if there is no connection.
+/// Decides which thread waits for data on the socket: the driver's or a caller's. The `in_flight_count` argument of the methods is the
+/// number of commands that still await a reply, or `None` if there is no connection.
 #[derive(Debug, Default)]
-pub(crate) struct ReaderSelector {
+pub(crate) struct SocketReaderSelector {
     /// Identifies the caller that is currently allowed to wait on the socket in place of the driver.
-    permit: Option<ReadPermit>,
-    /// A counter that gives each `ReadPermit` a unique number.
-    permits_issued: u64,
+    permit: Option<SocketReadPermit>,
+    /// A counter that gives each `SocketReadPermit` a unique number.
+    read_permit_counter: u64,
     /// Whether a permit was issued since the driver last called `pause_reading`.
     had_blocking_reader: bool,
     /// Whether the driver has stopped waiting on the socket.
     is_paused: bool,
 }
 
-impl ReaderSelector {
+impl SocketReaderSelector {
     pub(crate) fn acquire_read_permit(
         &mut self,
         in_flight_count: Option<usize>,
-    ) -> Option<ReadPermit> {
+    ) -> Option<SocketReadPermit> {
         if self.permit.is_some() || in_flight_count != Some(0) {
             return None;
         }
-        self.permits_issued += 1;
+        self.read_permit_counter += 1;
         self.had_blocking_reader = true;
-        self.permit = Some(ReadPermit(self.permits_issued));
+        self.permit = Some(SocketReadPermit(self.read_permit_counter));
         self.permit
     }
 
@@ -136,7 +140,7 @@ impl ReaderSelector {
     /// With no command, there is no reply to wait for.
     pub(crate) fn may_keep_reading(
         &mut self,
-        permit: ReadPermit,
+        permit: SocketReadPermit,
         in_flight_count: Option<usize>,
     ) -> bool {
         if in_flight_count != Some(1) {
@@ -145,18 +149,18 @@ impl ReaderSelector {
         self.permit == Some(permit)
     }
 
-    pub(crate) fn return_read_permit(&mut self, permit: ReadPermit) {
+    pub(crate) fn return_read_permit(&mut self, permit: SocketReadPermit) {
         self.permit.take_if(|current| *current == permit);
     }
 
-    /// Revokes the `ReadPermit`, which lets a blocked thread read its own reply from the socket. Call this after the driver has read from
-    /// the socket, because the driver may have read that reply already.
+    /// Revokes the `SocketReadPermit`, which lets a blocked thread read its own reply from the socket. Call this after the driver has read
+    /// from the socket, because the driver may have read that reply already.
     pub(crate) fn invalidate_read_permit(&mut self) {
         self.permit = None;
     }
 
     /// Returns whether the driver can stop watching the socket, and stores the answer in `is_paused`. The driver pauses while a caller
-    /// with a `ReadPermit` is watching the socket, and for a short time afterwards.
+    /// with a `SocketReadPermit` is watching the socket, and for a short time afterwards.
     ///
     /// `has_waiters_in_backoff` is `true` if a request is waiting for a lock that is taken. Such a request needs notifications from the
     /// server. In that case, the driver may stop reading the socket only while a caller's thread reads it instead.
@@ -176,7 +180,7 @@ impl ReaderSelector {
 
     /// If more than one command is in flight, revokes the caller's permission to wait on the socket, because the next reply could belong to
     /// another caller. The client calls this method whenever it may have sent a command.
-    pub(crate) fn handle_sent(&mut self, in_flight_count: impl FnOnce() -> Option<usize>) {
+    pub(crate) fn handle_command_sent(&mut self, in_flight_count: impl FnOnce() -> Option<usize>) {
         if self.permit.is_some() && in_flight_count().is_none_or(|count| count > 1) {
             self.permit = None;
         }
@@ -200,7 +204,7 @@ impl ReaderSelector {
 mod tests {
     use super::*;
 
-    fn acquire_read_permit(reader_selector: &mut ReaderSelector) -> ReadPermit {
+    fn acquire_read_permit(reader_selector: &mut SocketReaderSelector) -> SocketReadPermit {
         reader_selector
             .acquire_read_permit(Some(0))
             .expect("the read permit is available")
@@ -208,7 +212,7 @@ mod tests {
 
     #[test]
     fn caller_gets_a_read_permit_only_if_no_request_is_in_flight() {
-        let mut reader_selector = ReaderSelector::default();
+        let mut reader_selector = SocketReaderSelector::default();
         assert_eq!(reader_selector.acquire_read_permit(None), None);
         assert_eq!(reader_selector.acquire_read_permit(Some(1)), None);
         let first_permit = acquire_read_permit(&mut reader_selector);
@@ -223,7 +227,7 @@ mod tests {
     #[test]
     fn s17_caller_reads_only_while_exactly_one_request_is_in_flight() {
         for in_flight_count in [Some(2), Some(0), None] {
-            let mut reader_selector = ReaderSelector::default();
+            let mut reader_selector = SocketReaderSelector::default();
             let permit = acquire_read_permit(&mut reader_selector);
             assert!(!reader_selector.may_keep_reading(permit, in_flight_count));
         }
@@ -231,7 +235,7 @@ mod tests {
 
     #[test]
     fn s17_driver_pauses_reading_only_while_one_request_is_in_flight() {
-        let mut reader_selector = ReaderSelector::default();
+        let mut reader_selector = SocketReaderSelector::default();
         assert!(!reader_selector.pause_reading(Some(0), false));
         acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
@@ -244,19 +248,19 @@ mod tests {
 
     #[test]
     fn driver_resumes_reading_after_a_disconnect() {
-        let mut reader_selector = ReaderSelector::default();
+        let mut reader_selector = SocketReaderSelector::default();
         acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         assert!(reader_selector.needs_driver(|| None, false));
     }
 
     #[test]
-    fn slow_caller_loses_its_read_permit_when_a_second_request_is_sent() {
-        let mut reader_selector = ReaderSelector::default();
+    fn slow_caller_must_stop_reading_the_socket_when_a_second_request_is_sent() {
+        let mut reader_selector = SocketReaderSelector::default();
         let slow_permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
-        reader_selector.handle_sent(|| Some(1));
-        reader_selector.handle_sent(|| Some(2));
+        reader_selector.handle_command_sent(|| Some(1));
+        reader_selector.handle_command_sent(|| Some(2));
         assert!(reader_selector.needs_driver(|| Some(2), false));
         // The driver has read the first caller's reply. It must keep reading, because the second caller is still waiting for a reply.
         assert!(!reader_selector.pause_reading(Some(1), false));
@@ -270,19 +274,19 @@ mod tests {
 
     #[test]
     fn s17_slow_caller_loses_its_read_permit_when_the_driver_reads_its_reply() {
-        let mut reader_selector = ReaderSelector::default();
+        let mut reader_selector = SocketReaderSelector::default();
         let slow_permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         // The caller is slow, so the driver reads the caller's reply. The driver then sends the next command, possibly for another caller.
         reader_selector.invalidate_read_permit();
-        reader_selector.handle_sent(|| Some(1));
+        reader_selector.handle_command_sent(|| Some(1));
         assert!(!reader_selector.pause_reading(Some(1), false));
         assert!(!reader_selector.may_keep_reading(slow_permit, Some(1)));
     }
 
     #[test]
     fn driver_resumes_reading_if_the_caller_stops_reading_before_the_reply() {
-        let mut reader_selector = ReaderSelector::default();
+        let mut reader_selector = SocketReaderSelector::default();
         let permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
         reader_selector.return_read_permit(permit);
@@ -292,7 +296,7 @@ mod tests {
 
     #[test]
     fn s17_driver_pauses_reading_only_briefly_between_requests() {
-        let mut reader_selector = ReaderSelector::default();
+        let mut reader_selector = SocketReaderSelector::default();
         let permit = acquire_read_permit(&mut reader_selector);
         assert!(!reader_selector.may_keep_reading(permit, Some(0)));
         assert!(reader_selector.pause_reading(Some(0), false));
@@ -302,7 +306,7 @@ mod tests {
 
     #[test]
     fn s9_driver_keeps_reading_while_a_waiter_needs_notifications() {
-        let mut reader_selector = ReaderSelector::default();
+        let mut reader_selector = SocketReaderSelector::default();
         let permit = acquire_read_permit(&mut reader_selector);
         // The driver can pause while a caller reads from the socket, because that caller also reads the server's notifications.
         assert!(reader_selector.pause_reading(Some(1), true));

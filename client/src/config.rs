@@ -301,7 +301,7 @@ impl Config {
     /// # Ok::<(), tenure::Error>(())
     /// ```
     pub fn strict_server(mut self) -> Config {
-        self.redis.refuse_evicting_server = true;
+        self.redis.refuse_server_that_may_evict_keys = true;
         self
     }
 

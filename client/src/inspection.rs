@@ -157,7 +157,7 @@ impl From<queries::LockInfo> for Inspection {
             released_early: info.released_early,
             others: info.other_holders,
             others_since: info
-                .other_holders_requested_at_ms
+                .other_holder_request_times_ms
                 .into_iter()
                 .map(time_from_ms)
                 .collect(),

@@ -261,13 +261,14 @@ impl Held {
     /// # Cancellation
     /// Dropping the future does not cancel the renewal.
     pub async fn renew_now(&self) -> Result<(), Error> {
-        let renewal_count_at_start = self.lock_state.finished_renewals();
+        let renewal_count_at_start = self.lock_state.finished_renewal_count();
         self.store.renew(&self.lock_state);
         let mut watch = RenewalWakerGuard {
             held: self,
             watcher_id: None,
         };
-        let is_waiting_for_reply = || self.lock_state.finished_renewals() == renewal_count_at_start;
+        let is_waiting_for_reply =
+            || self.lock_state.finished_renewal_count() == renewal_count_at_start;
         std::future::poll_fn(|cx| {
             match self.store.try_read_own_reply(&is_waiting_for_reply, cx)? {
                 true => Poll::Pending,

@@ -28,7 +28,7 @@ pub struct LockState {
     valid_until: AtomicU64,
     fence: AtomicU64,
     /// The number of finished renewals, including failed ones. Change this counter only while `inner` is locked.
-    finished_renewals: AtomicU32,
+    finished_renewal_count: AtomicU32,
     inner: Mutex<MutableLockState>,
 }
 
@@ -112,7 +112,7 @@ impl LockState {
             id: AtomicU64::new(NO_ID),
             valid_until: AtomicU64::new(NOT_HELD),
             fence: AtomicU64::new(NO_FENCE),
-            finished_renewals: AtomicU32::new(0),
+            finished_renewal_count: AtomicU32::new(0),
             inner: Mutex::new(MutableLockState {
                 phase: LockPhase::Pending,
                 caller_waker: None,
@@ -205,7 +205,7 @@ impl LockState {
                 // The reply to a renewal can arrive after the release has begun. Ignore such a reply, or the lock would appear held again.
                 if matches!(inner.phase, LockPhase::Held) {
                     self.set_valid_until(*valid_until);
-                    self.finished_renewals.fetch_add(1, Ordering::Release);
+                    self.finished_renewal_count.fetch_add(1, Ordering::Release);
                     if let Some(extras) = &mut inner.extras {
                         extras.renewal_error = None;
                     }
@@ -215,7 +215,7 @@ impl LockState {
             }
             EventKind::RenewalFailed(fault) => {
                 inner.extras().renewal_error = Some(fault.clone().into());
-                self.finished_renewals.fetch_add(1, Ordering::Release);
+                self.finished_renewal_count.fetch_add(1, Ordering::Release);
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 return transition(false);
             }
@@ -363,12 +363,12 @@ impl LockState {
     }
 
     /// Returns how many renewals have succeeded or failed.
-    pub(crate) fn finished_renewals(&self) -> u32 {
-        self.finished_renewals.load(Ordering::Acquire)
+    pub(crate) fn finished_renewal_count(&self) -> u32 {
+        self.finished_renewal_count.load(Ordering::Acquire)
     }
 
     /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `renewal_count_at_start` is the value of
-    /// `finished_renewals` at the start of the wait.
+    /// `finished_renewal_count` at the start of the wait.
     pub(crate) fn poll_renewed(
         &self,
         renewal_count_at_start: u32,
@@ -379,7 +379,7 @@ impl LockState {
         let mut inner = self.inner();
         match &inner.phase {
             LockPhase::Lost(lost) => Poll::Ready(Err(Error::Lost(Lost::clone(lost)))),
-            LockPhase::Held if self.finished_renewals() != renewal_count_at_start => {
+            LockPhase::Held if self.finished_renewal_count() != renewal_count_at_start => {
                 let extras = inner.extras.as_ref();
                 let error = extras.and_then(|extras| extras.renewal_error.clone());
                 Poll::Ready(error.map_or(Ok(()), Err))

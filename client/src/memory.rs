@@ -41,7 +41,7 @@ pub(crate) struct Memory {
     queries: Queries,
     store: MemoryStore,
     /// Whether the client has already reported that it is connected.
-    has_reported_connection: bool,
+    was_connection_reported: bool,
 }
 
 impl Memory {
@@ -51,7 +51,7 @@ impl Memory {
             queries: Queries::new(names.clone(), Duration::MAX),
             leases: LeaseTable::new(names, seed),
             store: MemoryStore::default(),
-            has_reported_connection: false,
+            was_connection_reported: false,
         }
     }
 }
@@ -107,7 +107,7 @@ impl Machine for Memory {
     }
 
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
-        if !std::mem::replace(&mut self.has_reported_connection, true) {
+        if !std::mem::replace(&mut self.was_connection_reported, true) {
             return Some(MachineEvent::Connection(ConnectionEvent::Up(
                 Default::default(),
             )));

@@ -78,7 +78,7 @@ impl ObserverEvent {
             }),
             ObserverEvent::Failed(lock_state, error) => {
                 lock_state
-                    .with_observed_lock(|lock| deliver(failed_event(lock, error, Duration::ZERO)));
+                    .with_observed_lock(|lock| deliver(failure_event(lock, error, Duration::ZERO)));
             }
             &ObserverEvent::Dropped(ref lock_state, held) => {
                 lock_state.with_observed_lock(|lock| deliver(Event::Dropped { lock, held }));
@@ -106,9 +106,9 @@ fn deliver_lease_event(
         }),
         EventKind::TimedOut(holder) => {
             let holder = holder.clone();
-            deliver(failed_event(lock, &Error::TimedOut { holder }, waited));
+            deliver(failure_event(lock, &Error::TimedOut { holder }, waited));
         }
-        EventKind::Failed(fault) => deliver(failed_event(lock, &fault.clone().into(), waited)),
+        EventKind::Failed(fault) => deliver(failure_event(lock, &fault.clone().into(), waited)),
         EventKind::RenewalFailed(fault) => {
             let error = &fault.clone().into();
             deliver(Event::RenewalFailed { lock, error });
@@ -128,7 +128,7 @@ fn deliver_lease_event(
     }
 }
 
-fn failed_event<'a>(lock: ObservedLock<'a>, error: &'a Error, waited: Duration) -> Event<'a> {
+fn failure_event<'a>(lock: ObservedLock<'a>, error: &'a Error, waited: Duration) -> Event<'a> {
     Event::Failed {
         lock,
         error,

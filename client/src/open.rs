@@ -15,8 +15,8 @@ use crate::shared_state::handle::{Handle, StoreForReplicatedLocks};
 
 /// Creates the handle and the driver of a client.
 ///
-/// `shared_state_for_replicated_locks` is the state for the locks that replicas must confirm. These locks need their own connection, because
-/// waiting for replicas blocks all other commands on a connection.
+/// `shared_state_for_replicated_locks` is the state for the locks that replicas must confirm. These locks need their own connection,
+/// because waiting for replicas blocks all other commands on a connection.
 pub(crate) fn open<M: Machine, R: Runtime>(
     config: &Config,
     shared: Arc<Shared<M, R>>,

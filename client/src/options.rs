@@ -29,7 +29,7 @@ pub struct LockOptions {
     pub(crate) options: Options,
     pub(crate) metric_name: Option<&'static str>,
     /// `true` if the caller has not set the length of the lease.
-    has_default_lease: bool,
+    uses_default_lease: bool,
 }
 
 /// Defines the option setters of a request type. `$field` names the field that contains the [`LockOptions`].
@@ -87,7 +87,7 @@ impl LockOptions {
                 rotate_token: false,
             },
             metric_name: None,
-            has_default_lease: true,
+            uses_default_lease: true,
         }
     }
 
@@ -95,7 +95,7 @@ impl LockOptions {
     ///
     /// The client renews the lease while the lock is held, so your work can take longer than the lease.
     pub const fn lease(mut self, lease: Duration) -> LockOptions {
-        self.has_default_lease = false;
+        self.uses_default_lease = false;
         self.lease = self.lease.lease(lease);
         self
     }
@@ -148,7 +148,7 @@ impl LockOptions {
     /// `max_hold` must be at least as long as the lease. If you do not set a lease, the lease is 30 s or `max_hold`, whichever is shorter.
     pub const fn max_hold(mut self, max_hold: Duration) -> LockOptions {
         self.lease = self.lease.max_hold(max_hold);
-        if self.has_default_lease {
+        if self.uses_default_lease {
             let is_shorter = max_hold.as_nanos() < DEFAULT_LEASE.as_nanos();
             let lease = if is_shorter { max_hold } else { DEFAULT_LEASE };
             self.lease = self.lease.lease(lease);

@@ -128,18 +128,18 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
             let Transport::Open(stream) = &mut self.transport else {
                 return received;
             };
-            let recv_space = self.redis.recv_space();
+            let receive_buffer = self.redis.receive_buffer();
             let read = match &mut cx {
-                Some(cx) => stream.poll_read(cx, recv_space),
-                None => io_result_to_poll(stream.try_read(recv_space)),
+                Some(cx) => stream.poll_read(cx, receive_buffer),
+                None => io_result_to_poll(stream.try_read(receive_buffer)),
             };
             let Poll::Ready(read) = read else {
                 return received;
             };
             // If the read did not fill the buffer, the socket is probably empty, so the loop can skip another `try_read`. With `poll_read`,
             // the loop must continue, because only a call that returns `Pending` registers the waker.
-            let is_short_read = matches!(read, Ok(count) if count < recv_space.len());
-            let (now, is_open) = self.handle_read(read);
+            let is_short_read = matches!(read, Ok(count) if count < receive_buffer.len());
+            let (now, is_open) = self.handle_read_result(read);
             received.received_at = Some(now);
             if !is_open || (is_short_read && cx.is_none()) {
                 return received;
@@ -154,7 +154,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     /// This method reads the clock after the data has arrived. If it used an older timestamp, a late reply could appear to be on time.
     /// The client would then extend a lease that has already expired.
     #[inline(always)]
-    fn handle_read(&mut self, read: io::Result<usize>) -> (Tick, bool) {
+    fn handle_read_result(&mut self, read: io::Result<usize>) -> (Tick, bool) {
         let now = self.runtime.now();
         match read {
             Ok(0) | Err(_) => {
@@ -188,7 +188,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
 
     fn handle_connect_failed(&mut self, now: Tick, text: &str) {
         match text.contains(PERMANENT_TLS_ERROR_PREFIX) {
-            true => self.redis.handle_tls_refused(now, text),
+            true => self.redis.handle_permanent_tls_error(now, text),
             false => self.redis.handle_connect_failed(now, text),
         }
     }
@@ -334,10 +334,10 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         if !is_only_request || self.has_unsent_data || !stream.wakes_most_recent_reader() {
             return None;
         }
-        let Poll::Ready(read) = stream.poll_read(cx, self.redis.recv_space()) else {
+        let Poll::Ready(read) = stream.poll_read(cx, self.redis.receive_buffer()) else {
             return Some(ReceiveResult::default());
         };
-        let (now, _) = self.handle_read(read);
+        let (now, _) = self.handle_read_result(read);
         Some(ReceiveResult {
             received_at: Some(now),
             may_have_more: false,

@@ -21,7 +21,9 @@ use tenure_core::queries::{QueryId, QueryResult};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
-use crate::blocking_reader::{ReadPermit, ReaderSelector, ReusableBuffers, SharedReader};
+use crate::blocking_reader::{
+    ReusableBuffers, SharedReader, SocketReadPermit, SocketReaderSelector,
+};
 use crate::config::Config;
 use crate::error::Error;
 use crate::lock_state::{LockState, Transition};
@@ -59,7 +61,7 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
             is_driver_reading: true,
             reader_task_waker: None,
             last_request_at: None,
-            reader_selector: ReaderSelector::default(),
+            reader_selector: SocketReaderSelector::default(),
             timer_deadline: Tick::MAX,
             requested_wake_time: Tick::MAX,
             connect_result: None,
@@ -90,7 +92,7 @@ const MAX_JOB_TIME_PER_CALLER: Duration = Duration::from_millis(100);
 /// time, the driver resumes reading.
 ///
 /// Keep this below 100 ms. The driver must run 100 ms after a lock is granted, to subscribe to changes of the lock's key.
-const CALLER_MAX_READ_TIME: Duration = Duration::from_millis(50);
+const MAX_READ_TIME_PER_CALLER: Duration = Duration::from_millis(50);
 
 /// The maximum number of requests that the driver sends in one write. Small batches let the server work on one batch while the client
 /// prepares the next.
@@ -137,7 +139,7 @@ struct ClientState<M> {
     reader_task_waker: Option<Waker>,
     /// The time at which a caller last sent a request. Whenever the driver runs, it resets this field to `None`.
     last_request_at: Option<Tick>,
-    reader_selector: ReaderSelector,
+    reader_selector: SocketReaderSelector,
     /// The time to which the driver's timer is set.
     timer_deadline: Tick,
     /// The earliest wake-up time that any caller has requested for the driver.
@@ -245,8 +247,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     /// Called after a guard is dropped. Tries to complete the release on this thread, because the process could exit right after the drop.
     ///
-    /// Executes up to [`MAX_JOBS_PER_CALLER`] queued calls to the store. If another thread is in the middle of a call, waits for that call to
-    /// finish. Does nothing if the current thread is not allowed to block.
+    /// Executes up to [`MAX_JOBS_PER_CALLER`] queued calls to the store. If another thread is in the middle of a call, waits for that call
+    /// to finish. Does nothing if the current thread is not allowed to block.
     fn run_jobs_after_guard_drop(&self) {
         if let (Some(job_runner), true) = (&self.job_runner, self.runtime.may_block()) {
             self.run_jobs_on_this_thread(job_runner, true, false);
@@ -267,7 +269,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     }
 
     /// Lets a task read the reply to its own request, which avoids waking the driver. This is allowed only if no other request uses the
-    /// connection. The driver resumes reading after [`CALLER_MAX_READ_TIME`], in case the task has stopped polling its future.
+    /// connection. The driver resumes reading after [`MAX_READ_TIME_PER_CALLER`], in case the task has stopped polling its future.
     ///
     /// Returns `true` if the task is now waiting on the socket, and will be woken when data arrives.
     fn try_read_own_reply(&self, cx: &mut Context<'_>) -> bool {
@@ -293,7 +295,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         };
         state.is_driver_reading = false;
         // At `driver_reads_at`, the driver resumes reading from the socket, even if the calling task is still waiting for its reply.
-        let driver_reads_at = last_request_at + CALLER_MAX_READ_TIME;
+        let driver_reads_at = last_request_at + MAX_READ_TIME_PER_CALLER;
         if driver_reads_at < state.timer_deadline {
             state.requested_wake_time = state.requested_wake_time.min(driver_reads_at);
             wakers.extend(state.driver_waker.clone());
@@ -496,7 +498,7 @@ impl<M: Machine> ClientState<M> {
             }
         }
         self.reader_selector
-            .handle_sent(|| self.machine.in_flight_count());
+            .handle_command_sent(|| self.machine.in_flight_count());
         if self.has_ended() {
             self.watchers.take_wakers(WaitReason::End, wakers);
         }
@@ -603,7 +605,7 @@ impl<M: Machine> ClientState<M> {
     }
 
     /// Reports all pending releases as unconfirmed. Call this when the driver has ended and can no longer read the server's replies.
-    fn report_unconfirmed_releases(
+    fn report_releases_as_unconfirmed(
         &mut self,
         now: Tick,
         is_observed: bool,
@@ -629,7 +631,11 @@ impl<M: Machine> ClientState<M> {
 }
 
 impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
-    fn read_available(&self, permit: ReadPermit, reusable_buffers: &mut ReusableBuffers) -> bool {
+    fn read_available(
+        &self,
+        permit: SocketReadPermit,
+        reusable_buffers: &mut ReusableBuffers,
+    ) -> bool {
         let ReusableBuffers {
             wakers,
             ended_locks,
@@ -655,7 +661,7 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
         may_keep_reading
     }
 
-    fn may_keep_reading(&self, permit: ReadPermit) -> bool {
+    fn may_keep_reading(&self, permit: SocketReadPermit) -> bool {
         let mut state = self.lock();
         let in_flight_count = state.machine.in_flight_count();
         let may_keep_reading = state
@@ -665,7 +671,7 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
         may_keep_reading
     }
 
-    fn acquire_read_permit(&self) -> Option<ReadPermit> {
+    fn acquire_read_permit(&self) -> Option<SocketReadPermit> {
         // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is busy, so
         // return `None`. Only an idle client lets a caller read from the socket.
         let mut state = match self.state.try_lock() {
@@ -677,7 +683,7 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
         state.reader_selector.acquire_read_permit(in_flight_count)
     }
 
-    fn return_read_permit(&self, permit: ReadPermit) {
+    fn return_read_permit(&self, permit: SocketReadPermit) {
         let mut state = self.lock();
         state.reader_selector.return_read_permit(permit);
         wake_driver_if_it_must_read(state);

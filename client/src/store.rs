@@ -37,8 +37,8 @@ pub trait Store: Send + Sync + 'static {
     /// Requests the lock that is named in `lock_state`. The store writes the result into `lock_state`.
     fn acquire(&self, options: &LockOptions, lock_state: &Arc<LockState>);
 
-    /// Lets a waiting future read its reply directly from the connection, without the driver. `is_waiting_for_reply` returns whether the future is
-    /// still waiting for the reply.
+    /// Lets a waiting future read its reply directly from the connection, without the driver. `is_waiting_for_reply` returns whether the
+    /// future is still waiting for the reply.
     ///
     /// Returns whether the calling future is now waiting on the socket. If `true`, the future is woken when data arrives, and must call
     /// this method again. If `false`, the future gets its result from the [`LockState`].

@@ -34,9 +34,9 @@ pub struct Clock<R = Instant> {
     /// Returns the total time that the machine has spent suspended since a fixed starting point.
     suspended: Box<dyn Fn() -> Duration + Send + Sync>,
     /// How many microseconds the computer had already spent suspended when this clock was created.
-    suspended_at_start: u64,
+    initial_suspended_time_us: u64,
     /// The total suspension time that this clock has detected so far, in microseconds. Never decreases.
-    detected_suspension: AtomicU64,
+    detected_suspension_us: AtomicU64,
     /// The highest time that this clock has returned, in microseconds.
     latest_reading_us: AtomicU64,
 }
@@ -89,9 +89,9 @@ impl<R: RunningClock> Clock<R> {
     ) -> Clock<R> {
         Clock {
             running_clock,
-            suspended_at_start: micros(suspended()),
+            initial_suspended_time_us: micros(suspended()),
             suspended: Box::new(suspended),
-            detected_suspension: AtomicU64::new(0),
+            detected_suspension_us: AtomicU64::new(0),
             latest_reading_us: AtomicU64::new(0),
         }
     }
@@ -100,10 +100,10 @@ impl<R: RunningClock> Clock<R> {
     pub fn now(&self) -> Tick {
         // Call `elapsed` before `suspended`. If the computer sleeps between the two calls, this order ensures that the sleep is counted.
         let elapsed = micros(self.running_clock.elapsed());
-        let suspended = micros((self.suspended)()).saturating_sub(self.suspended_at_start);
-        let detected = self.detected_suspension.load(Ordering::Relaxed);
+        let suspended = micros((self.suspended)()).saturating_sub(self.initial_suspended_time_us);
+        let detected = self.detected_suspension_us.load(Ordering::Relaxed);
         let suspension = if suspended >= detected + MIN_SUSPENSION_US {
-            self.detected_suspension
+            self.detected_suspension_us
                 .fetch_max(suspended, Ordering::Relaxed)
                 .max(suspended)
         } else {
@@ -116,7 +116,7 @@ impl<R: RunningClock> Clock<R> {
     /// method is faster than `now`. Use it to implement [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
     pub fn now_for_sending(&self) -> Tick {
         let elapsed = micros(self.running_clock.elapsed());
-        self.to_monotonic_tick(elapsed + self.detected_suspension.load(Ordering::Relaxed))
+        self.to_monotonic_tick(elapsed + self.detected_suspension_us.load(Ordering::Relaxed))
     }
 
     /// Converts `now` to a [`Tick`]. The result never decreases, even if several threads read the clock at the same time.
@@ -131,7 +131,7 @@ impl<R: RunningClock> Clock<R> {
     /// Converts `tick` to a time on the runtime's clock. If you set a timer to the returned time, the timer can fire before `tick`. It
     /// fires after `tick` only if the computer is suspended in the meantime.
     pub fn running_time_at(&self, tick: Tick) -> Duration {
-        let suspension = self.detected_suspension.load(Ordering::Relaxed);
+        let suspension = self.detected_suspension_us.load(Ordering::Relaxed);
         Duration::from_micros(tick.as_micros().saturating_sub(suspension))
     }
 
@@ -177,12 +177,12 @@ pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
 /// Returns `WouldBlock` if the socket is not ready for writing. Any other error from the operating system is returned unchanged.
 pub fn send<'s>(socket: impl Into<SockRef<'s>>, bytes: &[u8]) -> io::Result<usize> {
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    const NO_SIGNAL: i32 = rustix::net::SendFlags::NOSIGNAL.bits() as i32;
+    const NO_SIGPIPE_FLAG: i32 = rustix::net::SendFlags::NOSIGNAL.bits() as i32;
     // No flag is needed here: on Apple systems, SIGPIPE is disabled when the socket is created, and Windows does not have this signal.
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    const NO_SIGNAL: i32 = 0;
+    const NO_SIGPIPE_FLAG: i32 = 0;
 
-    socket.into().send_with_flags(bytes, NO_SIGNAL)
+    socket.into().send_with_flags(bytes, NO_SIGPIPE_FLAG)
 }
 
 fn micros(span: Duration) -> u64 {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn suspended_time_excludes_earlier_clock_differences() {
+    fn clock_offsets_at_the_start_do_not_count_as_suspended_time() {
         // At `start`, `MonotonicRaw` is 50 s ahead of the other clocks. The machine then runs for 10 s and is suspended for 40 s. Only
         // `Boottime` counts the suspension.
         let start = clocks(1_000, 1_000, 1_050);

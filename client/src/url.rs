@@ -107,7 +107,7 @@ impl<'a> Url<'a> {
                 let (url, query) = parse_database_url(url)?;
                 (StoreLocation::Database(url), query)
             }
-            _ => return Url::parse_server(url),
+            _ => return Url::parse_redis_url(url),
         };
         Ok(Url {
             location,
@@ -117,7 +117,7 @@ impl<'a> Url<'a> {
         })
     }
 
-    fn parse_server(url: &'a str) -> Result<Url<'a>, Error> {
+    fn parse_redis_url(url: &'a str) -> Result<Url<'a>, Error> {
         let Some((scheme, rest)) = url.split_once("://") else {
             return Err(missing_scheme_error(url));
         };

@@ -13,8 +13,8 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_client::runtime::{
-    BlockingReader, Driver, Endpoint, ReadPermit, ReusableBuffers, Runtime, Stream, Tick, Timer,
-    connect_with,
+    BlockingReader, Driver, Endpoint, ReusableBuffers, Runtime, SocketReadPermit, Stream, Tick,
+    Timer, connect_with,
 };
 use tenure_client::{Acquire, Config, Error, Lock, Locks};
 
@@ -290,13 +290,13 @@ struct Wire {
 
 impl TestClient {
     /// Acquires the read permit, which must be available.
-    fn acquire_read_permit(&self) -> ReadPermit {
+    fn acquire_read_permit(&self) -> SocketReadPermit {
         self.blocking_reader
             .acquire_read_permit()
             .expect("the read permit is available")
     }
 
-    fn read_available(&mut self, permit: ReadPermit) -> bool {
+    fn read_available(&mut self, permit: SocketReadPermit) -> bool {
         self.blocking_reader
             .read_available(permit, &mut self.reusable_buffers)
     }

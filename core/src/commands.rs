@@ -54,7 +54,7 @@ use scripts::{CachedScripts, may_have_written};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandForm {
     /// `SET` with `GET`. The reply is the token that the key had before.
-    SetGet,
+    SetWithGet,
     /// `SET` without `GET`.
     Set,
     /// `DELEX key IFEQ token`, once for each token that the request may have written.
@@ -84,7 +84,7 @@ pub enum CommandForm {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capabilities {
     /// Whether the user has permission to read tokens.
-    has_read_permission: bool,
+    can_read_keys: bool,
     /// Whether the server supports `SET .. NX GET`.
     supports_set_nx_get: bool,
     /// Whether the server supports `SET .. IFEQ`.
@@ -133,7 +133,7 @@ impl Capabilities {
             ServerKind::Unknown => (false, None),
         };
         Capabilities {
-            has_read_permission: true,
+            can_read_keys: true,
             supports_set_nx_get: true,
             supports_set_ifeq,
             native_release_command,
@@ -182,7 +182,7 @@ impl Capabilities {
             {
                 None
             }
-            _ if self.has_read_permission => Some(CommandForm::SetGet),
+            _ if self.can_read_keys => Some(CommandForm::SetWithGet),
             _ => Some(CommandForm::Set),
         };
         native_form.unwrap_or_else(|| self.script(op))
@@ -211,21 +211,21 @@ impl Capabilities {
             (CommandForm::Script(_), _) => {
                 return server_failure(maybe_executed || may_have_written(error));
             }
-            (CommandForm::SetGet, ServerError::NoPerm) => self.has_read_permission = false,
+            (CommandForm::SetWithGet, ServerError::NoPerm) => self.can_read_keys = false,
             (CommandForm::Set, ServerError::NoPerm) => {
                 // Earlier, the server denied `SET ... GET`, and the client guessed that the user lacks read permission. Now the server has
                 // also denied a plain `SET`, so the user lacks write permission. That explains both errors, so undo the guess.
-                self.has_read_permission = true;
+                self.can_read_keys = true;
                 return server_failure(false);
             }
-            (CommandForm::SetGet, ServerError::Other) if is_acquire => {
+            (CommandForm::SetWithGet, ServerError::Other) if is_acquire => {
                 self.supports_set_nx_get = false
             }
-            (CommandForm::SetGet | CommandForm::Set, ServerError::Other) if !is_acquire => {
+            (CommandForm::SetWithGet | CommandForm::Set, ServerError::Other) if !is_acquire => {
                 self.supports_set_ifeq = false
             }
             // A server whose memory is full refuses `SET`, but still executes a script that extends the TTL.
-            (CommandForm::SetGet | CommandForm::Set, ServerError::OutOfMemory)
+            (CommandForm::SetWithGet | CommandForm::Set, ServerError::OutOfMemory)
                 if matches!(op.kind, OpKind::Renew { .. }) =>
             {
                 return ParsedReply::Resend(self.script(op));
@@ -238,7 +238,7 @@ impl Capabilities {
             ) => {
                 self.native_release_command = None;
             }
-            (CommandForm::SetGet | CommandForm::Set, ServerError::WrongType) if is_acquire => {
+            (CommandForm::SetWithGet | CommandForm::Set, ServerError::WrongType) if is_acquire => {
                 return ParsedReply::Resend(CommandForm::ReadKeyType);
             }
             (CommandForm::ReadToken, ServerError::WrongType) => {
@@ -254,7 +254,7 @@ impl Capabilities {
                 return released_reply(false);
             }
             (
-                CommandForm::SetGet
+                CommandForm::SetWithGet
                 | CommandForm::Set
                 | CommandForm::CheckForLoss
                 | CommandForm::CheckSharedHolder,
@@ -263,7 +263,7 @@ impl Capabilities {
                 return refused_reply(KeyHolder::Unknown);
             }
             (CommandForm::ReadToken, ServerError::NoPerm) => {
-                self.has_read_permission = false;
+                self.can_read_keys = false;
                 return refused_reply(KeyHolder::Unknown);
             }
             (CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe, ServerError::NoPerm) => {

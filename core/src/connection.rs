@@ -1,9 +1,9 @@
 //! The protocol state of one connection to Redis or Valkey. This module handles the handshake, requests, replies and push messages, but
 //! does no I/O.
 //!
-//! To receive, read from the transport into [`Connection::recv_space`], then pass the number of bytes to [`Connection::received`]. To send,
-//! write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to [`Connection::handle_transmitted`].
-//! Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
+//! To receive, read from the transport into [`Connection::receive_buffer`], then pass the number of bytes to [`Connection::received`]. To
+//! send, write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to
+//! [`Connection::handle_transmitted`]. Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
 //! Read the clock before you call `transmit`, and pass that time as `now`. When the transport accepts the first byte of a request, the
 //! connection records this `now` as the request's send time.
@@ -24,7 +24,7 @@
 //! let n = connection.transmit(now).len();       // HELLO 3
 //! connection.handle_transmitted(n);
 //! let receive = |connection: &mut Connection<_>, bytes: &[u8]| {
-//!     connection.recv_space().put_slice(bytes);
+//!     connection.receive_buffer().put_slice(bytes);
 //!     connection.received(bytes.len());
 //! };
 //! receive(&mut connection, b"%1\r\n+proto\r\n:3\r\n");
@@ -64,8 +64,8 @@ use info::server_info;
 pub use info::{ServerInfo, ServerKind};
 use requests::{AnsweredRequest, Requests};
 
-/// The minimum length of the slice that [`Connection::recv_space`] returns.
-const MIN_RECV_SPACE: usize = 4096;
+/// The minimum length of the slice that [`Connection::receive_buffer`] returns.
+const MIN_RECEIVE_BUFFER_LEN: usize = 4096;
 /// An encoded empty string. It replaces every received string that exceeds the maximum length.
 const ENCODED_EMPTY_STRING: &[u8] = b"$0\r\n\r\n";
 /// The longest string that a server stores with its default settings.
@@ -265,14 +265,14 @@ impl<T: Copy> Connection<T> {
     // ---- inputs ----
 
     /// Returns the buffer for the transport to read into. It is never empty.
-    pub fn recv_space(&mut self) -> &mut [u8] {
+    pub fn receive_buffer(&mut self) -> &mut [u8] {
         // The buffer cannot grow without limit, because the scanner refuses a frame that exceeds the maximum length.
-        self.received.reserve_space(MIN_RECV_SPACE)
+        self.received.reserve_space(MIN_RECEIVE_BUFFER_LEN)
     }
 
-    /// Reports that the transport has filled the first `n` bytes of [`recv_space`](Connection::recv_space).
+    /// Reports that the transport has filled the first `n` bytes of [`receive_buffer`](Connection::receive_buffer).
     pub fn received(&mut self, n: usize) {
-        self.received.commit_written(n);
+        self.received.mark_as_written(n);
     }
 
     /// Reports that the transport has accepted the first `n` bytes from the last call of [`transmit`](Connection::transmit).
@@ -280,8 +280,8 @@ impl<T: Copy> Connection<T> {
         self.requests.handle_transmitted(n);
     }
 
-    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call `is_reply_overdue`, process all bytes that have arrived,
-    /// because they may contain the reply.
+    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call `is_reply_overdue`, process all bytes that have
+    /// arrived, because they may contain the reply.
     pub fn is_reply_overdue(&mut self, now: Tick) -> bool {
         self.requests.is_reply_overdue(now)
     }
@@ -343,7 +343,7 @@ impl<T: Copy> Connection<T> {
             return Ok(Some(Incoming::Push(value)));
         }
         let error = value.error();
-        let answered = match_reply(&mut self.requests, error);
+        let answered = match_reply_to_request(&mut self.requests, error);
         if answered.is_none() {
             self.fault_text = error_text_without_password(&self.config, error);
             return Err(fault_for_unexpected_reply(
@@ -403,7 +403,7 @@ impl<T: Copy> Connection<T> {
         let error = text.map(ServerError::of);
         let has_too_many_clients = text.is_some_and(|text| text.starts_with(TOO_MANY_CLIENTS));
         let next_phase = match (self.phase, error) {
-            _ if match_reply(&mut self.requests, text).is_none() => Err(
+            _ if match_reply_to_request(&mut self.requests, text).is_none() => Err(
                 fault_for_unexpected_reply(text, self.requests.expects_reply(), self.phase),
             ),
             (ConnectionPhase::Hello, None) => {
@@ -498,7 +498,7 @@ impl<T: Copy> Connection<T> {
 
 /// Finds the request to which a reply belongs. If the reply is an error, `error` is its text. Returns `None` if no request expects a reply,
 /// or if the server reports a protocol error.
-fn match_reply<T: Copy>(
+fn match_reply_to_request<T: Copy>(
     requests: &mut Requests<T>,
     error: Option<&[u8]>,
 ) -> Option<AnsweredRequest<T>> {

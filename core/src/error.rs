@@ -162,7 +162,7 @@ pub enum UnsuitableServer {
     /// When its memory is full, the server deletes keys, including the keys of locks.
     Evicts,
     /// The client cannot read the server's eviction policy, for example because the user lacks the permission. The client refuses such a
-    /// server only if [`refuse_evicting_server`](crate::redis::RedisConfig::refuse_evicting_server) is set.
+    /// server only if [`refuse_server_that_may_evict_keys`](crate::redis::RedisConfig::refuse_server_that_may_evict_keys) is set.
     EvictionUnknown,
     /// The server is a node of a cluster, and refuses keys that belong to other nodes. Clusters are not supported yet.
     Cluster,

@@ -57,7 +57,7 @@
 //! // The lock is held, and has to be renewed in about 6 s.
 //! assert!(matches!(leases.poll_event().unwrap().kind, EventKind::Acquired { .. }));
 //! assert!(leases.is_held_at(lock, now));
-//! assert!(matches!(leases.deadline(), Deadline::At(_, DeadlineReason::RenewDue)));
+//! assert!(matches!(leases.deadline(), Deadline::At(_, DeadlineReason::RenewalDue)));
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
 //!

@@ -84,7 +84,7 @@ impl MemoryStore {
                 let record = self.records.get_mut(&key);
                 let removed = record
                     .and_then(|record| record.force_release(unix_us, released_by, expected_token));
-                queries.handle_force_released(
+                queries.handle_force_release_reply(
                     id,
                     removed.as_deref().map(|token| LockInfo::of(Some(token))),
                 );
@@ -241,7 +241,7 @@ mod tests {
         process.leases.poll_op(now).expect("it is its turn");
         process.leases.cancel(now, waiter);
         while let Some(op) = process.leases.poll_cancelled_op() {
-            process.leases.handle_unsent(now, op);
+            process.leases.handle_unsent_op(now, op);
         }
         process.execute(now);
         assert_eq!(process.holder_count(now), 0);

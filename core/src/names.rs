@@ -141,7 +141,7 @@ impl Names {
     ///
     /// # Errors
     /// [`ConfigError::Name`] if `start` has more than 1,024 bytes.
-    pub fn key_start(&self, start: &[u8]) -> Result<Vec<u8>, ConfigError> {
+    pub fn key_prefix(&self, start: &[u8]) -> Result<Vec<u8>, ConfigError> {
         let mut key = self.prefix.as_bytes().to_vec();
         if !start.is_empty() {
             self.write_key(start, &mut key)?;
@@ -350,14 +350,14 @@ mod tests {
     #[test]
     fn special_characters_in_scan_patterns_are_escaped() {
         let names = Names::new("a*b:", "me").unwrap();
-        let pattern = |start: &[u8]| names.key_start(start).map(|start| glob_pattern(&start));
+        let pattern = |start: &[u8]| names.key_prefix(start).map(|start| glob_pattern(&start));
         assert_eq!(pattern(b"").unwrap(), br"a\*b:*");
         assert_eq!(pattern(br"[x]?\{").unwrap(), br"a\*b:\[x\]\?\\%7B*");
         assert!(pattern(&[b'x'; MAX_NAME_LENGTH + 1]).is_err());
     }
 
     #[test]
-    fn bad_names_prefixes_and_labels_are_refused() {
+    fn invalid_name_or_prefix_or_label_is_refused() {
         let names = Names::new("lock:", "me").unwrap();
         let mut key = Vec::new();
         assert_eq!(

@@ -21,7 +21,7 @@
 //! assert_eq!(queries.next_ready_query(), Some(id));
 //! assert!(matches!(queries.step(id), Some(QueryStep::Read { keys }) if keys[0] == b"lock:a"));
 //! let token = Token::new("web-1:4711", 0, &[7; 16], 1);
-//! queries.handle_token(id, Some(token.as_bytes()));
+//! queries.handle_stored_token(id, Some(token.as_bytes()));
 //! queries.handle_last_fence(id, None);
 //! queries.handle_ttl(now, id, Ttl::Remaining(Duration::from_secs(9)));
 //!
@@ -97,8 +97,9 @@ pub struct QueryResult {
 /// The next step of a query, for the store to execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueryStep<'a> {
-    /// Read the token, the last fence and the TTL of each of these keys. For each key, call [`handle_token`](Queries::handle_token),
-    /// [`handle_last_fence`](Queries::handle_last_fence) and [`handle_ttl`](Queries::handle_ttl), in this order.
+    /// Read the token, the last fence and the TTL of each of these keys. For each key, call
+    /// [`handle_stored_token`](Queries::handle_stored_token), [`handle_last_fence`](Queries::handle_last_fence) and
+    /// [`handle_ttl`](Queries::handle_ttl), in this order.
     Read {
         /// The keys to read, at most 60.
         keys: &'a [Vec<u8>],
@@ -114,7 +115,7 @@ pub enum QueryStep<'a> {
         /// The approximate number of keys to scan.
         count: u64,
     },
-    /// Release the lock by removing the token from `key`. Then call [`handle_force_released`](Queries::handle_force_released).
+    /// Release the lock by removing the token from `key`. Then call [`handle_force_release_reply`](Queries::handle_force_release_reply).
     ForceRelease {
         /// The key.
         key: &'a [u8],
@@ -198,8 +199,8 @@ impl Queries {
         self.pending.is_empty()
     }
 
-    /// Returns whether any query is queued for [`next_ready_query`](Queries::next_ready_query). `next_ready_query` can still return `None`, because it skips
-    /// queries that have ended in the meantime.
+    /// Returns whether any query is queued for [`next_ready_query`](Queries::next_ready_query). `next_ready_query` can still return `None`,
+    /// because it skips queries that have ended in the meantime.
     pub(crate) fn has_ready_queries(&self) -> bool {
         !self.ready_queries.is_empty()
     }
@@ -283,7 +284,7 @@ impl Queries {
 
     /// Handles the token stored in one of the keys of a [`QueryStep::Read`]. The store must report the keys in order. It is enough to pass
     /// the first 256 bytes of the token. Pass `None` if the key's value is not a string.
-    pub fn handle_token(&mut self, id: QueryId, token: Option<&[u8]>) {
+    pub fn handle_stored_token(&mut self, id: QueryId, token: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.lock_info = Some(LockInfo::of(token));
         }
@@ -292,7 +293,7 @@ impl Queries {
     /// Handles the result of a [`QueryStep::Read`] for one key: the key's tokens, last fence and TTL. Call this for each key in order. If
     /// the lock is held but `info.remaining` is `None`, this method uses `default_ttl` as the TTL.
     pub fn handle_key_info(&mut self, now: Tick, id: QueryId, info: &KeyInfo, default_ttl: Ttl) {
-        self.record_holders(id, info.tokens.iter().map(|token| &**token));
+        self.save_holders(id, info.tokens.iter().map(|token| &**token));
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.last_fence = info.fence;
         }
@@ -304,16 +305,16 @@ impl Queries {
     }
 
     /// Records the holders of the current key, in the order in which they requested the lock.
-    fn record_holders<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
+    fn save_holders<'a>(&mut self, id: QueryId, tokens: impl Iterator<Item = &'a [u8]>) {
         let mut tokens: Vec<&[u8]> = tokens.collect();
         tokens.sort_by_key(|token| Token::parse(token).and_then(|token| token.requested_at_ms));
         let mut tokens = tokens.into_iter();
-        self.handle_token(id, Some(tokens.next().unwrap_or_default()));
+        self.handle_stored_token(id, Some(tokens.next().unwrap_or_default()));
         let pending = self.pending.get_mut(&id);
         if let Some(lock_info) = pending.and_then(|pending| pending.lock_info.as_mut()) {
             (
                 lock_info.other_holders,
-                lock_info.other_holders_requested_at_ms,
+                lock_info.other_holder_request_times_ms,
             ) = tokens
                 .filter_map(Token::parse)
                 .map(|token| (token.label.into(), token.requested_at_ms))
@@ -347,11 +348,11 @@ impl Queries {
         let live = holders
             .iter()
             .filter(|(_, expiry)| *expiry >= server_now_ms);
-        self.record_holders(id, live.map(|(token, _)| &token[..]));
+        self.save_holders(id, live.map(|(token, _)| &token[..]));
     }
 
     /// Records the last fencing token of the query's current key. `counter` contains the fencing token as decimal digits, or is `None` if
-    /// the store has no fencing token for this key. Call this after [`handle_token`](Queries::handle_token).
+    /// the store has no fencing token for this key. Call this after [`handle_stored_token`](Queries::handle_stored_token).
     pub fn handle_last_fence(&mut self, id: QueryId, counter: Option<&[u8]>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.last_fence = counter.and_then(decimal::parse);
@@ -366,7 +367,7 @@ impl Queries {
         };
         let lock_info = pending.lock_info.take().and_then(|lock_info| {
             lock_info
-                .with_fence(pending.last_fence.take())
+                .with_last_fence(pending.last_fence.take())
                 .with_ttl_unless_gone(ttl)
         });
         match &mut pending.progress {
@@ -399,8 +400,8 @@ impl Queries {
     }
 
     /// Handles the reply to a [`QueryStep::ForceRelease`]. `removed` is `None` if there was nothing to remove.
-    pub fn handle_force_released(&mut self, id: QueryId, removed: Option<LockInfo>) {
-        let removed = removed.map(|removed| removed.with_fence(None));
+    pub fn handle_force_release_reply(&mut self, id: QueryId, removed: Option<LockInfo>) {
+        let removed = removed.map(|removed| removed.with_last_fence(None));
         self.finish(id, Ok(Answer::Removed(removed)));
     }
 

@@ -235,16 +235,16 @@ impl Record {
         let entry = queue
             .waiter
             .map(|waiter| self.queue_entry(now, waiter_token, &waiter));
-        let reserved_index = self.holder_index(waiter_token).filter(|_| entry.is_some());
+        let reservation_index = self.holder_index(waiter_token).filter(|_| entry.is_some());
         let comes_first = self.first_waiter().is_none_or(|first| {
             let entry = entry.as_ref();
             entry.is_some_and(|entry| {
                 first.token == entry.token || entry.joined_at < first.joined_at
             })
         });
-        if reserved_index.is_some() || (comes_first && self.has_room(command.sharing)) {
+        if reservation_index.is_some() || (comes_first && self.has_room(command.sharing)) {
             let reply = match command.sharing.is_shared() {
-                true => self.grant_shared(now, command, attempt, reserved_index),
+                true => self.grant_shared(now, command, attempt, reservation_index),
                 false => self.grant(now, command, attempt),
             };
             if let Reply::Granted { .. } = reply {
@@ -252,7 +252,7 @@ impl Record {
                     self.leave_queue(waiter_token);
                 }
                 if self.is_shared() {
-                    self.admit_waiters(now);
+                    self.grant_shared_lock_to_waiters(now);
                 }
             }
             return reply;
@@ -276,13 +276,13 @@ impl Record {
     }
 
     /// Adds a holder to a shared lock. When a waiter's turn comes, the store adds a temporary entry to `holders` to keep a place free for
-    /// that waiter. If the new holder has such an entry, `reserved_index` is its index, and this method removes it.
+    /// that waiter. If the new holder has such an entry, `reservation_index` is its index, and this method removes it.
     fn grant_shared(
         &mut self,
         now: u64,
         command: &Command<'_>,
         attempt: u32,
-        reserved_index: Option<usize>,
+        reservation_index: Option<usize>,
     ) -> Reply<'static> {
         // All holders share one fence. With different fences, the protected resource would accept only the holder with the highest one.
         let shared_fence = self
@@ -295,7 +295,7 @@ impl Record {
                 Err(fault) => return fault.into(),
             },
         };
-        reserved_index.map(|index| self.holders.remove(index));
+        reservation_index.map(|index| self.holders.remove(index));
         self.add_holder(new_holder(now, command, attempt));
         self.shared_fence = fence.or(self.shared_fence);
         Reply::Granted { fence }
@@ -362,7 +362,7 @@ impl Record {
                     self.holders.retain(|holder| holder.until > now);
                 }
                 match self.holders.is_empty() {
-                    false if was_shared => self.admit_waiters(now),
+                    false if was_shared => self.grant_shared_lock_to_waiters(now),
                     true if was_shared || had_own_token => self.hand_over_to_first_waiter(now),
                     _ => {}
                 }
@@ -390,7 +390,7 @@ impl Record {
     }
 
     /// Turns the waiters at the front of the queue into holders of a shared lock, as long as the lock has room for more holders.
-    fn admit_waiters(&mut self, now: u64) {
+    fn grant_shared_lock_to_waiters(&mut self, now: u64) {
         for _ in 0..MAX_GRANTS_PER_COMMAND {
             let next_waiter = self
                 .first_waiter()

@@ -3,8 +3,8 @@
 //!
 //! A driver owns the transport and the clock, and repeats these steps:
 //!
-//! 1. Read from the transport into [`recv_space`](RedisClient::recv_space) and call [`received`](RedisClient::received). Repeat this until
-//!    the transport has no more bytes.
+//! 1. Read from the transport into [`receive_buffer`](RedisClient::receive_buffer) and call [`received`](RedisClient::received). Repeat
+//!    this until the transport has no more bytes.
 //! 2. Call [`handle_timeout`](RedisClient::handle_timeout). Always do step 1 first. Otherwise a command could time out while its reply is
 //!    waiting to be read.
 //! 3. Call [`poll_output`](RedisClient::poll_output) and do what the returned [`Output`] says. Repeat this until the output is
@@ -41,7 +41,7 @@
 //!             let reply: &[u8] = if bytes.starts_with(b"*2\r\n$5\r\nHELLO") { b"%1\r\n+proto\r\n:3\r\n" } else { b"_\r\n" };
 //!             let n = bytes.len();
 //!             redis.handle_transmitted(now, n);
-//!             redis.recv_space()[..reply.len()].copy_from_slice(reply);
+//!             redis.receive_buffer()[..reply.len()].copy_from_slice(reply);
 //!             redis.received(now, reply.len());
 //!         }
 //!         Output::Connection(ConnectionEvent::Up(info)) => assert_eq!(info.protocol, 3),
@@ -77,7 +77,7 @@ use crate::rng::Rng;
 use crate::time::{Deadline, DeadlineReason, Tick};
 pub use config::RedisConfig;
 pub use events::{ConnectionEvent, NoNotifications};
-use events::{handle_push, report_no_notifications};
+use events::{handle_push, report_notifications_unavailable};
 use queries::RequestTag;
 use server_checks::ServerChecks;
 
@@ -119,7 +119,7 @@ enum ConnectionState {
 
 /// Whether `CLIENT TRACKING` has to be sent again. A server refuses this command while it loads its data or runs a long script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TrackingRetry {
+enum ClientTrackingRetry {
     No,
     /// Send `CLIENT TRACKING` again after the next successful write to a lock.
     AfterNextWrite,
@@ -145,12 +145,12 @@ pub struct RedisClient {
     failed_connections: u32,
     /// A fault and its error message. The client first processes the remaining replies, and then ends the connection with this fault.
     pending_fault: Option<(ConnectionFault, Vec<u8>)>,
-    tracking_retry: TrackingRetry,
+    client_tracking_retry: ClientTrackingRetry,
     partial_reply: PartialReply,
     /// The longest time that the server may wait for replicas during any one of the unanswered commands.
     longest_replica_wait: Duration,
     /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to `None` when a notification arrives.
-    reported_polling_reason: Option<NoNotifications>,
+    last_reported_polling_reason: Option<NoNotifications>,
     rng: Rng,
 }
 
@@ -174,10 +174,10 @@ impl RedisClient {
             must_disconnect: false,
             failed_connections: 0,
             pending_fault: None,
-            tracking_retry: TrackingRetry::No,
+            client_tracking_retry: ClientTrackingRetry::No,
             partial_reply: PartialReply::default(),
             longest_replica_wait: Duration::ZERO,
-            reported_polling_reason: None,
+            last_reported_polling_reason: None,
             rng: Rng::new(seed ^ 0x6a09_e667_f3bc_c908),
         }
     }
@@ -299,7 +299,7 @@ impl RedisClient {
 
     /// Tells the client that the transport could not connect because of a permanent TLS error. Waiting requests fail at once. The client
     /// keeps trying to connect, in case somebody replaces the certificate.
-    pub fn handle_tls_refused(&mut self, now: Tick, reason_text: &str) {
+    pub fn handle_permanent_tls_error(&mut self, now: Tick, reason_text: &str) {
         if matches!(self.state, ConnectionState::Opening(_)) {
             self.handle_fault(now, ConnectionFault::TlsRefused, reason_text.as_bytes());
         }
@@ -313,16 +313,17 @@ impl RedisClient {
     }
 
     /// Returns the buffer for incoming bytes. The driver fills it from the transport.
-    pub fn recv_space(&mut self) -> &mut [u8] {
-        self.connection.recv_space()
+    pub fn receive_buffer(&mut self) -> &mut [u8] {
+        self.connection.receive_buffer()
     }
 
-    /// Processes the first `n` bytes of [`recv_space`](RedisClient::recv_space). Get `now` from the clock after you have read these bytes.
+    /// Processes the first `n` bytes of [`receive_buffer`](RedisClient::receive_buffer). Get `now` from the clock after you have read these
+    /// bytes.
     pub fn received(&mut self, now: Tick, n: usize) {
         self.connection.received(n);
         let fault = self.process_received(now);
-        if fault.is_none() && self.tracking_retry == TrackingRetry::Now {
-            self.tracking_retry = TrackingRetry::No;
+        if fault.is_none() && self.client_tracking_retry == ClientTrackingRetry::Now {
+            self.client_tracking_retry = ClientTrackingRetry::No;
             self.capabilities.start_tracking();
             self.connection.start_tracking();
         }
@@ -408,7 +409,9 @@ impl RedisClient {
         loop {
             match self.connection.poll() {
                 Ok(None) => return None,
-                Ok(Some(Incoming::Ready(info))) if self.config.refuse_evicting_server => {
+                Ok(Some(Incoming::Ready(info)))
+                    if self.config.refuse_server_that_may_evict_keys =>
+                {
                     self.check_eviction(info)
                 }
                 Ok(Some(Incoming::Ready(info))) => self.handle_ready(now, info),
@@ -416,11 +419,11 @@ impl RedisClient {
                     self.capabilities.set_tracking(error_text.is_none());
                     let is_temporary = |text| ServerError::of(text).is_temporary();
                     if error_text.is_some_and(is_temporary) {
-                        self.tracking_retry = TrackingRetry::AfterNextWrite;
+                        self.client_tracking_retry = ClientTrackingRetry::AfterNextWrite;
                     } else if let Some(text) = error_text {
                         let reason = NoNotifications::Refused(escape_text(text).into());
-                        report_no_notifications(
-                            &mut self.reported_polling_reason,
+                        report_notifications_unavailable(
+                            &mut self.last_reported_polling_reason,
                             &mut self.connection_events,
                             reason,
                         );
@@ -429,7 +432,7 @@ impl RedisClient {
                 Ok(Some(Incoming::Push(push))) => {
                     if handle_push(&push, now, &mut self.leases) && self.capabilities.is_tracking()
                     {
-                        self.reported_polling_reason = None;
+                        self.last_reported_polling_reason = None;
                     }
                 }
                 Ok(Some(Incoming::Response(reply))) => {
@@ -451,15 +454,15 @@ impl RedisClient {
                         RequestTag::Query(_) | RequestTag::Check(_) => false,
                     };
                     let awaits_write = self.failed_connections > 0
-                        || self.tracking_retry == TrackingRetry::AfterNextWrite;
+                        || self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite;
                     if awaits_write
                         && error.is_none()
                         && is_write()
                         && self.state == ConnectionState::Up
                     {
                         self.failed_connections = 0;
-                        if self.tracking_retry == TrackingRetry::AfterNextWrite {
-                            self.tracking_retry = TrackingRetry::Now;
+                        if self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite {
+                            self.client_tracking_retry = ClientTrackingRetry::Now;
                         }
                     }
                     match reply.tag {
@@ -489,8 +492,8 @@ impl RedisClient {
                             };
                             if let Some(reason) = reason {
                                 self.capabilities.set_tracking(false);
-                                report_no_notifications(
-                                    &mut self.reported_polling_reason,
+                                report_notifications_unavailable(
+                                    &mut self.last_reported_polling_reason,
                                     &mut self.connection_events,
                                     reason,
                                 );
@@ -500,7 +503,7 @@ impl RedisClient {
                             let reply = with_tag(query_exchange, &reply);
                             let (queries, capabilities) =
                                 (&mut self.queries, &mut self.capabilities);
-                            QueryExchange::report_deleted_keys(
+                            QueryExchange::notify_leases_of_deleted_keys(
                                 &reply,
                                 now,
                                 queries,
@@ -561,7 +564,7 @@ impl RedisClient {
             .connection
             .remove_unsent(|tag| matches!(tag, RequestTag::Lease(exchange) if is_same(exchange)))
         {
-            self.leases.handle_unsent(now, *op);
+            self.leases.handle_unsent_op(now, *op);
         }
     }
 
@@ -574,8 +577,8 @@ impl RedisClient {
             self.connection.start_tracking();
         } else if self.config.notifications {
             let reason = NoNotifications::NoResp3;
-            report_no_notifications(
-                &mut self.reported_polling_reason,
+            report_notifications_unavailable(
+                &mut self.last_reported_polling_reason,
                 &mut self.connection_events,
                 reason,
             );
@@ -611,7 +614,7 @@ impl RedisClient {
             });
         self.server_checks.clear();
         self.partial_reply = PartialReply::default();
-        (self.pending_fault, self.tracking_retry) = (None, TrackingRetry::No);
+        (self.pending_fault, self.client_tracking_retry) = (None, ClientTrackingRetry::No);
         // If the attempt to connect has failed, there is no connection to abort.
         self.must_disconnect |= fault != ConnectionFault::ConnectFailed;
         let text = match self.connection.fault_text() {

@@ -149,7 +149,7 @@ pub struct TokenFactory<'a> {
     pub(crate) requested_at_ms: u64,
     pub(crate) secret: &'a [u8; 16],
     /// With token rotation, each renewal writes a new token. Each entry is the attempt number and the random part of one such token.
-    pub(crate) rotated_secrets: &'a [(u32, [u8; 16])],
+    pub(crate) rotated_token_secrets: &'a [(u32, [u8; 16])],
     /// The number of the newest attempt.
     pub(crate) newest_attempt: u32,
     pub(crate) is_fenced: bool,
@@ -247,7 +247,7 @@ impl<'a> TokenFactory<'a> {
             names,
             requested_at_ms: 0,
             secret,
-            rotated_secrets: &[],
+            rotated_token_secrets: &[],
             newest_attempt,
             is_fenced: false,
         }
@@ -255,8 +255,8 @@ impl<'a> TokenFactory<'a> {
 
     /// Returns the token that an attempt writes.
     pub fn token(&self, attempt: u32) -> Token {
-        let mut rotated_secrets = self.rotated_secrets.iter();
-        let secret = rotated_secrets.find(|(rotated_attempt, _)| *rotated_attempt == attempt);
+        let mut rotated_token_secrets = self.rotated_token_secrets.iter();
+        let secret = rotated_token_secrets.find(|(rotated_attempt, _)| *rotated_attempt == attempt);
         let secret = secret.map_or(self.secret, |(_, secret)| secret);
         let kind = match self.is_fenced {
             true => TokenKind::Fenced,
@@ -346,7 +346,7 @@ pub struct OwnedCommand {
 struct OwnedTokenFactory {
     requested_at_ms: u64,
     secret: [u8; 16],
-    rotated_secrets: Box<[(u32, [u8; 16])]>,
+    rotated_token_secrets: Box<[(u32, [u8; 16])]>,
     newest_attempt: u32,
     is_fenced: bool,
 }
@@ -441,7 +441,7 @@ impl TokenFactory<'_> {
         OwnedTokenFactory {
             requested_at_ms: self.requested_at_ms,
             secret: *self.secret,
-            rotated_secrets: self.rotated_secrets.into(),
+            rotated_token_secrets: self.rotated_token_secrets.into(),
             newest_attempt: self.newest_attempt,
             is_fenced: self.is_fenced,
         }
@@ -454,7 +454,7 @@ impl OwnedTokenFactory {
             names,
             requested_at_ms: self.requested_at_ms,
             secret: &self.secret,
-            rotated_secrets: &self.rotated_secrets,
+            rotated_token_secrets: &self.rotated_token_secrets,
             newest_attempt: self.newest_attempt,
             is_fenced: self.is_fenced,
         }

@@ -12,7 +12,7 @@
 //! let due = start + Duration::from_millis(3);
 //! assert_eq!(due.saturating_since(start), Duration::from_millis(3));
 //!
-//! let deadline = Deadline::At(due, DeadlineReason::RenewDue).or_earlier(Deadline::Never);
+//! let deadline = Deadline::At(due, DeadlineReason::RenewalDue).or_earlier(Deadline::Never);
 //! assert!(!deadline.is_due(start));
 //! assert!(deadline.is_due(due));
 //! ```
@@ -141,7 +141,7 @@ impl Deadline {
 #[non_exhaustive]
 pub enum DeadlineReason {
     /// A held lock is due for renewal.
-    RenewDue,
+    RenewalDue,
     /// The client gives up a held lock, because no renewal was confirmed in time.
     GiveUp,
     /// The key may have changed. If the request holds the lock, it reads the key. If the request is waiting, it makes another attempt.
@@ -155,7 +155,7 @@ pub enum DeadlineReason {
     /// The client tries again to remove leftover tokens from the server.
     CleanUpRetry,
     /// The request's leftover tokens have all expired on the server, so the client no longer needs to delete them.
-    AllTokensExpire,
+    AllTokensExpired,
     /// A reply is overdue, so the client closes the connection.
     ReplyOverdue,
     /// The client tries to connect again.

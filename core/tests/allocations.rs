@@ -77,7 +77,7 @@ impl World {
                     self.client.handle_transmitted(self.now, sent_len);
                     let mut unread = &replies[..replies_len];
                     while !unread.is_empty() {
-                        let space = self.client.recv_space();
+                        let space = self.client.receive_buffer();
                         let read_len = space.len().min(unread.len());
                         space[..read_len].copy_from_slice(&unread[..read_len]);
                         self.client.received(self.now, read_len);

@@ -108,7 +108,7 @@ struct Client {
     has_dropped_guard: bool,
     has_released: bool,
     /// The attempts whose tokens were deleted by a clean-up.
-    released_attempts: Vec<u32>,
+    cleaned_up_attempts: Vec<u32>,
     /// Whether the server has executed a command of this client twice, or after the connection had closed.
     had_late_command: bool,
 }
@@ -188,7 +188,7 @@ impl World {
             ended_locks: 0,
             has_dropped_guard: false,
             has_released: false,
-            released_attempts: Vec::new(),
+            cleaned_up_attempts: Vec::new(),
             had_late_command: false,
         };
         let [a, b] = limits.waits;
@@ -344,7 +344,7 @@ impl World {
                             ..
                         },
                         OpKind::Acquire { .. },
-                    ) if !client.released_attempts.contains(&own_attempt) => {
+                    ) if !client.cleaned_up_attempts.contains(&own_attempt) => {
                         outcome = Outcome::Granted {
                             sent_at: command.sent_at,
                         };
@@ -549,7 +549,7 @@ impl World {
                 if client.buffered.len() < count_before
                     || limits.bug == Some(Bug::SentReportedUnsent)
                 {
-                    client.lease.handle_unsent(now, op.kind);
+                    client.lease.handle_unsent_op(now, op.kind);
                 }
                 continue;
             }
@@ -751,13 +751,13 @@ impl Client {
             {
                 return Err("cleared before the guard was gone".to_owned());
             }
-            OpKind::Release => self.released_attempts.extend(attempts_to_clear),
+            OpKind::Release => self.cleaned_up_attempts.extend(attempts_to_clear),
             _ if allows_only_cleanup => return Err(format!("{kind:?} after the end")),
             OpKind::Renew { attempt }
             | OpKind::Acquire { attempt }
             | OpKind::ReplaceOldToken { attempt, .. }
             | OpKind::RotateToken { attempt, .. }
-                if self.released_attempts.contains(&attempt) =>
+                if self.cleaned_up_attempts.contains(&attempt) =>
             {
                 return Err(format!("{kind:?} writes what was cleared"));
             }

@@ -565,7 +565,7 @@ impl World {
             if let Some(op) = leases.poll_cancelled_op() {
                 // All operations are sent immediately, so only a buggy driver reports an operation as unsent.
                 if remaining.bug == Some(Bug::SentReportedUnsent) {
-                    leases.handle_unsent(now, op);
+                    leases.handle_unsent_op(now, op);
                 }
                 continue;
             }

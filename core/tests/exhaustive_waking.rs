@@ -113,7 +113,7 @@ struct Process {
     /// Whether the server will notify this process of the next change of the key.
     is_subscribed: bool,
     /// Whether the process subscribes to the key that it reads with the next command.
-    subscribe_on_next_read: bool,
+    next_read_subscribes_client: bool,
 }
 
 struct World {
@@ -147,7 +147,7 @@ impl World {
                 to_server: VecDeque::new(),
                 to_client: VecDeque::new(),
                 is_subscribed: false,
-                subscribe_on_next_read: false,
+                next_read_subscribes_client: false,
             }
         });
         let now = Tick::from_micros(1_000_000);
@@ -257,7 +257,7 @@ impl World {
                 (
                     process.is_connected,
                     process.is_subscribed,
-                    process.subscribe_on_next_read,
+                    process.next_read_subscribes_client,
                 ) = (false, false, false);
                 process.to_server.clear();
                 process.to_client.clear();
@@ -374,7 +374,7 @@ impl World {
             other => panic!("{}", other.escape_ascii()),
         };
         let process = &mut self.processes[index];
-        process.subscribe_on_next_read = arguments[0] == b"CLIENT";
+        process.next_read_subscribes_client = arguments[0] == b"CLIENT";
         let reply = Message::Reply(exchange, remaining_replies, reply_value);
         // If the command itself has caused a notification, the notification comes after the reply.
         match process.to_client.back() {
@@ -391,8 +391,8 @@ impl World {
 
     fn read_key(&mut self, index: usize, reply_value: ReplyValue) -> ReplyValue {
         let process = &mut self.processes[index];
-        process.is_subscribed |=
-            process.subscribe_on_next_read && self.limits.bug != Some(Bug::ReadDoesNotSubscribe);
+        process.is_subscribed |= process.next_read_subscribes_client
+            && self.limits.bug != Some(Bug::ReadDoesNotSubscribe);
         reply_value
     }
 
@@ -507,12 +507,12 @@ impl World {
                 to_server,
                 to_client,
                 is_subscribed,
-                subscribe_on_next_read,
+                next_read_subscribes_client,
                 capabilities,
             } = process;
             write!(
                 hash,
-                "{leases:?}{partial_reply:?}{is_connected}{exchanges:?}{to_server:?}{to_client:?}{is_subscribed}{subscribe_on_next_read}{capabilities:?}"
+                "{leases:?}{partial_reply:?}{is_connected}{exchanges:?}{to_server:?}{to_client:?}{is_subscribed}{next_read_subscribes_client}{capabilities:?}"
             )
             .expect("hashing");
         }

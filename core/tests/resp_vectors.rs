@@ -477,7 +477,7 @@ fn appended_command_keeps_the_bytes_before_it() {
 
     let mut out = tenure_core::resp::Buffer::new();
     out.reserve_space(6)[..6].copy_from_slice(b"before");
-    out.commit_written(6);
+    out.mark_as_written(6);
     tenure_core::resp::encode_to(&["PING".into()], &mut out);
     assert_eq!(out.chunk(), b"before*1\r\n$4\r\nPING\r\n");
 }

@@ -131,7 +131,7 @@ pub fn conn_ops(data: &[u8]) {
 }
 
 fn receive(connection: &mut Connection<u32>, bytes: &[u8]) {
-    let space = connection.recv_space();
+    let space = connection.receive_buffer();
     let len = bytes.len().min(space.len());
     assert!(len > 0 || bytes.is_empty());
     space[..len].copy_from_slice(&bytes[..len]);

@@ -154,7 +154,7 @@ pub fn lease_ops(data: &[u8]) {
                 ops.retain(|(other, _)| (other.id, other.seq) != (op.id, op.seq));
             }
             if ops.len() < before {
-                leases.handle_unsent(now, op);
+                leases.handle_unsent_op(now, op);
             }
         }
         while let Some(event) = leases.poll_event() {

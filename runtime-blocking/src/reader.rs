@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
-use tenure_client::runtime::{BlockingReader, ReadPermit, ReusableBuffers};
+use tenure_client::runtime::{BlockingReader, ReusableBuffers, SocketReadPermit};
 
 use crate::driver_thread::DriverThread;
 use crate::parker::Parker;
@@ -77,7 +77,7 @@ impl Reader {
 /// The right to wait on the socket, while this thread has it.
 struct SocketWait<'a> {
     reader: &'a Reader,
-    permit: Option<ReadPermit>,
+    permit: Option<SocketReadPermit>,
     target: Option<WaitTarget>,
 }
 

@@ -87,7 +87,7 @@ impl Process {
     fn step(&mut self, server: &Server) -> Result<(), Failure> {
         let now = self.now();
         if let Some(socket) = &mut self.socket {
-            match socket.read(self.redis.recv_space()) {
+            match socket.read(self.redis.receive_buffer()) {
                 Ok(0) => self.redis.handle_disconnected(now),
                 Ok(n) => self.redis.received(now, n),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}

@@ -572,7 +572,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
             false if !redis.is_up() => b"%1\r\n+proto\r\n:3\r\n".to_vec(),
             false => format!("$45\r\ntn1:p:0:me.{hex}.9").into_bytes(),
         };
-        redis.recv_space()[..reply.len()].copy_from_slice(&reply);
+        redis.receive_buffer()[..reply.len()].copy_from_slice(&reply);
         redis.received(now, reply.len());
         output.debug(&redis);
     }

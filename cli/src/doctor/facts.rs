@@ -14,16 +14,16 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 const MIN_FREE_BYTES: u64 = 16 << 20;
 const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
 
-/// Checks what a Redis or Valkey server reports about itself. `query_start_and_end` says when `info` was requested and when it arrived.
+/// Checks what a Redis or Valkey server reports about itself. `request_and_reply_times` says when `info` was requested and when it arrived.
 pub(super) fn check_server(
     info: &StoreInfo,
     server: &ServerInfo,
-    query_start_and_end: (SystemTime, SystemTime),
+    request_and_reply_times: (SystemTime, SystemTime),
 ) -> Vec<Check> {
     let mut checks = vec![
         check_version(info, server),
         check_lock_commands(server),
-        check_clock(info, query_start_and_end),
+        check_clock(info, request_and_reply_times),
     ];
     if info.refused.iter().any(|(fact, _)| &**fact != "TIME") {
         checks.push(Check::warn(
@@ -92,7 +92,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
 
 /// Checks the SQLite file that contains the locks. The file is always on a local disk, because Tenure refuses to open a file on a network
 /// file system.
-pub(super) fn check_file(info: &StoreInfo) -> Vec<Check> {
+pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
     let version = info.fact("sqlite_version").unwrap_or_default();
     let mode = info.fact("file_mode").unwrap_or_default();
     let mut checks = vec![Check::ok("version", format!("SQLite {version}"))];
@@ -309,10 +309,10 @@ mod tests {
     #[test]
     fn clock_check_tolerates_a_slow_reply() {
         let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
-        let status = |server, query_start_and_end| {
+        let status = |server, request_and_reply_times| {
             let mut info = info(&[]);
             info.clock = Some(at(server));
-            check_clock(&info, query_start_and_end).status
+            check_clock(&info, request_and_reply_times).status
         };
         assert_eq!(status(5_000, (at(4_000), at(6_000))), CheckStatus::Ok);
         // By the local clock, this query starts at 4 s and ends at 60 s. The server's time (5 s) is in that range, so the check passes.
@@ -353,7 +353,7 @@ mod tests {
     #[test]
     fn doctor_warns_about_low_disk_space_and_loose_file_permissions() {
         let problems = |facts: &[(&str, &str)]| {
-            let checks = check_file(&info(facts));
+            let checks = check_sqlite_file(&info(facts));
             let problems = checks
                 .iter()
                 .filter(|check| check.status != CheckStatus::Ok);

@@ -34,7 +34,7 @@ struct ConnectionDetails {
 }
 
 /// How long to wait for a connection event from the client.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+const CONNECTION_EVENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the reply to a request.
 const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -71,17 +71,17 @@ impl CheckedStore {
                 "run tenure doctor again",
             )),
             Ok(store_info) if self.config.file().is_some() => {
-                checks.extend(facts::check_file(&store_info));
+                checks.extend(facts::check_sqlite_file(&store_info));
             }
             Ok(store_info) if self.config.database().is_some() => {
                 checks.extend(facts::check_database(&store_info));
             }
             Ok(store_info) => {
-                let query_start_and_end = (query_start, SystemTime::now());
+                let request_and_reply_times = (query_start, SystemTime::now());
                 checks.extend(facts::check_server(
                     &store_info,
                     &server,
-                    query_start_and_end,
+                    request_and_reply_times,
                 ));
             }
         }
@@ -144,14 +144,14 @@ impl ConnectionReports {
         self.wait(|reported| reported.notification_problem.clone())
     }
 
-    /// Waits up to [`REPORT_TIMEOUT`] until `select` returns `Some`.
+    /// Waits up to [`CONNECTION_EVENT_TIMEOUT`] until `select` returns `Some`.
     fn wait<T>(&self, select: impl Fn(&ConnectionDetails) -> Option<T>) -> Option<T> {
         let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
-        let result = self
-            .changed
-            .wait_timeout_while(reported, REPORT_TIMEOUT, |reported| {
-                select(reported).is_none()
-            });
+        let result =
+            self.changed
+                .wait_timeout_while(reported, CONNECTION_EVENT_TIMEOUT, |reported| {
+                    select(reported).is_none()
+                });
         let (reported, _) = result.unwrap_or_else(PoisonError::into_inner);
         select(&reported)
     }

@@ -10,7 +10,7 @@ use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait, waitpid};
 
 use super::supervise::Supervisor;
 use crate::args::RunArgs;
-use crate::exit::{CANNOT_RUN, ExitError, NOT_FOUND, OS_ERROR, ProcessEnd};
+use crate::exit::{CANNOT_RUN, ExitError, NOT_FOUND, OS_ERROR, ProcessExit};
 use crate::inherited_locks;
 use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
@@ -19,7 +19,7 @@ use crate::text::escape_unprintable;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ProcessChange {
     /// The process has exited, or was killed by a signal.
-    Ended(Pid, ProcessEnd),
+    Ended(Pid, ProcessExit),
     /// The process was suspended by the signal with this number.
     Stopped(Pid, i32),
 }
@@ -100,10 +100,10 @@ impl ProcessChange {
     fn from_status(process: Pid, status: WaitStatus) -> Option<ProcessChange> {
         if let Some(code) = status.exit_status() {
             let code = u8::try_from(code).unwrap_or(u8::MAX);
-            return Some(ProcessChange::Ended(process, ProcessEnd::Status(code)));
+            return Some(ProcessChange::Ended(process, ProcessExit::Status(code)));
         }
         if let Some(signal) = status.terminating_signal() {
-            return Some(ProcessChange::Ended(process, ProcessEnd::Signal(signal)));
+            return Some(ProcessChange::Ended(process, ProcessExit::Signal(signal)));
         }
         let signal = status.stopping_signal()?;
         Some(ProcessChange::Stopped(process, signal))

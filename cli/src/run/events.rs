@@ -28,7 +28,7 @@ impl EventLog {
     pub(super) fn open(args: &RunArgs) -> Result<EventLog, ExitError> {
         let file = match (&args.events, args.events_fd) {
             (Some(path), _) => Some(OpenOptions::new().append(true).create(true).open(path)),
-            (None, Some(number)) => Some(take_inherited_file(number)),
+            (None, Some(number)) => Some(file_from_inherited_descriptor(number)),
             (None, None) => None,
         };
         let destination = match (&args.events, args.events_fd) {
@@ -89,7 +89,7 @@ impl EventLog {
 ///
 /// Unlike the original descriptor, the duplicate is not inherited by the command. This prevents the command from keeping the event pipe
 /// open after `tenure` has exited.
-fn take_inherited_file(number: i32) -> io::Result<File> {
+fn file_from_inherited_descriptor(number: i32) -> io::Result<File> {
     let file = match copy_descriptor(number) {
         Ok(duplicate) => duplicate,
         Err(Errno::BADF) => return Err(Errno::BADF.into()),

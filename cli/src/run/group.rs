@@ -6,28 +6,28 @@ use rustix::process::{Pid, Signal, getpgid, getpid, kill_process, kill_process_g
 
 /// The processes to which `tenure` sends signals.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Group {
+pub(super) enum SignalTarget {
     /// The whole process group: the guard process (its leader), the command, and the processes that the command has started.
     AllProcesses(Pid),
     /// With `--foreground`, `tenure` sends signals only to the command.
     CommandOnly,
 }
 
-impl Group {
+impl SignalTarget {
     /// Sends a signal. `command` is the process ID of the command. Once the command has been reaped, the system may reuse this ID, so pass
     /// `None` instead.
     pub(super) fn send_signal(self, command: Option<Pid>, signal: Signal) {
         // Ignore errors: they mean that the process has already ended.
-        if let Group::AllProcesses(group) = self {
+        if let SignalTarget::AllProcesses(group) = self {
             let _ = kill_process_group(group, signal);
         }
         let Some(command) = command else { return };
         let current_group = getpgid(Some(command)).ok();
         let _ = match self {
-            Group::AllProcesses(group) if current_group == Some(group) => return,
+            SignalTarget::AllProcesses(group) if current_group == Some(group) => return,
             // The command has created its own process group, for example with `setsid`. Signal that whole group, to reach the command's
             // child processes too.
-            Group::AllProcesses(_) if current_group == Some(command) => {
+            SignalTarget::AllProcesses(_) if current_group == Some(command) => {
                 kill_process_group(command, signal)
             }
             _ => kill_process(command, signal),
@@ -37,7 +37,7 @@ impl Group {
     /// Returns whether all processes of the group have ended, except for the guard process. Returns `None` if `--foreground` is set or
     /// `/proc` cannot be used.
     pub(super) fn have_all_processes_ended(self) -> Option<bool> {
-        let Group::AllProcesses(group) = self else {
+        let SignalTarget::AllProcesses(group) = self else {
             return None;
         };
         // If /proc belongs to another PID namespace, its process IDs do not match ours, so do not use it.

@@ -64,14 +64,14 @@ impl GuardProcess {
     }
 
     /// Tells the guard process to kill `process` when `tenure` dies, even if `process` is not in the guard's process group.
-    pub(super) fn watch_process(&mut self, process: Pid) -> io::Result<()> {
+    pub(super) fn register_process_to_kill(&mut self, process: Pid) -> io::Result<()> {
         let pipe = self.child.stdin.as_mut();
         let pipe = pipe.ok_or(io::ErrorKind::BrokenPipe)?;
         writeln!(pipe, "{}", process.as_raw_nonzero())
     }
 
     /// Records that the guard process has ended and was reaped.
-    pub(super) fn set_reaped(&mut self) {
+    pub(super) fn mark_as_reaped(&mut self) {
         self.is_reaped = true;
     }
 

@@ -32,19 +32,19 @@ impl Messages {
     /// Prints a message if `--verbose` is set or standard error is a terminal. Prints nothing if `--quiet` is set.
     pub(super) fn print_verbose(&self, text: &str) {
         if self.is_verbose {
-            self.print_always(text);
+            self.print_even_if_quiet(text);
         }
     }
 
     /// Prints a message unless `--quiet` is set.
     pub(super) fn print(&self, text: &str) {
         if !self.is_quiet {
-            self.print_always(text);
+            self.print_even_if_quiet(text);
         }
     }
 
     /// Prints a message even if `--quiet` is set.
-    pub(super) fn print_always(&self, text: &str) {
+    pub(super) fn print_even_if_quiet(&self, text: &str) {
         if let Some(writer) = &self.writer {
             writer.write_line(format!("tenure: {text}"));
         }

@@ -14,7 +14,7 @@ use super::RunResult;
 use super::events::EventLog;
 use super::messages::Messages;
 use crate::args::RunArgs;
-use crate::exit::{ExitError, ProcessEnd, UNAVAILABLE};
+use crate::exit::{ExitError, ProcessExit, UNAVAILABLE};
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
 use crate::text::{escape_unprintable, readable_label, unescaped_label};
@@ -57,7 +57,7 @@ impl Refusal {
             Refusal::HeldByOther(holder) | Refusal::TimedOut(holder) => holder,
             Refusal::QueueFull => &Holder::UNKNOWN,
         };
-        let reply = find_holder(name, locks);
+        let reply = ask_store_for_holder(name, locks);
         if let Some(Some(inspection)) = &reply
             && inherited_locks::would_deadlock_with_outer_run(
                 name.as_bytes(),
@@ -73,7 +73,7 @@ impl Refusal {
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
-        // If `find_holder` returned no holder, use the holder from the failed attempt.
+        // If `ask_store_for_holder` returned no holder, use the holder from the failed attempt.
         let inspection = reply.flatten();
         let holder_info =
             inspection.map_or_else(|| holder.into(), |inspection| HolderInfo::from(&inspection));
@@ -97,7 +97,7 @@ impl Refusal {
         };
         let text = format!("`{name}` {holder_info}{advice}");
         if is_stale {
-            messages.print_always(&format!(
+            messages.print_even_if_quiet(&format!(
                 "warning: held for {}, longer than --stale-after: {text}",
                 format_duration(held_for)
             ));
@@ -153,7 +153,7 @@ pub(super) fn report_nested_run(
 ///
 /// Returns `None` if the store reports an error or does not reply within [`INSPECT_TIMEOUT`]. The timeout is short, because `tenure` cannot
 /// react to signals while it waits here.
-fn find_holder(name: &OsStr, locks: &Locks) -> Option<Option<Inspection>> {
+fn ask_store_for_holder(name: &OsStr, locks: &Locks) -> Option<Option<Inspection>> {
     let (sender, reply) = channel();
     let (name, locks) = (name.to_owned(), locks.clone());
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
@@ -171,7 +171,7 @@ fn print_refusal(args: &RunArgs, messages: &Messages, text: &str) {
 
 fn result_after_refusal(args: &RunArgs) -> RunResult {
     RunResult {
-        process_end: ProcessEnd::Status(args.conflict_exit_code),
+        process_end: ProcessExit::Status(args.conflict_exit_code),
         reason: "refused",
         should_lead_again: false,
     }

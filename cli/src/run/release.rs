@@ -31,13 +31,13 @@ pub(super) fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<Ru
 }
 
 /// Releases the locks at once, even with `--at-least`. Use this if the command was never started.
-pub(super) fn release_all_unused(lock: Lock, extra_locks: Vec<Lock>) {
+pub(super) fn release_all_without_min_hold(lock: Lock, extra_locks: Vec<Lock>) {
     lock.release_unused();
     extra_locks.into_iter().for_each(Lock::release_unused);
 }
 
 /// Prints a message for each release that failed, and writes one `released` event for all locks.
-pub(super) fn report_releases(
+pub(super) fn report_release_results(
     args: &RunArgs,
     cleanup: &CleanupResult,
     messages: &Messages,

@@ -15,16 +15,17 @@ use tenure::{Cause, Error, Lost};
 
 use super::command::{self, ProcessChange};
 use super::events::EventLog;
-use super::group::Group;
+use super::group::SignalTarget;
 use super::guard_process::GuardProcess;
 use super::messages::Messages;
-use super::release::{release_all, release_all_unused, report_releases};
+use super::release::{release_all, release_all_without_min_hold, report_release_results};
 use super::terminal::{Terminal, shell_can_resume_this_process};
 use super::{
-    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, cannot_spawn_error, run_cleanup, signals,
+    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_or_thread_error, run_cleanup,
+    signals,
 };
 use crate::args::{OnLost, RunArgs};
-use crate::exit::{ExitError, ProcessEnd};
+use crate::exit::{ExitError, ProcessExit};
 use crate::output::format_duration;
 use crate::store::SelectedStore;
 use crate::text::{escape_unprintable, readable_label};
@@ -44,11 +45,11 @@ pub(super) struct Supervisor<'a> {
 
 /// How a command ended.
 struct FinishedCommand {
-    process_end: ProcessEnd,
+    process_end: ProcessExit,
     /// Whether the command was started. A signal or the loss of a lock can prevent the start.
     was_started: bool,
     /// The locks that were already reported as lost.
-    lost_names: Vec<OsString>,
+    lost_lock_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the user ended the command with a key such as Ctrl-C.
     shutdown_requested: bool,
 }
@@ -59,13 +60,13 @@ struct RunningCommand<'a> {
     guard_process: &'a mut GuardProcess,
     terminal: &'a mut Option<Terminal>,
     command: Pid,
-    group: Group,
+    group: SignalTarget,
     /// The signals that `tenure` has sent to the group.
     sent_signals: Vec<i32>,
     /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
-    command_end: Option<ProcessEnd>,
+    command_exit_status: Option<ProcessExit>,
     /// The locks that were already reported as lost.
-    lost_names: Vec<OsString>,
+    lost_lock_names: Vec<OsString>,
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
     /// Why the store cannot be reached, or why a renewal failed. `None` while the store works.
@@ -99,7 +100,7 @@ impl Supervisor<'_> {
         match self.run_with_guard_process(store) {
             Ok(finished) => Ok(self.release_locks(finished)),
             Err(failure) => {
-                release_all_unused(self.lock, self.extra_locks);
+                release_all_without_min_hold(self.lock, self.extra_locks);
                 Err(failure)
             }
         }
@@ -121,7 +122,7 @@ impl Supervisor<'_> {
             self.messages.print_verbose(&format!("acquired `{name}`"));
         }
         let mut guard_process =
-            GuardProcess::start().map_err(|error| cannot_spawn_error(&error))?;
+            GuardProcess::start().map_err(|error| process_or_thread_error(&error))?;
         // When `terminal` is dropped, `tenure` moves back to the foreground of the terminal.
         let mut terminal = Terminal::open();
         let finished = self.run_command(store, &mut guard_process, &mut terminal);
@@ -145,7 +146,7 @@ impl Supervisor<'_> {
             command_group,
             Terminal::has_terminal_input_and_output(),
         ) {
-            terminal.hand_over(group);
+            terminal.give_to_command(group);
         }
         // If a signal has already arrived, end `tenure` and do not start the command. Later signals are forwarded to the command.
         for event in self.inbox.try_iter() {
@@ -154,8 +155,8 @@ impl Supervisor<'_> {
                 RunEvent::Signal(signal) => {
                     return Ok(FinishedCommand {
                         was_started: false,
-                        process_end: ProcessEnd::Signal(signal),
-                        lost_names: Vec::new(),
+                        process_end: ProcessExit::Signal(signal),
+                        lost_lock_names: Vec::new(),
                         shutdown_requested: true,
                     });
                 }
@@ -163,8 +164,8 @@ impl Supervisor<'_> {
                     self.report_loss(&name, &lost, None, "the command was not started");
                     return Ok(FinishedCommand {
                         was_started: false,
-                        process_end: ProcessEnd::Status(self.args.lost_exit_code),
-                        lost_names: vec![name],
+                        process_end: ProcessExit::Status(self.args.lost_exit_code),
+                        lost_lock_names: vec![name],
                         shutdown_requested: false,
                     });
                 }
@@ -174,7 +175,7 @@ impl Supervisor<'_> {
         let command = command::spawn(self, store, command_group)?;
         // The guard process kills the command if `tenure` dies. If the command runs in another process group, as with --foreground, the
         // guard process needs the command's process ID. Such a command keeps running if `tenure` is killed before it has sent the ID.
-        let _ = guard_process.watch_process(command);
+        let _ = guard_process.register_process_to_kill(command);
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
         });
@@ -183,10 +184,10 @@ impl Supervisor<'_> {
             guard_process,
             terminal,
             command,
-            group: command_group.map_or(Group::CommandOnly, Group::AllProcesses),
+            group: command_group.map_or(SignalTarget::CommandOnly, SignalTarget::AllProcesses),
             sent_signals: Vec::new(),
-            command_end: None,
-            lost_names: Vec::new(),
+            command_exit_status: None,
+            lost_lock_names: Vec::new(),
             shutdown_requested: false,
             store_problem: None,
             is_suspended: false,
@@ -196,7 +197,7 @@ impl Supervisor<'_> {
         Ok(FinishedCommand {
             process_end: running.supervise(),
             was_started: true,
-            lost_names: running.lost_names,
+            lost_lock_names: running.lost_lock_names,
             shutdown_requested: running.shutdown_requested,
         })
     }
@@ -206,10 +207,10 @@ impl Supervisor<'_> {
         let FinishedCommand {
             process_end,
             was_started,
-            lost_names,
+            lost_lock_names,
             shutdown_requested,
         } = finished;
-        let lock_was_lost = !lost_names.is_empty();
+        let lock_was_lost = !lost_lock_names.is_empty();
         let Supervisor {
             args,
             messages,
@@ -228,7 +229,7 @@ impl Supervisor<'_> {
         let skips_min_hold = !was_started && args.min_hold.is_some();
         let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
             match skips_min_hold {
-                true => release_all_unused(lock, extra_locks),
+                true => release_all_without_min_hold(lock, extra_locks),
                 false => release_all(lock, extra_locks, &sender),
             }
             locks.close();
@@ -236,7 +237,7 @@ impl Supervisor<'_> {
         let mut found_loss_at_release = false;
         for (name, result) in &cleanup.released {
             if let Err(Error::Lost(lost)) = result
-                && !lost_names.contains(name)
+                && !lost_lock_names.contains(name)
             {
                 found_loss_at_release = true;
                 let (readable_name, cause) =
@@ -252,14 +253,14 @@ impl Supervisor<'_> {
             }
         }
         if !lock_was_lost && !found_loss_at_release && !skips_min_hold {
-            report_releases(args, &cleanup, messages, event_log);
+            report_release_results(args, &cleanup, messages, event_log);
         }
         if let Some(signal) = cleanup.interrupted_by() {
             return RunResult::from_signal(signal);
         }
         if lock_was_lost || found_loss_at_release {
             return RunResult {
-                process_end: ProcessEnd::Status(args.lost_exit_code),
+                process_end: ProcessExit::Status(args.lost_exit_code),
                 reason: "lost",
                 // If `tenure` did not notice the loss until it released the lock, the command had already finished. Do not restart it.
                 should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
@@ -311,10 +312,10 @@ fn describe_loss(lost: &Lost) -> String {
 impl RunningCommand<'_> {
     /// Handles events until the command has ended. If `tenure` is terminating the command's process group, this method also waits until the
     /// other processes of the group have ended.
-    fn supervise(&mut self) -> ProcessEnd {
+    fn supervise(&mut self) -> ProcessExit {
         loop {
-            if let Some(process_end) = self.command_end
-                && self.can_stop_waiting_for_group()
+            if let Some(process_end) = self.command_exit_status
+                && self.can_stop_waiting_for_process_group()
             {
                 return process_end;
             }
@@ -334,7 +335,7 @@ impl RunningCommand<'_> {
     /// Waits for the next event. Returns `Timeout` when it is time to send KILL, or to check whether the processes have ended.
     fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
         let inbox = self.supervisor.inbox;
-        let timeout = match (self.kill_at, self.command_end, self.killed_at) {
+        let timeout = match (self.kill_at, self.command_exit_status, self.killed_at) {
             (Some(_), Some(_), _) | (_, _, Some(_)) => Some(GROUP_POLL_INTERVAL),
             (Some(at), None, None) => Some(at.saturating_duration_since(Instant::now())),
             (None, _, None) => None,
@@ -346,7 +347,7 @@ impl RunningCommand<'_> {
     }
 
     /// Returns whether `tenure` can stop waiting for the other processes of the group. Call this only after the command itself has ended.
-    fn can_stop_waiting_for_group(&mut self) -> bool {
+    fn can_stop_waiting_for_process_group(&mut self) -> bool {
         if self.kill_at.is_none() && self.killed_at.is_none() {
             return true;
         }
@@ -355,7 +356,7 @@ impl RunningCommand<'_> {
             self.group.have_all_processes_ended(),
             self.killed_at,
         ) {
-            (Group::CommandOnly, ..) => true,
+            (SignalTarget::CommandOnly, ..) => true,
             // The group looks empty, but the scan of `/proc` can miss a process that was just forked. Send KILL to the group to be safe.
             (_, Some(true), None) => {
                 self.kill();
@@ -373,14 +374,15 @@ impl RunningCommand<'_> {
             match change {
                 ProcessChange::Ended(process, process_end) if process == self.command => {
                     let process_end = self.choose_how_to_exit(process_end);
-                    self.command_end = Some(process_end);
-                    self.shutdown_requested |= matches!(process_end, ProcessEnd::KeyboardSignal(_));
+                    self.command_exit_status = Some(process_end);
+                    self.shutdown_requested |=
+                        matches!(process_end, ProcessExit::KeyboardSignal(_));
                     // If Ctrl-C or a signal from `tenure` killed the command, terminate the rest of its process group too. The other
                     // processes received the same signal, but may have ignored it.
                     let ended_on_request = match process_end {
-                        ProcessEnd::Signal(signal) => self.sent_signals.contains(&signal),
-                        ProcessEnd::KeyboardSignal(_) => true,
-                        ProcessEnd::Status(_) => false,
+                        ProcessExit::Signal(signal) => self.sent_signals.contains(&signal),
+                        ProcessExit::KeyboardSignal(_) => true,
+                        ProcessExit::Status(_) => false,
                     };
                     if self.supervisor.args.end_group || ended_on_request || self.kill_at.is_some()
                     {
@@ -394,7 +396,7 @@ impl RunningCommand<'_> {
                     }
                 }
                 ProcessChange::Ended(process, _) if process == self.guard_process.id() => {
-                    self.guard_process.set_reaped()
+                    self.guard_process.mark_as_reaped()
                 }
                 ProcessChange::Stopped(process, signal) if process == self.command => {
                     self.handle_command_stop(signal);
@@ -409,19 +411,19 @@ impl RunningCommand<'_> {
     ///
     /// - If a signal from the keyboard (such as Ctrl-C) ended the command, `tenure` also sends that signal to `tenure`'s own process group.
     /// - If `tenure` sent INT to the command and later had to end the command with KILL, then `tenure` terminates itself with INT.
-    fn choose_how_to_exit(&self, process_end: ProcessEnd) -> ProcessEnd {
+    fn choose_how_to_exit(&self, process_end: ProcessExit) -> ProcessExit {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
         let command_has_terminal = terminal.is_some_and(Terminal::is_given_to_command);
         match process_end {
-            ProcessEnd::Signal(SIGINT) if command_has_terminal && !was_sent(SIGINT) => {
-                ProcessEnd::KeyboardSignal(Signal::INT)
+            ProcessExit::Signal(SIGINT) if command_has_terminal && !was_sent(SIGINT) => {
+                ProcessExit::KeyboardSignal(Signal::INT)
             }
-            ProcessEnd::Signal(SIGQUIT) if command_has_terminal && !was_sent(SIGQUIT) => {
-                ProcessEnd::KeyboardSignal(Signal::QUIT)
+            ProcessExit::Signal(SIGQUIT) if command_has_terminal && !was_sent(SIGQUIT) => {
+                ProcessExit::KeyboardSignal(Signal::QUIT)
             }
-            ProcessEnd::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
-                ProcessEnd::Signal(SIGINT)
+            ProcessExit::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
+                ProcessExit::Signal(SIGINT)
             }
             _ => process_end,
         }
@@ -453,7 +455,7 @@ impl RunningCommand<'_> {
     }
 
     fn send_signal(&self, signal: Signal) {
-        let command = self.command_end.is_none().then_some(self.command);
+        let command = self.command_exit_status.is_none().then_some(self.command);
         self.group.send_signal(command, signal);
     }
 
@@ -497,10 +499,14 @@ impl RunningCommand<'_> {
 
     fn handle_loss(&mut self, name: &OsStr, lost: &Lost) {
         // Both `resume` and the `on_lost` callback can report the same lost lock. Ignore the second report.
-        if self.lost_names.iter().any(|lost_name| lost_name == name) {
+        if self
+            .lost_lock_names
+            .iter()
+            .any(|lost_name| lost_name == name)
+        {
             return;
         }
-        self.lost_names.push(name.to_owned());
+        self.lost_lock_names.push(name.to_owned());
         let window = self.supervisor.lock.stop_window(lost);
         let time_until_kill = window.saturating_sub(TIME_RESERVED_FOR_KILL.min(window / 4));
         let time_to_stop = match self.supervisor.args.on_lost {
@@ -536,11 +542,11 @@ impl RunningCommand<'_> {
         let Some(terminal) = self.terminal.as_mut() else {
             return;
         };
-        if let (SIGTTIN | SIGTTOU, Group::AllProcesses(group), true) =
+        if let (SIGTTIN | SIGTTOU, SignalTarget::AllProcesses(group), true) =
             (signal, self.group, terminal.is_tenure_in_foreground())
         {
             // The command was suspended because it tried to use the terminal from the background. Move the command to the foreground.
-            terminal.hand_over(group);
+            terminal.give_to_command(group);
             return self.send_signal(Signal::CONT);
         }
         if !shell_can_resume_this_process() {
@@ -603,12 +609,12 @@ impl RunningCommand<'_> {
         if self.killed_at.is_some() {
             return;
         }
-        if let (Some(terminal), Group::AllProcesses(group), true) = (
+        if let (Some(terminal), SignalTarget::AllProcesses(group), true) = (
             self.terminal.as_mut(),
             self.group,
             Terminal::has_terminal_input_and_output(),
         ) {
-            terminal.hand_over(group);
+            terminal.give_to_command(group);
         }
         self.is_suspended = false;
         self.send_signal(Signal::CONT);

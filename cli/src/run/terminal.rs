@@ -38,7 +38,7 @@ impl Terminal {
     }
 
     /// Makes `group` the foreground process group of the terminal. Does nothing if `tenure` itself is in the background.
-    pub(super) fn hand_over(&mut self, group: Pid) {
+    pub(super) fn give_to_command(&mut self, group: Pid) {
         if !self.is_given_to_command && self.is_tenure_in_foreground() {
             self.is_given_to_command = tcsetpgrp(&self.device, group).is_ok();
         }

@@ -14,7 +14,7 @@ use tenure::blocking::{Attempt, Lock, Locks, Request};
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
 use super::terminal::shell_can_resume_this_process;
-use super::{RunEvent, cannot_spawn_error, lock_options};
+use super::{RunEvent, lock_options, process_or_thread_error};
 use crate::args::{RunArgs, WaitLimit};
 use crate::exit::ExitError;
 use crate::inherited_locks;
@@ -28,7 +28,7 @@ pub(super) enum WaitResult {
     Refused(OsString, Refusal),
     Failed(Error),
     /// This process was started by another `tenure run` that holds the same lock, so waiting would deadlock.
-    Nested(OsString),
+    HeldByParentProcess(OsString),
     /// `tenure` has received this signal.
     Interrupted(i32),
 }
@@ -104,7 +104,7 @@ fn acquire_one(
     messages: &Messages,
 ) -> Result<Result<Lock, WaitResult>, ExitError> {
     send_request(args.wait_limit(), request, sender.clone())
-        .map_err(|error| cannot_spawn_error(&error))?;
+        .map_err(|error| process_or_thread_error(&error))?;
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
     let mut holder_poller = None;
     // Look up the holder only if a message will show it, or if a deadlock is possible. A deadlock occurs if the holder is the `tenure run`
@@ -130,7 +130,7 @@ fn acquire_one(
                 if store_problem.is_none() {
                     messages.print_verbose(&format!("waiting for `{readable_name}`"));
                 }
-                holder_poller = start_polling_holder(name, locks, sender.clone());
+                holder_poller = start_polling_for_holder(name, locks, sender.clone());
             }
             Err(RecvTimeoutError::Disconnected) => {
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
@@ -142,7 +142,7 @@ fn acquire_one(
                     args.holder_limit(),
                 ) =>
             {
-                return Ok(Err(WaitResult::Nested(name.to_owned())));
+                return Ok(Err(WaitResult::HeldByParentProcess(name.to_owned())));
             }
             Ok(RunEvent::HolderFound(inspection)) => {
                 reason_not_granted = None;
@@ -219,7 +219,7 @@ fn send_request(
 }
 
 /// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the returned sender is dropped.
-fn start_polling_holder(
+fn start_polling_for_holder(
     name: &OsStr,
     locks: &Locks,
     sender: Sender<RunEvent>,

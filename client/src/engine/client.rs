@@ -163,7 +163,10 @@ impl<E: Engine> EngineClient<E> {
                 self.jobs.push(Job::Query(id, job), self.job_timeout());
             }
         }
-        if self.next_change_check_at().is_some_and(|due| due <= now) {
+        if self
+            .next_poll_for_changes_at()
+            .is_some_and(|due| due <= now)
+        {
             self.last_checked_at = None;
             self.jobs.push(Job::CheckForChanges, self.job_timeout());
         }
@@ -196,13 +199,13 @@ impl<E: Engine> EngineClient<E> {
         while let Some(op) = self.leases.poll_cancelled_op() {
             let is_cancelled = |job: &Job<E>| matches!(job, Job::Execute(queued, _) if queued.id == op.id && queued.seq == op.seq);
             if !self.jobs.withdraw(is_cancelled).is_empty() {
-                self.leases.handle_unsent(now, op);
+                self.leases.handle_unsent_op(now, op);
             }
         }
     }
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
-    fn next_change_check_at(&self) -> Option<Tick> {
+    fn next_poll_for_changes_at(&self) -> Option<Tick> {
         // If `poll_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
         // `Engine::changes` even if notifications are disabled.
         let is_enabled = self.settings.notifications || self.polling_settings.poll_while_idle;
@@ -222,7 +225,7 @@ impl<E: Engine> EngineClient<E> {
     }
 
     /// Processes the result of a call to the store.
-    fn handle_finished(&mut self, now: Tick, job: FinishedJob) {
+    fn handle_finished_job(&mut self, now: Tick, job: FinishedJob) {
         let FinishedJob {
             result,
             clock_readings,
@@ -252,7 +255,7 @@ impl<E: Engine> EngineClient<E> {
                 match changed {
                     Ok(Some(changed)) => {
                         for id in std::mem::take(&mut self.waiters_in_backoff) {
-                            self.leases.handle_key_changed_by_id(now, id);
+                            self.leases.handle_key_changed_for_lease(now, id);
                         }
                         for key in changed {
                             self.leases.handle_key_changed(now, &key);
@@ -271,11 +274,11 @@ impl<E: Engine> EngineClient<E> {
                     }
                 }
             }
-            JobResult::Queried(_, Ok(apply)) => {
+            JobResult::QueryFinished(_, Ok(apply)) => {
                 self.failures = 0;
                 apply(now, &mut self.queries, &mut self.leases);
             }
-            JobResult::Queried(id, Err(error)) => {
+            JobResult::QueryFinished(id, Err(error)) => {
                 let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
                 match error.fault {
                     // The client reopens the store and retries the query. It does not retry a forced release that the store may already
@@ -457,8 +460,10 @@ fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJo
                         // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
                         leases.handle_key_changed(now, &key);
                     }
-                    queries
-                        .handle_force_released(id, token.map(|token| LockInfo::of(Some(&token))));
+                    queries.handle_force_release_reply(
+                        id,
+                        token.map(|token| LockInfo::of(Some(&token))),
+                    );
                 }))
             })
         }
@@ -539,7 +544,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         };
         let leases = self.leases.timer().at(now);
         let queries = self.queries.timer().at(now);
-        let times = [reopen_at, self.next_change_check_at(), leases, queries];
+        let times = [reopen_at, self.next_poll_for_changes_at(), leases, queries];
         times.into_iter().flatten().min()
     }
 
@@ -562,7 +567,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         while let Some(job) = self.jobs.next_finished() {
             let now = self.jobs.now();
             received_at = Some(now);
-            self.handle_finished(now, job);
+            self.handle_finished_job(now, job);
         }
         ReceiveResult {
             received_at,

@@ -83,8 +83,8 @@ pub trait Engine: Send + 'static {
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
     /// that nothing has changed. Default: always `None`.
     ///
-    /// The returned list must always include the key of every lock that was released by force. If [`PollingSettings::reports_all_changed_keys`] is
-    /// `true`, the list must also include every other key that has changed.
+    /// The returned list must always include the key of every lock that was released by force. If
+    /// [`PollingSettings::reports_all_changed_keys`] is `true`, the list must also include every other key that has changed.
     ///
     /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
     /// [`polling_settings`](Engine::polling_settings) sets the time between two calls.

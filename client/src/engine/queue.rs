@@ -56,7 +56,7 @@ pub(super) enum JobResult {
     Opened(Result<(), StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
     Executed(Vec<OpWithReply>),
-    Queried(QueryId, Result<QueryResultHandler, StoreError>),
+    QueryFinished(QueryId, Result<QueryResultHandler, StoreError>),
 }
 
 /// The result of a call to the store, and the clock readings that were taken just before the call.
@@ -212,7 +212,9 @@ impl<E: Engine> JobQueue<E> {
                 }
                 JobResult::Executed(self.execute(engine, &commands, timeout))
             }
-            Job::Query(id, query) => JobResult::Queried(id, catch_panic(|| query(engine, timeout))),
+            Job::Query(id, query) => {
+                JobResult::QueryFinished(id, catch_panic(|| query(engine, timeout)))
+            }
         };
         let polling_settings = engine.polling_settings();
         let mut state = lock(&self.state);

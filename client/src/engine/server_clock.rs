@@ -29,13 +29,13 @@ struct ClockOffset {
 impl ServerClock {
     /// Records that a statement is about to be sent.
     pub fn record_send_time(&self) {
-        self.last_sent_at_us.set(self.local_us());
+        self.last_sent_at_us.set(self.local_time_us());
     }
 
     /// Updates the estimate with the timestamp from a reply. Pass only a timestamp that the server took after your last call to
     /// [`record_send_time`](ServerClock::record_send_time).
     pub fn handle_reply(&self, server_us: i64) {
-        let least = server_us - self.local_us();
+        let least = server_us - self.local_time_us();
         let most = server_us - self.last_sent_at_us.get();
         self.offset
             .set(self.offset.get().with_measurement((least, most)));
@@ -43,10 +43,10 @@ impl ServerClock {
 
     /// Returns the estimated time on the server's clock, as Unix time in microseconds.
     pub fn now_us(&self) -> i64 {
-        self.offset.get().estimate + self.local_us()
+        self.offset.get().estimate + self.local_time_us()
     }
 
-    fn local_us(&self) -> i64 {
+    fn local_time_us(&self) -> i64 {
         i64::try_from(self.local.now().as_micros()).unwrap_or(i64::MAX / 4)
     }
 }

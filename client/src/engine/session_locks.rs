@@ -41,10 +41,10 @@ pub struct SessionLocks<S: Session> {
     locked: HashMap<S::Name, LockedName>,
     /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
-    /// The keys whose locks were lost when the session ended. [`Engine::changes`] reports these keys until `loss_report_deadline`. A key
+    /// The keys whose locks were lost when the session ended. [`Engine::changes`] reports these keys until `lost_keys_expire_at`. A key
     /// is removed from this set once a reply has told the client about the loss.
     lost_keys: HashSet<Bytes>,
-    loss_report_deadline: Tick,
+    lost_keys_expire_at: Tick,
     change_notifier: ChangeNotifier,
 }
 
@@ -90,7 +90,7 @@ impl<S: Session> SessionLocks<S> {
             locked: HashMap::new(),
             awaited_keys: HashMap::new(),
             lost_keys: HashSet::new(),
-            loss_report_deadline: Tick::ZERO,
+            lost_keys_expire_at: Tick::ZERO,
             change_notifier: ChangeNotifier::new(|| ()),
         }
     }
@@ -261,7 +261,7 @@ impl<S: Session> SessionLocks<S> {
         self.set_idle_timeout();
         let owners = match self.session.owners(&names(commands_with_names), timeout) {
             Ok(owners) => owners,
-            Err(error) => return self.replies_after_error(commands_with_names, error),
+            Err(error) => return self.handle_failed_statement(commands_with_names, error),
         };
         let renewed = commands_with_names
             .iter()
@@ -300,7 +300,7 @@ impl<S: Session> SessionLocks<S> {
         let was_held: Vec<bool> = was_held.collect();
         match self.unlock(&names(commands_with_names), timeout) {
             Ok(()) => was_held.into_iter().map(released_reply).map(Ok).collect(),
-            Err(error) => self.replies_after_error(commands_with_names, error),
+            Err(error) => self.handle_failed_statement(commands_with_names, error),
         }
     }
 
@@ -323,7 +323,7 @@ impl<S: Session> SessionLocks<S> {
 
     /// Handles a failed statement, and returns a reply for each of its commands. If the session is now closed, each reply says that the
     /// lock is no longer held. Otherwise, each command fails with the error.
-    fn replies_after_error(
+    fn handle_failed_statement(
         &mut self,
         commands_with_names: &[CommandWithLockName<'_, S::Name>],
         error: StoreError,
@@ -357,7 +357,7 @@ impl<S: Session> SessionLocks<S> {
         let locked = self.locked.drain().map(|(_, locked)| locked);
         let held_locks = locked.filter(|locked| locked.held_until > now);
         self.lost_keys.extend(held_locks.map(|locked| locked.key));
-        self.loss_report_deadline = now + LOST_KEY_RETENTION;
+        self.lost_keys_expire_at = now + LOST_KEY_RETENTION;
         self.session_error = Some(StoreError {
             fault: match error.fault {
                 StoreFault::Busy | StoreFault::Full => StoreFault::Io,
@@ -372,11 +372,11 @@ impl<S: Session> SessionLocks<S> {
     /// Returns the reason why the session is closed, or `None` if it is open.
     ///
     /// The client should not open a new session until it knows which locks ended with the old one. So this method returns a `Busy` error
-    /// until all lost locks are reported or `loss_report_deadline` has passed. On `Busy`, the client waits instead of reconnecting.
+    /// until all lost locks are reported or `lost_keys_expire_at` has passed. On `Busy`, the client waits instead of reconnecting.
     fn session_error(&self) -> Option<StoreError> {
         let error = self.session_error.clone()?;
         let are_losses_reported =
-            self.lost_keys.is_empty() || self.session.now() >= self.loss_report_deadline;
+            self.lost_keys.is_empty() || self.session.now() >= self.lost_keys_expire_at;
         Some(match are_losses_reported {
             true => error,
             false => StoreError {

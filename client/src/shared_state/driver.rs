@@ -48,9 +48,9 @@ pub struct Driver {
     main_driver: Pin<Box<dyn Future<Output = ()> + Send>>,
     has_main_driver_ended: bool,
     /// The driver of the second connection. The client uses that connection only for locks that replicas must confirm.
-    second_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    /// The waker with which `second_driver` was last polled.
-    second_driver_waker: Option<Waker>,
+    replicated_lock_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// The waker with which `replicated_lock_driver` was last polled.
+    replicated_lock_driver_waker: Option<Waker>,
     blocking_reader: BlockingReader,
 }
 
@@ -63,8 +63,8 @@ impl Driver {
         Driver {
             main_driver: create_driver_future(shared),
             has_main_driver_ended: false,
-            second_driver: shared_state_for_replicated_locks.map(create_driver_future),
-            second_driver_waker: None,
+            replicated_lock_driver: shared_state_for_replicated_locks.map(create_driver_future),
+            replicated_lock_driver_waker: None,
             blocking_reader,
         }
     }
@@ -83,16 +83,16 @@ impl Future for Driver {
             self.has_main_driver_ended = self.main_driver.as_mut().poll(cx).is_ready();
         }
         // The second connection is only for locks that wait for replicas, so most clients never use it. If the connection is unused, poll
-        // `second_driver` only when the waker has changed or the main driver has ended.
+        // `replicated_lock_driver` only when the waker has changed or the main driver has ended.
         let is_used = &self.blocking_reader.uses_second_connection;
-        let last_waker = self.second_driver_waker.as_ref();
+        let last_waker = self.replicated_lock_driver_waker.as_ref();
         let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));
         if is_used.load(Ordering::Acquire) || self.has_main_driver_ended || !has_current_waker {
-            self.second_driver_waker = Some(cx.waker().clone());
-            self.second_driver
+            self.replicated_lock_driver_waker = Some(cx.waker().clone());
+            self.replicated_lock_driver
                 .take_if(|driver| driver.as_mut().poll(cx).is_ready());
         }
-        match self.has_main_driver_ended && self.second_driver.is_none() {
+        match self.has_main_driver_ended && self.replicated_lock_driver.is_none() {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }
@@ -150,7 +150,7 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
         state.last_request_at = None;
         state.is_driver_reading = true;
         wakers.extend(state.reader_task_waker.take());
-        let poll = Self::run_rounds(shared, &mut state, timer, wakers, cx);
+        let poll = Self::run_event_loop(shared, &mut state, timer, wakers, cx);
         std::mem::swap(&mut state.ended_locks, ended_locks);
         drop(state);
         drop(old_waker);
@@ -158,7 +158,7 @@ impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
         poll
     }
 
-    fn run_rounds(
+    fn run_event_loop(
         shared: &Shared<M, R>,
         state: &mut ClientState<M>,
         timer: &mut Pin<Box<R::Timer>>,
@@ -252,7 +252,7 @@ impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
         self.shared.change_state(|state, now, _| state.close(now));
         self.shared.wait_for_releases();
         let driver_waker = self.shared.change_state(|state, now, wakers| {
-            state.report_unconfirmed_releases(now, is_observed, wakers);
+            state.report_releases_as_unconfirmed(now, is_observed, wakers);
             wakers.extend(state.reader_task_waker.take());
             state.driver_waker.take()
         });

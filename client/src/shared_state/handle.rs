@@ -21,7 +21,7 @@ use crate::token::OwnerToken;
 use crate::watchers::WaitReason;
 
 /// Each request needs a secret: the random part of its tokens. One system call generates at most this many secrets.
-const MAX_SECRETS_PER_SYSCALL: usize = 16;
+const MAX_TOKEN_SECRETS_PER_BATCH: usize = 16;
 
 /// The [`Store`] implementation that [`Locks`](crate::Locks) and its guards use. Dropping the handle closes the client and ends the driver.
 pub(crate) struct Handle<M: Machine, R: Runtime> {
@@ -68,10 +68,10 @@ impl<M: Machine, R: Runtime> Handle<M, R> {
         if let Some(secret) = state.spare_secrets.pop() {
             return Ok(secret);
         }
-        let mut secrets = [[0; 16]; MAX_SECRETS_PER_SYSCALL];
+        let mut secrets = [[0; 16]; MAX_TOKEN_SECRETS_PER_BATCH];
         let count = state
             .batched_request_count
-            .clamp(1, MAX_SECRETS_PER_SYSCALL);
+            .clamp(1, MAX_TOKEN_SECRETS_PER_BATCH);
         fill_random(&*self.shared.runtime, secrets[..count].as_flattened_mut())?;
         state.spare_secrets.extend(&secrets[1..count]);
         Ok(secrets[0])
@@ -197,7 +197,7 @@ impl<M: Machine, R: Runtime> Store for Handle<M, R> {
                     slot.and_then(|slot| slot.take_if(|present| Arc::ptr_eq(present, lock_state)));
                 }
                 if state.driver_ended {
-                    state.report_unconfirmed_releases(now, is_observed, wakers);
+                    state.report_releases_as_unconfirmed(now, is_observed, wakers);
                 }
             });
         if end_action == EndAction::Drop {

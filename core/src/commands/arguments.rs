@@ -33,16 +33,16 @@ impl Exchange {
         let (key, ms) = (Arg::Bytes(command.key), ms_rounded_up(command.ttl));
         let (set, get, px) = ("SET".into(), "GET".into(), "PX".into());
         match (form, command.action) {
-            (CommandForm::SetGet | CommandForm::Set, Action::Acquire { attempt, .. }) => {
+            (CommandForm::SetWithGet | CommandForm::Set, Action::Acquire { attempt, .. }) => {
                 let token = tokens.token(attempt);
                 let (token, nx) = (Arg::Bytes(token.as_bytes()), "NX".into());
                 match form {
-                    CommandForm::SetGet => on_command(&[set, key, token, nx, get, px, ms]),
+                    CommandForm::SetWithGet => on_command(&[set, key, token, nx, get, px, ms]),
                     _ => on_command(&[set, key, token, nx, px, ms]),
                 }
             }
             (
-                CommandForm::SetGet | CommandForm::Set,
+                CommandForm::SetWithGet | CommandForm::Set,
                 Action::Swap {
                     old_attempt: old,
                     new_attempt: new,
@@ -52,7 +52,7 @@ impl Exchange {
                 let (new, old) = (Arg::Bytes(new.as_bytes()), Arg::Bytes(old.as_bytes()));
                 let ifeq = "IFEQ".into();
                 match form {
-                    CommandForm::SetGet => on_command(&[set, key, new, ifeq, old, get, px, ms]),
+                    CommandForm::SetWithGet => on_command(&[set, key, new, ifeq, old, get, px, ms]),
                     _ => on_command(&[set, key, new, ifeq, old, px, ms]),
                 }
             }
@@ -80,7 +80,7 @@ impl Exchange {
                 let ([eval, text], token) = (self.script(), Arg::Bytes(token.as_bytes()));
                 on_command(&[eval, text, Arg::Int(1), key, token, ms]);
             }
-            (_, Action::Release { attempts, .. }) if !self.releases_with_one_script() => {
+            (_, Action::Release { attempts, .. }) if !self.uses_single_release_script() => {
                 for attempt in attempts {
                     let token = tokens.token(*attempt);
                     let token = Arg::Bytes(token.as_bytes());

@@ -92,16 +92,16 @@ struct ReplyDetails {
     /// Whether the client has subscribed to changes of the key. It subscribes with the `GET` that follows the write.
     is_subscribed: bool,
     /// Whether the key changed between the write and the `GET` that follows it.
-    key_has_changed: bool,
+    key_changed_after_write: bool,
 }
 
 impl Exchange {
     /// Chooses the Redis commands that execute `op`. Uses only commands that this server supports.
     pub fn new(capabilities: &Capabilities, op: Op) -> Exchange {
-        Exchange::with_form(capabilities, op, capabilities.form(&op))
+        Exchange::with_command_form(capabilities, op, capabilities.form(&op))
     }
 
-    fn with_form(capabilities: &Capabilities, op: Op, form: CommandForm) -> Exchange {
+    fn with_command_form(capabilities: &Capabilities, op: Op, form: CommandForm) -> Exchange {
         let mut exchange = Exchange {
             op,
             form,
@@ -110,7 +110,7 @@ impl Exchange {
         };
         // In Redis, a client subscribes to changes of a key by reading the key. A waiter does this when it tries to acquire the lock.
         // Writing the key ends the subscription, so a holder subscribes with a separate read after each grant or renewal.
-        let is_waiting_request = op.waits && (exchange.joins_queue() || form.reads_ttl());
+        let is_waiting_request = op.waits && (exchange.may_join_fair_queue() || form.reads_ttl());
         exchange.subscribes = capabilities.is_tracking()
             && (is_waiting_request || form == CommandForm::ReadAndSubscribe);
         exchange.replicas = op.replicas.filter(|_| exchange.writes());
@@ -141,7 +141,7 @@ impl Exchange {
         // Fast path: most operations need only one command, which succeeds, so there are no replies to combine.
         if exchange.extra_reply_count() == 0 {
             if let Some(grant) = exchange.parse_grant(&reply.value, leases, capabilities) {
-                exchange.subscribe_later(leases, capabilities);
+                exchange.schedule_subscription(leases, capabilities);
                 leases.handle_reply(now, &exchange.op, reply.sent_at, grant);
                 return None;
             }
@@ -154,7 +154,7 @@ impl Exchange {
         // Send no follow-up commands if the lease is no longer waiting for this operation.
         let form = next_command_form.filter(|_| leases.awaits_reply(&exchange.op))?;
         let fair = leases.lease(exchange.op.id).is_some_and(Lease::is_fair);
-        Some(Exchange::with_form(
+        Some(Exchange::with_command_form(
             capabilities,
             Op {
                 fair,
@@ -213,19 +213,19 @@ impl Exchange {
     fn writes(&self) -> bool {
         let is_write = matches!(
             self.form,
-            CommandForm::SetGet | CommandForm::Set | CommandForm::Script(_)
+            CommandForm::SetWithGet | CommandForm::Set | CommandForm::Script(_)
         );
         is_write && self.op.kind != OpKind::Release
     }
 
     /// Whether the operation can add the request to the queue of a fair lock.
-    fn joins_queue(&self) -> bool {
+    fn may_join_fair_queue(&self) -> bool {
         let is_acquire = matches!(self.op.kind, OpKind::Acquire { .. });
         self.op.fair && is_acquire && matches!(self.form, CommandForm::Script(_))
     }
 
     /// Whether a single script releases all tokens of the request. If `false`, the client sends one command for each token.
-    pub(super) fn releases_with_one_script(&self) -> bool {
+    pub(super) fn uses_single_release_script(&self) -> bool {
         self.op.fair || self.op.keep_locked
     }
 
@@ -324,8 +324,12 @@ impl Exchange {
     ) -> Option<store::Reply<'static>> {
         let op = &self.op;
         let fence = match (self.form, value) {
-            (CommandForm::SetGet, Value::Null) if matches!(op.kind, OpKind::Acquire { .. }) => None,
-            (CommandForm::SetGet, Value::Bulk(token)) if self.expects_token(token, leases) => None,
+            (CommandForm::SetWithGet, Value::Null) if matches!(op.kind, OpKind::Acquire { .. }) => {
+                None
+            }
+            (CommandForm::SetWithGet, Value::Bulk(token)) if self.expects_token(token, leases) => {
+                None
+            }
             (CommandForm::Set, Value::Simple(b"OK")) => None,
             (CommandForm::Script(_), Value::Int(fence @ 1..)) if op.kind != OpKind::Release => {
                 capabilities.scripts.handle_reply(Script::of(op), None);
@@ -338,7 +342,7 @@ impl Exchange {
 
     /// Schedules a read of the key after the lock was granted. Reading the key subscribes the holder to notifications about changes.
     /// Holders of a shared lock do not subscribe, because every renewal by another holder would cause a notification.
-    fn subscribe_later(&self, leases: &mut LeaseTable, capabilities: &Capabilities) {
+    fn schedule_subscription(&self, leases: &mut LeaseTable, capabilities: &Capabilities) {
         if !self.op.shared && !self.subscribes && capabilities.is_tracking() {
             leases.schedule_first_key_read(self.op.id);
         }
@@ -376,7 +380,7 @@ impl Exchange {
         }
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
         Some(match (form, value) {
-            (CommandForm::Set, Value::Null) if is_acquire && capabilities.has_read_permission => {
+            (CommandForm::Set, Value::Null) if is_acquire && capabilities.can_read_keys => {
                 ParsedReply::Resend(CommandForm::ReadToken)
             }
             (CommandForm::Set, Value::Null) if is_acquire => {
@@ -453,7 +457,7 @@ impl Exchange {
                 })
             }
             (
-                CommandForm::SetGet
+                CommandForm::SetWithGet
                 | CommandForm::Script(_)
                 | CommandForm::ReadToken
                 | CommandForm::CheckForLoss,
@@ -492,7 +496,7 @@ impl Exchange {
                 };
                 // If a single script releases all tokens, `count > 0` always means that the request held the lock until the release.
                 let is_held = count > 0
-                    && (self.releases_with_one_script() || is_token_of_held_lock() == Some(true));
+                    && (self.uses_single_release_script() || is_token_of_held_lock() == Some(true));
                 details.was_held |= is_held;
             }
             (text, _) => details.error = Some(text.map_or(ServerError::Other, ServerError::of)),
@@ -568,7 +572,7 @@ impl Exchange {
             // For a shared lock, `GET` fails with `WRONGTYPE`, because the key is a sorted set. This error does not mean that the key
             // has changed.
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
-            details.key_has_changed = has_other_token && error.is_none();
+            details.key_changed_after_write = has_other_token && error.is_none();
         }
         let mut outcome = None;
         if let ParsedReply::Reply(store::Reply::Refused(key_state)) = parsed_reply {
@@ -577,7 +581,7 @@ impl Exchange {
             let is_own_token = token.is_some_and(|token| {
                 tokens.waiter_token().as_bytes() == token || tokens.attempt_of(token).is_some()
             });
-            details.key_has_changed &= is_own_token || value.is_null();
+            details.key_changed_after_write &= is_own_token || value.is_null();
             outcome = Some(Outcome::Refused {
                 own_attempt: match key_state.holder {
                     KeyHolder::KnownToken(own_attempt) => own_attempt,
@@ -590,7 +594,7 @@ impl Exchange {
         if self.replicas.is_some() {
             // Discard the notifications received so far, because `GET` has just read the current value. A later notification means that the
             // key has changed again while the client was waiting for the replicas.
-            leases.clear_notification(now, self.op.id, outcome);
+            leases.mark_notification_handled(now, self.op.id, outcome);
         }
     }
 
@@ -692,7 +696,7 @@ impl Exchange {
             if key_state.holder == KeyHolder::KnownToken(None)
                 && requests_lock
                 && !is_follow_up
-                && !self.joins_queue()
+                && !self.may_join_fair_queue()
             {
                 return Some(CommandForm::ReadTtl);
             }
@@ -700,14 +704,14 @@ impl Exchange {
             is_free = key_state.remaining == Some(Duration::ZERO) && !is_own;
         }
         // If the reply shows that the lock is lost, send another command to find out whether somebody released the lock by force.
-        if !is_follow_up && capabilities.has_read_permission {
+        if !is_follow_up && capabilities.can_read_keys {
             if let Some(loss) = self.key_loss(&reply, leases) {
                 leases.handle_key_loss(now, op.id, loss);
                 return Some(CommandForm::ReadForceReleaseNote(loss));
             }
         }
         if let store::Reply::Granted { .. } = reply {
-            self.subscribe_later(leases, capabilities);
+            self.schedule_subscription(leases, capabilities);
         }
         let may_have_changed = match &reply {
             // The lock became free before the client subscribed to the lock's key, so the server will not send a notification. Treat the
@@ -718,13 +722,13 @@ impl Exchange {
                 let was_notified = self.subscribes
                     && self.replicas.is_some()
                     && leases.has_pending_notification(op.id);
-                was_notified || details.key_has_changed
+                was_notified || details.key_changed_after_write
             }
             _ => false,
         };
         leases.handle_reply(now, &op, sent_at, reply);
         if may_have_changed {
-            leases.handle_key_changed_by_id(now, op.id);
+            leases.handle_key_changed_for_lease(now, op.id);
         }
         None
     }

@@ -111,11 +111,11 @@ pub(super) fn handle_info_reply(
     {
         None => match parse_time(value) {
             Some(us) => store_facts.clock_us = Some(us),
-            None => store_facts.add_refused_section("TIME", text),
+            None => store_facts.record_info_error("TIME", text),
         },
         Some(section) => match value.as_bytes() {
             Some(text) => store_facts.add_facts(fields(text)),
-            None => store_facts.add_refused_section(section, text),
+            None => store_facts.record_info_error(section, text),
         },
     }
     if remaining_replies == 0 {

@@ -16,11 +16,11 @@ use crate::time::Tick;
 
 /// The index of the last byte that `GETRANGE` reads from a token. This limit keeps the reply small, even if another program has stored a
 /// large value under the key.
-const TOKEN_RANGE_END: u64 = 255;
+const TOKEN_GETRANGE_END: u64 = 255;
 /// The client reads at most this many holders of a shared lock.
 const MAX_LISTED_HOLDERS: u64 = 100;
 /// The end index for the `GETRANGE` that reads the fence counter.
-const FENCE_COUNTER_RANGE_END: u64 = 19;
+const FENCE_COUNTER_GETRANGE_END: u64 = 19;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
 /// connection ends before the last reply, call [`Queries::handle_no_reply`].
@@ -80,7 +80,7 @@ impl QueryExchange {
                     let fence_counter = queries.names().helper_key_parts(key, FENCE_SUFFIX);
                     let (key, fence_counter) = (Arg::Bytes(key), Arg::Parts(&fence_counter));
                     let (getrange, start) = ("GETRANGE".into(), Arg::Int(0));
-                    on_command(&[getrange, key, start, Arg::Int(TOKEN_RANGE_END)]);
+                    on_command(&[getrange, key, start, Arg::Int(TOKEN_GETRANGE_END)]);
                     // The key of a shared lock is a sorted set. Members with a positive score are tokens of holders.
                     let (zrangebyscore, positive_score, max_score) =
                         (Arg::Bytes(b"ZRANGEBYSCORE"), "(0".into(), "+inf".into());
@@ -99,7 +99,7 @@ impl QueryExchange {
                         getrange,
                         fence_counter,
                         start,
-                        Arg::Int(FENCE_COUNTER_RANGE_END),
+                        Arg::Int(FENCE_COUNTER_GETRANGE_END),
                     ]);
                     on_command(&["PTTL".into(), key]);
                 }
@@ -162,7 +162,7 @@ impl QueryExchange {
     ///
     /// A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a command accesses
     /// it.
-    pub fn report_deleted_keys(
+    pub fn notify_leases_of_deleted_keys(
         reply: &Response<'_, QueryExchange>,
         now: Tick,
         queries: &Queries,
@@ -181,7 +181,7 @@ impl QueryExchange {
             // The server deletes any expired key that a query reads. After a `SCAN`, the client cannot tell which keys were deleted,
             // because the reply omits them. After a cancelled query (`None`), the client no longer knows which keys it asked for.
             (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
-                leases.handle_maybe_expired(now);
+                leases.handle_possible_key_expiry(now);
             }
             _ => {}
         }
@@ -202,8 +202,10 @@ impl QueryExchange {
         match queries.step(id) {
             None => {}
             Some(QueryStep::Read { .. }) => match (reply.remaining_replies % 4, value) {
-                (3, _) if error == Some(ServerError::WrongType) => queries.handle_token(id, None),
-                (3, Value::Bulk(token)) => queries.handle_token(id, Some(token)),
+                (3, _) if error == Some(ServerError::WrongType) => {
+                    queries.handle_stored_token(id, None)
+                }
+                (3, Value::Bulk(token)) => queries.handle_stored_token(id, Some(token)),
                 (2, _) => queries.handle_shared_holders(id, members_with_scores(value)),
                 // If the counter cannot be read, the fence is unknown.
                 (1, _) => queries.handle_last_fence(id, value.as_bytes()),
@@ -239,13 +241,15 @@ impl QueryExchange {
                     _ if (error, script_form) == (Some(ServerError::NoScript), ScriptForm::Sha) => {
                         queries.schedule(id)
                     }
-                    Value::Int(0) => queries.handle_force_released(id, None),
+                    Value::Int(0) => queries.handle_force_release_reply(id, None),
                     Value::Int(1) => {
-                        queries.handle_force_released(id, Some(LockInfo::of(Some(b""))))
+                        queries.handle_force_release_reply(id, Some(LockInfo::of(Some(b""))))
                     }
-                    Value::Int(2) => queries.handle_force_released(id, Some(LockInfo::of(None))),
+                    Value::Int(2) => {
+                        queries.handle_force_release_reply(id, Some(LockInfo::of(None)))
+                    }
                     Value::Bulk(token) => {
-                        queries.handle_force_released(id, Some(LockInfo::of(Some(token))))
+                        queries.handle_force_release_reply(id, Some(LockInfo::of(Some(token))))
                     }
                     _ => queries.finish_with_error(id, failure, text),
                 }

@@ -31,7 +31,7 @@ fn config(
 }
 
 fn feed(connection: &mut Connection<u32>, bytes: &[u8]) {
-    connection.recv_space()[..bytes.len()].copy_from_slice(bytes);
+    connection.receive_buffer()[..bytes.len()].copy_from_slice(bytes);
     connection.received(bytes.len());
 }
 
@@ -363,7 +363,7 @@ fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
     send_all(&mut connection);
     assert_eq!(connection.deadline().at(NOW), Some(NOW + ms(100)));
     assert!(!connection.is_reply_overdue(NOW + ms(99)));
-    assert!(connection.check_twice_if_reply_is_overdue(NOW + ms(100)));
+    assert!(connection.is_reply_overdue_checked_twice(NOW + ms(100)));
     // Answer requests 1 and 2. The deadline must then move from request 2 to request 3.
     feed(&mut connection, b"+1\r\n+2\r\n");
     while let Ok(Some(_)) = connection.poll() {}
@@ -377,7 +377,7 @@ fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
 
 impl Connection<u32> {
     /// Returns whether a reply is overdue. Also checks that a second call has the same result.
-    fn check_twice_if_reply_is_overdue(&mut self, now: Tick) -> bool {
+    fn is_reply_overdue_checked_twice(&mut self, now: Tick) -> bool {
         let is_reply_overdue = self.is_reply_overdue(now);
         assert_eq!(is_reply_overdue, self.is_reply_overdue(now));
         is_reply_overdue
@@ -438,7 +438,7 @@ fn receive_buffer_stays_small_when_every_read_ends_inside_a_reply() {
         );
     }
     let capacity = connection.received.capacity();
-    assert!(capacity < 4 * MIN_RECV_SPACE, "{capacity}");
+    assert!(capacity < 4 * MIN_RECEIVE_BUFFER_LEN, "{capacity}");
 }
 
 #[test]
@@ -537,7 +537,7 @@ fn oversized_string_is_skipped_no_matter_how_it_is_split() {
             while let Ok(Some(Incoming::Response(reply))) = connection.poll() {
                 replies.push(reply.value.as_bytes().unwrap().to_vec());
             }
-            largest_buffer = largest_buffer.max(connection.recv_space().len());
+            largest_buffer = largest_buffer.max(connection.receive_buffer().len());
         }
         assert_eq!(replies, [&b""[..], b"PONG"], "{chunk_len}");
         assert!(largest_buffer < 64 * 1024, "{largest_buffer}");

@@ -24,7 +24,7 @@ impl Lease {
                 ..
             } if self.was_written_by_this_holder(kind, seen_attempt) => {
                 // The key contains a token that this holder wrote. So that write succeeded, although the client never saw a confirmation.
-                self.continue_with_token(seen_attempt);
+                self.set_current_token(seen_attempt);
                 Input::FoundOwnToken
             }
             Outcome::Refused {
@@ -140,7 +140,7 @@ impl Lease {
         }
         self.attempts_to_clean_up.may_be_in_queue = false;
         let min_validity = match self.state {
-            State::Confirming => validity / 4,
+            State::RenewingBeforeGrant => validity / 4,
             _ => validity / 2,
         };
         if (sent_at + validity).saturating_since(now) < min_validity {
@@ -202,7 +202,7 @@ impl Lease {
                 !self.is_single_attempt()
             }
             // The current attempt may have left its token on the server, so remember to delete that token.
-            State::Acquiring | State::ReplacingOldToken | State::Confirming => {
+            State::Acquiring | State::ReplacingOldToken | State::RenewingBeforeGrant => {
                 self.remember_attempt(self.attempt) && !self.is_single_attempt()
             }
             _ => true,
@@ -229,21 +229,21 @@ impl Lease {
         self.cancel_current_op(input, rule.next);
         let from = replace(&mut self.state, rule.next);
         for act in rule.actions {
-            self.perform(*act, (from, input), now);
+            self.perform_action(*act, (from, input), now);
         }
         if self.state == State::CleaningUp {
-            self.clean_up_or_end(now);
+            self.schedule_cleanup_or_finish(now);
         }
     }
 
     /// Cancels the current operation before a change to the state `next`. Does nothing if `input` is `OperationDispatched`. A clean-up also
     /// continues if `next` is `State::CleaningUp`.
     fn cancel_current_op(&mut self, input: Input, next: State) {
-        let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Taken(kind) if kind == OpKind::Release);
+        let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Dispatched(kind) if kind == OpKind::Release);
         if input == Input::OperationDispatched || (is_clean_up && next == State::CleaningUp) {
             return;
         }
-        if let CurrentOp::Taken(kind) = self.current_op {
+        if let CurrentOp::Dispatched(kind) = self.current_op {
             if let OpKind::RotateToken { attempt, .. } = kind {
                 self.attempts_to_clean_up
                     .push_unanswered_token_rotation(attempt);
@@ -255,7 +255,7 @@ impl Lease {
     }
 
     /// Schedules a release if one of this request's tokens may still be on the server. Otherwise, moves to `State::Done`.
-    pub(super) fn clean_up_or_end(&mut self, now: Tick) {
+    pub(super) fn schedule_cleanup_or_finish(&mut self, now: Tick) {
         if self.attempts_to_clean_up.is_empty()
             || self.all_tokens_expire_at.is_some_and(|at| at <= now)
         {
@@ -265,7 +265,7 @@ impl Lease {
         }
     }
 
-    fn perform(&mut self, act: LeaseAction, (from, input): (State, Input), now: Tick) {
+    fn perform_action(&mut self, act: LeaseAction, (from, input): (State, Input), now: Tick) {
         let (confirmed_attempt, new_attempt) = (self.confirmed_attempt, self.attempt + 1);
         match act {
             // Cancel the timer for the next attempt. Otherwise the client would wait for the timer before deleting this request's tokens.
@@ -283,8 +283,8 @@ impl Lease {
                     attempt: confirmed_attempt,
                 })
             }
-            LeaseAction::ReportAcquired | LeaseAction::ReportRenewed => {
-                self.report_and_schedule_renewal(act)
+            LeaseAction::ReportAcquisition | LeaseAction::ReportRenewal => {
+                self.report_success_and_schedule_renewal(act)
             }
             LeaseAction::RenewLease => {
                 self.next_action_at = None;
@@ -310,17 +310,18 @@ impl Lease {
             LeaseAction::ReportHeldByOther => {
                 let end = self.waiting().and_then(|wait| wait.holder.valid_until);
                 let remaining = end.map(|end| end.saturating_since(now));
-                self.end_with(LeaseEvent::HeldByOther { remaining });
+                self.end_with_event(LeaseEvent::HeldByOther { remaining });
             }
-            LeaseAction::ReportTimedOut => self.time_out(now),
-            LeaseAction::ReportFailed => self.end_with_failure(),
+            LeaseAction::ReportTimeout => self.end_wait_at_deadline(now),
+            LeaseAction::ReportFailure => self.end_with_failure(),
             LeaseAction::ReportSlowReplies => {
-                self.end_with(LeaseEvent::Failed(Failure::SlowReplies))
+                self.end_with_event(LeaseEvent::Failed(Failure::SlowReplies))
             }
-            LeaseAction::ReportClosed => self.end_with(LeaseEvent::Failed(Failure::Closed)),
-            LeaseAction::ReportLost => self.report_loss(from, input, now),
+            LeaseAction::ReportClosed => self.end_with_event(LeaseEvent::Failed(Failure::Closed)),
+            LeaseAction::ReportLoss => self.report_loss(from, input, now),
             LeaseAction::RememberToken => {
-                self.attempts_to_clean_up.push_confirmed(confirmed_attempt);
+                self.attempts_to_clean_up
+                    .push_confirmed_attempt(confirmed_attempt);
                 let limit = self.reply_timeout().min(self.timing().lease());
                 if let LeasePhase::Granted(hold) = &mut self.phase {
                     hold.reply_deadline = Some(now + limit);
@@ -336,7 +337,9 @@ impl Lease {
                 // else, so it is safe to call even if the connection is still open.
                 self.handle_connection_down(now);
             }
-            LeaseAction::ReportReleased => self.end_with(LeaseEvent::Released { confirmed: true }),
+            LeaseAction::ReportRelease => {
+                self.end_with_event(LeaseEvent::Released { confirmed: true })
+            }
             LeaseAction::ReportUnconfirmedRelease => {
                 let (cause, stop_by) = (Cause::Gone, now);
                 self.end_event = Some(match self.hold().and_then(|hold| hold.key_loss) {
@@ -353,9 +356,9 @@ impl Lease {
                     false => Cause::Expired { late_by },
                 };
                 let stop_by = now.min(valid_until);
-                self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));
+                self.end_with_event(LeaseEvent::Lost(Loss { cause, stop_by }));
             }
-            LeaseAction::ReportAbandoned => self.end_with(LeaseEvent::Abandoned),
+            LeaseAction::ReportAbandonment => self.end_with_event(LeaseEvent::Abandoned),
         }
     }
 
@@ -365,10 +368,10 @@ impl Lease {
 
     pub(super) fn end_with_failure(&mut self) {
         let failure = self.last_failure.unwrap_or(Failure::NoReply);
-        self.end_with(LeaseEvent::Failed(failure));
+        self.end_with_event(LeaseEvent::Failed(failure));
     }
 
-    pub(super) fn end_with(&mut self, event: LeaseEvent) {
+    pub(super) fn end_with_event(&mut self, event: LeaseEvent) {
         self.next_action_at = None;
         self.end_event = Some(event);
     }

@@ -59,9 +59,9 @@ impl AttemptsToCleanUp {
         }
     }
 
-    /// Adds `attempt` at the front of [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts). `attempt` must be the latest attempt
-    /// whose token the server has confirmed.
-    pub(super) fn push_confirmed(&mut self, attempt: u32) {
+    /// Adds `attempt` at the front of [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts). `attempt` must be the latest
+    /// attempt whose token the server has confirmed.
+    pub(super) fn push_confirmed_attempt(&mut self, attempt: u32) {
         self.insert(0, attempt);
     }
 
@@ -72,7 +72,7 @@ impl AttemptsToCleanUp {
     }
 
     /// Removes all attempts in [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts).
-    pub(super) fn remove_held_lock_attempts(&mut self) {
+    pub(super) fn remove_holder_token_attempts(&mut self) {
         self.attempts
             .rotate_left(usize::from(self.holder_token_count));
         self.len -= self.holder_token_count;

@@ -46,8 +46,11 @@ impl Lease {
         if may_have_changed || is_busy || has_rare_options {
             return None;
         }
-        let earliest_read_at = self.watch.earliest_read_at.unwrap_or(hold.validity_start);
-        let earliest_read_offset = earliest_read_at.saturating_since(hold.validity_start);
+        let earliest_next_read_at = self
+            .watch
+            .earliest_next_read_at
+            .unwrap_or(hold.validity_start);
+        let earliest_read_offset = earliest_next_read_at.saturating_since(hold.validity_start);
         Some(CompactHeldLease {
             validity_start: hold.validity_start,
             next_action_at: self.next_action_at,
@@ -68,8 +71,8 @@ impl Lease {
             Tick::ZERO,
             Duration::from_micros(u64::from(compact.earliest_read_offset_us)),
         );
-        // `CompactHeldLease` does not store when the lock was granted, so use `validity_start` as the grant time. Only locks with a minimum or
-        // maximum hold time need the real grant time, and such locks are never converted to a `CompactHeldLease`.
+        // `CompactHeldLease` does not store when the lock was granted, so use `validity_start` as the grant time. Only locks with a minimum
+        // or maximum hold time need the real grant time, and such locks are never converted to a `CompactHeldLease`.
         let hold = HoldState::new(compact.validity_start, compact.validity_start);
         Lease {
             phase: LeasePhase::Granted(hold),
@@ -80,7 +83,7 @@ impl Lease {
             attempt: compact.attempt,
             confirmed_attempt: compact.confirmed_attempt,
             watch: KeyWatch {
-                earliest_read_at: Some(compact.validity_start + earliest_read_offset),
+                earliest_next_read_at: Some(compact.validity_start + earliest_read_offset),
                 ..KeyWatch::default()
             },
             state: State::Held,
@@ -119,7 +122,7 @@ mod tests {
     fn s1_information_from_other_requests_does_not_change_a_held_lock() {
         let mut lease = granted_lease(1);
         let valid_until = lease.valid_until();
-        lease.learn_from_other_request(None, None);
+        lease.inherit_last_known_status(None, None);
         let restored = Lease::from_compact(&lease.to_compact().unwrap(), &lease.settings());
         assert_eq!(restored.valid_until(), valid_until);
     }

@@ -87,7 +87,7 @@ impl Lease {
     ///
     /// If a release finds [the holder's token](super::AttemptsToCleanUp::holder_token_attempts) in the key, the store must keep the lock
     /// taken for the returned duration. If the release finds a token from a failed attempt, the store deletes that token at once.
-    pub fn min_hold_left(&self, now: Tick) -> Option<Duration> {
+    pub fn remaining_min_hold_time(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.attempts_to_clean_up.holder_token_attempts().is_empty())
             .then(|| end.saturating_since(now))
@@ -123,11 +123,11 @@ impl Lease {
     }
 
     /// Reports that the lock was acquired or renewed, and schedules the next renewal.
-    pub(super) fn report_and_schedule_renewal(&mut self, act: LeaseAction) {
+    pub(super) fn report_success_and_schedule_renewal(&mut self, act: LeaseAction) {
         let Some(&hold) = self.hold() else { return };
         let valid_until = hold.validity_start + self.timing().validity();
         self.report(match act {
-            LeaseAction::ReportAcquired => LeaseEvent::Acquired { valid_until },
+            LeaseAction::ReportAcquisition => LeaseEvent::Acquired { valid_until },
             _ => LeaseEvent::Renewed { valid_until },
         });
         self.last_failure = None;
@@ -164,14 +164,14 @@ impl Lease {
         if hold.key_loss.is_none() {
             stop_by = hold.validity_start + self.timing().validity();
             self.attempts_to_clean_up
-                .push_confirmed(self.confirmed_attempt);
+                .push_confirmed_attempt(self.confirmed_attempt);
             // If `last_failure` is `None`, it means that the client knows who holds the lock. That is no longer true, so set a failure.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.needs_check_after_reconnect() {
             // The key no longer contains our token, so there is nothing to delete. Even if a delayed renewal still reaches the server,
             // the server refuses it, so the token cannot come back.
-            self.attempts_to_clean_up.remove_held_lock_attempts();
+            self.attempts_to_clean_up.remove_holder_token_attempts();
         }
-        self.end_with(LeaseEvent::Lost(Loss { cause, stop_by }));
+        self.end_with_event(LeaseEvent::Lost(Loss { cause, stop_by }));
     }
 }

@@ -94,12 +94,12 @@ enum LeasePhase {
     Granted(HoldState),
 }
 
-/// The operation that a `Lease` needs the driver to send (`Due`), or that the driver has already taken (`Taken`).
+/// The operation that a `Lease` needs the driver to send (`Due`), or that the driver has already taken (`Dispatched`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CurrentOp {
     Idle,
     Due(OpKind),
-    Taken(OpKind),
+    Dispatched(OpKind),
 }
 
 /// A request for a lock. After the grant, the same value represents the held lock. See the [module documentation](self).
@@ -289,7 +289,7 @@ impl Lease {
 
     /// Returns whether this `Lease` is still waiting for the outcome of operation `seq`.
     pub fn awaits_reply(&self, seq: Seq) -> bool {
-        matches!(self.current_op, CurrentOp::Taken(_)) && self.seq == seq
+        matches!(self.current_op, CurrentOp::Dispatched(_)) && self.seq == seq
     }
 
     /// Returns how long the driver waits for the reply to the current operation. If no reply arrives in this time, the driver closes the
@@ -317,7 +317,9 @@ impl Lease {
             tick.map_or(Deadline::Never, |tick| Deadline::At(tick, reason))
         };
         let key_read_deadline = || match self.watch.key_read_schedule {
-            KeyReadSchedule::Due => at(self.watch.earliest_read_at, DeadlineReason::KeyReadDue),
+            KeyReadSchedule::Due => {
+                at(self.watch.earliest_next_read_at, DeadlineReason::KeyReadDue)
+            }
             _ => Deadline::Never,
         };
         let wait_deadline = || {
@@ -327,7 +329,7 @@ impl Lease {
             )
         };
         let clean_up_deadline = || {
-            at(self.all_tokens_expire_at, DeadlineReason::AllTokensExpire)
+            at(self.all_tokens_expire_at, DeadlineReason::AllTokensExpired)
                 .or_earlier(at(self.next_action_at, DeadlineReason::CleanUpRetry))
         };
         match self.state {
@@ -335,7 +337,7 @@ impl Lease {
                 .or_earlier(key_read_deadline())
                 .or_earlier(wait_deadline()),
             State::Held | State::Checking => at(self.give_up_at(), DeadlineReason::GiveUp)
-                .or_earlier(at(self.next_action_at, DeadlineReason::RenewDue))
+                .or_earlier(at(self.next_action_at, DeadlineReason::RenewalDue))
                 .or_earlier(key_read_deadline()),
             State::Renewing => at(self.give_up_at(), DeadlineReason::GiveUp),
             State::Releasing => {
@@ -344,7 +346,7 @@ impl Lease {
                     .or_earlier(clean_up_deadline())
             }
             // The lock is lost. Wait until the caller drops the guard. This wait has a deadline only if the client is closing.
-            State::Lost => at(self.next_action_at, DeadlineReason::AllTokensExpire),
+            State::Lost => at(self.next_action_at, DeadlineReason::AllTokensExpired),
             State::CleaningUp => clean_up_deadline(),
             State::Done => Deadline::Never,
             _ => wait_deadline(),
@@ -368,7 +370,7 @@ impl Lease {
             self.attempt = self.attempt.max(attempt);
             self.all_tokens_expire_at = None;
         }
-        self.current_op = CurrentOp::Taken(kind);
+        self.current_op = CurrentOp::Dispatched(kind);
         if self.state == State::Ready {
             self.apply(Input::OperationDispatched, Tick::ZERO);
         }
@@ -389,7 +391,7 @@ impl Lease {
 
     /// Returns an operation that was cancelled after the driver received it from `poll_op`.
     ///
-    /// If no byte of the operation has been sent, do not send it, and call [`handle_unsent`](Lease::handle_unsent).
+    /// If no byte of the operation has been sent, do not send it, and call [`handle_unsent_op`](Lease::handle_unsent_op).
     pub fn poll_cancelled_op(&mut self) -> Option<LeaseOp> {
         self.cancelled_op.take()
     }
@@ -400,13 +402,13 @@ impl Lease {
     pub fn start_attempts(&mut self, now: Tick) {
         self.forget_holder();
         self.mark_maybe_in_queue();
-        self.apply(Input::BecameFirst, now);
+        self.apply(Input::ReachedFrontOfQueue, now);
     }
 
     /// Pauses the attempts until the next call of [`start_attempts`](Lease::start_attempts). Call this when another request in the same
     /// process has acquired the lock.
     pub fn pause_attempts(&mut self, now: Tick) {
-        self.apply(Input::Overtaken, now);
+        self.apply(Input::OtherLocalRequestAcquired, now);
     }
 
     /// Renews the lease as soon as possible.
@@ -416,7 +418,7 @@ impl Lease {
             // Report the failure, because the caller may be waiting for the result.
             self.report(LeaseEvent::RenewalFailed(Failure::MaxHold));
         } else {
-            self.apply(Input::RenewDue, now);
+            self.apply(Input::RenewalDue, now);
         }
     }
 
@@ -424,10 +426,10 @@ impl Lease {
     /// renewal.
     pub fn renew_early(&mut self, now: Tick) -> bool {
         let max_time_left = self.timing().renew_every().unwrap_or_default() / 64;
-        let is_due_soon = matches!(self.deadline(), Deadline::At(at, DeadlineReason::RenewDue) if at <= now + max_time_left);
+        let is_due_soon = matches!(self.deadline(), Deadline::At(at, DeadlineReason::RenewalDue) if at <= now + max_time_left);
         let renews = is_due_soon && self.state == State::Held && !self.exceeds_max_hold(now);
         if renews {
-            self.apply(Input::RenewDue, now);
+            self.apply(Input::RenewalDue, now);
         }
         renews
     }
@@ -475,7 +477,7 @@ impl Lease {
         // Check the expiry first. A reply that arrived while the process was paused must not revive an expired lock.
         self.check_expiry(now);
         let kind = match self.current_op {
-            CurrentOp::Taken(kind) if self.seq == seq && outcome.is_possible_for(kind) => kind,
+            CurrentOp::Dispatched(kind) if self.seq == seq && outcome.is_possible_for(kind) => kind,
             _ => return,
         };
         self.current_op = CurrentOp::Idle;
@@ -484,14 +486,14 @@ impl Lease {
     }
 
     /// Handles an operation that was [cancelled](Lease::poll_cancelled_op) before its first byte was sent.
-    pub fn handle_unsent(&mut self, now: Tick, kind: OpKind) {
+    pub fn handle_unsent_op(&mut self, now: Tick, kind: OpKind) {
         if let OpKind::Acquire { attempt }
         | OpKind::ReplaceOldToken { attempt, .. }
         | OpKind::RotateToken { attempt, .. } = kind
         {
             self.attempts_to_clean_up.remove(attempt);
             if self.state == State::CleaningUp {
-                self.clean_up_or_end(now);
+                self.schedule_cleanup_or_finish(now);
             }
         }
     }
@@ -519,7 +521,7 @@ impl Lease {
         // deleting their tokens. If an operation was already sent, the driver reports that operation's failure with `handle_outcome`.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
-            State::ReplacingOldToken | State::Confirming => self.has_op(),
+            State::ReplacingOldToken | State::RenewingBeforeGrant => self.has_op(),
             _ => false,
         };
         if needs_connection {
@@ -539,18 +541,18 @@ impl Lease {
             };
             let input = match reason {
                 DeadlineReason::WaitTimeout => Input::WaitEnded,
-                DeadlineReason::RenewDue if self.exceeds_max_hold(now) => {
+                DeadlineReason::RenewalDue if self.exceeds_max_hold(now) => {
                     self.next_action_at = None;
                     continue;
                 }
-                DeadlineReason::RenewDue => Input::RenewDue,
+                DeadlineReason::RenewalDue => Input::RenewalDue,
                 DeadlineReason::KeyReadDue => {
                     self.forget_holder();
                     Input::KeyChanged
                 }
                 DeadlineReason::GiveUp => Input::GiveUp,
                 DeadlineReason::ReleaseReplyOverdue => Input::ReleaseReplyOverdue,
-                DeadlineReason::AllTokensExpire => Input::NoTokensLeft,
+                DeadlineReason::AllTokensExpired => Input::NoTokensLeft,
                 _ => Input::RetryDue,
             };
             self.apply(input, now);

@@ -23,8 +23,8 @@ impl Lease {
     /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the holder. With token rotation, the first
     /// copy to renew the lease writes a new token, so the other copy loses the lock.
     ///
-    /// Use fresh random bytes for every [renewal that writes a new token](OpKind::RotateToken). Otherwise a cloned virtual machine would write
-    /// the same tokens as the original, and both would keep the lock.
+    /// Use fresh random bytes for every [renewal that writes a new token](OpKind::RotateToken). Otherwise a cloned virtual machine would
+    /// write the same tokens as the original, and both would keep the lock.
     pub fn with_token_rotation(mut self, rotate_token: bool) -> Lease {
         if rotate_token {
             self.rotation = TokenRotation::On;
@@ -95,7 +95,7 @@ impl Lease {
 
     /// Makes the token of `seen_attempt` the holder's current token. The holder wrote it earlier, but did not know that the write had
     /// succeeded.
-    pub(super) fn continue_with_token(&mut self, seen_attempt: u32) {
+    pub(super) fn set_current_token(&mut self, seen_attempt: u32) {
         let previous_attempt = replace(&mut self.confirmed_attempt, seen_attempt);
         self.attempts_to_clean_up.remove(seen_attempt);
         if self.settings.has_replicas && seen_attempt > previous_attempt {
@@ -133,14 +133,14 @@ impl Lease {
                 self.confirmed_attempt = attempt;
                 // Stop tracking earlier token rotations that got no reply. They can no longer succeed, because the key no longer contains
                 // the token that they expect.
-                self.attempts_to_clean_up.remove_held_lock_attempts();
+                self.attempts_to_clean_up.remove_holder_token_attempts();
             }
             OpKind::Renew { .. } if self.rotation == TokenRotation::Paused => {
                 self.rotation = TokenRotation::On;
             }
             OpKind::Renew { .. } if self.rotation == TokenRotation::AwaitingReplicas => {
                 self.rotation = TokenRotation::On;
-                self.attempts_to_clean_up.remove_held_lock_attempts();
+                self.attempts_to_clean_up.remove_holder_token_attempts();
             }
             OpKind::Renew { .. } | OpKind::Read { .. } | OpKind::Release => {}
         }

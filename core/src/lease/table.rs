@@ -20,7 +20,7 @@ pub enum State {
     ReplacingOldToken,
     /// The lock was granted, but the reply came so late that too little of the lease is left. The lease is renewed once before the caller
     /// gets the lock.
-    Confirming,
+    RenewingBeforeGrant,
     /// The lock is held, and no operation is due or under way.
     Held,
     /// The lock is held, and a renewal is due or was sent.
@@ -52,9 +52,9 @@ impl State {
 #[repr(u8)]
 pub enum Input {
     /// The request has reached the front of the local queue.
-    BecameFirst,
+    ReachedFrontOfQueue,
     /// Another request in the same process has acquired the lock.
-    Overtaken,
+    OtherLocalRequestAcquired,
     /// The driver has taken the operation and will send it.
     OperationDispatched,
     /// The lock was granted, or its lease was renewed.
@@ -87,7 +87,7 @@ pub enum Input {
     /// It is time for a retry. The request retries either acquiring the lock, or deleting the tokens that it may have left on the server.
     RetryDue,
     /// The next renewal is due.
-    RenewDue,
+    RenewalDue,
     /// The connection to the store is open again.
     Connected,
     /// The request has timed out.
@@ -120,7 +120,7 @@ pub enum LeaseAction {
     /// Renews the lease before the caller gets the lock, because the store's reply came so late that too little of the lease is left.
     RenewBeforeGrant,
     /// Reports that the lock was acquired.
-    ReportAcquired,
+    ReportAcquisition,
     /// Renews the lease.
     RenewLease,
     /// Reads the key.
@@ -128,7 +128,7 @@ pub enum LeaseAction {
     /// Reads the key again after a short delay.
     ReadKeyLater,
     /// Reports that the lease was renewed.
-    ReportRenewed,
+    ReportRenewal,
     /// Reports that the renewal failed, and tries again after a short delay.
     RenewLater,
     /// Schedules the next attempt.
@@ -138,15 +138,15 @@ pub enum LeaseAction {
     /// Reports that another client holds the lock.
     ReportHeldByOther,
     /// Reports that the wait has timed out.
-    ReportTimedOut,
+    ReportTimeout,
     /// Reports why the request failed.
-    ReportFailed,
+    ReportFailure,
     /// Reports that the server's replies are too slow for the length of the lease.
     ReportSlowReplies,
     /// Reports that the client was closed.
     ReportClosed,
     /// Reports why the lock was lost. This sends nothing to the server.
-    ReportLost,
+    ReportLoss,
     /// Remembers that the token of the lock may still be on the server.
     RememberToken,
     /// Removes this request's tokens from the server.
@@ -154,13 +154,13 @@ pub enum LeaseAction {
     /// Waits briefly, and then tries again to remove this request's tokens from the server.
     CleanUpLater,
     /// Reports that the server has confirmed the release.
-    ReportReleased,
+    ReportRelease,
     /// Reports that the server has not confirmed the release.
     ReportUnconfirmedRelease,
     /// Reports that the lock was already lost when the holder released it.
     ReportLossBeforeRelease,
     /// Reports that the holder has stopped renewing the lease.
-    ReportAbandoned,
+    ReportAbandonment,
 }
 
 /// A row of the table: what a lease does on these inputs in these states.
@@ -195,49 +195,49 @@ macro_rules! rules {
 /// All transitions.
 pub const RULES: &[Rule] = rules! {
     // The lock is not held yet, and the client is waiting to send an attempt to acquire it.
-    Queued: BecameFirst => MakeAttempt, Ready;
+    Queued: ReachedFrontOfQueue => MakeAttempt, Ready;
     Ready: OperationDispatched => Nothing, Acquiring;
-    Ready Backoff: Overtaken => Nothing, Queued;
+    Ready Backoff: OtherLocalRequestAcquired => Nothing, Queued;
     Backoff: RetryDue KeyChanged Connected => MakeAttempt, Ready;
-    Queued Ready Backoff: FinalFailure => ReportFailed, CleaningUp;
-    Queued Ready Backoff: WaitEnded => ReportTimedOut, CleaningUp;
+    Queued Ready Backoff: FinalFailure => ReportFailure, CleaningUp;
+    Queued Ready Backoff: WaitEnded => ReportTimeout, CleaningUp;
     Queued Ready Backoff: Drop => Nothing, CleaningUp;
     Queued Ready Backoff: Close => ReportClosed, CleaningUp;
 
     // The lock is not held yet, and the client is waiting for a reply from the store.
-    Acquiring ReplacingOldToken Confirming: Granted => ReportAcquired, Held;
-    Acquiring ReplacingOldToken: GrantedLate => RenewBeforeGrant, Confirming;
+    Acquiring ReplacingOldToken RenewingBeforeGrant: Granted => ReportAcquisition, Held;
+    Acquiring ReplacingOldToken: GrantedLate => RenewBeforeGrant, RenewingBeforeGrant;
     Acquiring ReplacingOldToken: FoundOwnToken => ReplaceOldToken, ReplacingOldToken;
-    Acquiring ReplacingOldToken Confirming: Refused Failed => AttemptLater, Backoff;
-    Acquiring ReplacingOldToken Confirming: ReplyLost => MakeAttempt, Ready;
+    Acquiring ReplacingOldToken RenewingBeforeGrant: Refused Failed => AttemptLater, Backoff;
+    Acquiring ReplacingOldToken RenewingBeforeGrant: ReplyLost => MakeAttempt, Ready;
     Acquiring: Unsent => MakeAttempt, Ready;
     ReplacingOldToken: Unsent => ReplaceOldToken, ReplacingOldToken;
-    Confirming: Unsent => RenewBeforeGrant, Confirming;
+    RenewingBeforeGrant: Unsent => RenewBeforeGrant, RenewingBeforeGrant;
     Acquiring ReplacingOldToken: FinalRefusal => ReportHeldByOther, CleaningUp;
-    Acquiring ReplacingOldToken: FinalFailure => ReportFailed, CleaningUp;
-    Confirming: GrantedLate FinalRefusal => MarkAttemptForCleanUp ReportSlowReplies, CleaningUp;
-    Confirming: FinalFailure => MarkAttemptForCleanUp ReportFailed, CleaningUp;
-    Acquiring ReplacingOldToken Confirming: WaitEnded => MarkAttemptForCleanUp ReportTimedOut, CleaningUp;
-    Acquiring ReplacingOldToken Confirming: Drop => MarkAttemptForCleanUp, CleaningUp;
-    Acquiring ReplacingOldToken Confirming: Close => MarkAttemptForCleanUp ReportClosed, CleaningUp;
+    Acquiring ReplacingOldToken: FinalFailure => ReportFailure, CleaningUp;
+    RenewingBeforeGrant: GrantedLate FinalRefusal => MarkAttemptForCleanUp ReportSlowReplies, CleaningUp;
+    RenewingBeforeGrant: FinalFailure => MarkAttemptForCleanUp ReportFailure, CleaningUp;
+    Acquiring ReplacingOldToken RenewingBeforeGrant: WaitEnded => MarkAttemptForCleanUp ReportTimeout, CleaningUp;
+    Acquiring ReplacingOldToken RenewingBeforeGrant: Drop => MarkAttemptForCleanUp, CleaningUp;
+    Acquiring ReplacingOldToken RenewingBeforeGrant: Close => MarkAttemptForCleanUp ReportClosed, CleaningUp;
 
     // A lock that is held.
     Held: KeyChanged => ReadKey, Checking;
-    Held Checking: RenewDue Connected => RenewLease, Renewing;
-    Renewing: Granted => ReportRenewed, Held;
+    Held Checking: RenewalDue Connected => RenewLease, Renewing;
+    Renewing: Granted => ReportRenewal, Held;
     Renewing: FoundOwnToken Unsent ReplyLost => RenewLease, Renewing;
     Renewing: Failed FinalFailure => RenewLater, Held;
     Checking: FoundOwnToken FinalFailure => Nothing, Held;
     Checking: Failed => ReadKeyLater, Held;
     Checking: Unsent ReplyLost => ReadKey, Checking;
-    Renewing Checking: Refused => ReportLost, Lost;
-    Held Renewing Checking: GiveUp Close => ReportLost, Lost;
+    Renewing Checking: Refused => ReportLoss, Lost;
+    Held Renewing Checking: GiveUp Close => ReportLoss, Lost;
     Held Renewing Checking: Release => RememberToken CleanUp, Releasing;
-    Held Renewing Checking: Abandon => ReportAbandoned, Done;
+    Held Renewing Checking: Abandon => ReportAbandonment, Done;
     Held Renewing Checking: Drop => RememberToken CleanUp, CleaningUp;
 
     // The transitions for a lock that was released or lost, and for a request that has ended.
-    Releasing: TokenRemoved => ReportReleased, Done;
+    Releasing: TokenRemoved => ReportRelease, Done;
     Releasing: TokenNotFound => ReportLossBeforeRelease, Done;
     Releasing: Failed FinalFailure => CleanUpLater, Releasing;
     Releasing: Unsent ReplyLost RetryDue => CleanUp, Releasing;
@@ -286,16 +286,16 @@ pub mod transitions {
 
     use super::{INPUT_COUNT, Input, RULES, Rule, STATE_COUNT, State};
 
-    static COUNTS: [[AtomicU64; INPUT_COUNT]; STATE_COUNT] =
+    static TRANSITION_COUNTS: [[AtomicU64; INPUT_COUNT]; STATE_COUNT] =
         [const { [const { AtomicU64::new(0) }; INPUT_COUNT] }; STATE_COUNT];
 
     pub(crate) fn count(state: State, input: Input) {
-        COUNTS[state as usize][input as usize].fetch_add(1, Ordering::Relaxed);
+        TRANSITION_COUNTS[state as usize][input as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns how often this transition was made in this process.
     pub fn times_taken(state: State, input: Input) -> u64 {
-        COUNTS[state as usize][input as usize].load(Ordering::Relaxed)
+        TRANSITION_COUNTS[state as usize][input as usize].load(Ordering::Relaxed)
     }
 
     /// Returns every transition with its rule.

@@ -19,7 +19,7 @@ const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
 ///
 /// A waiter can reach its deadline before the server replies. If the deadline is at most this long after the release, the waiter reports
 /// `TimedOut`, as if the lock were still taken. If the deadline is later, the waiter reports `Failure::NoReply`.
-const MAX_REPLY_TIME_AFTER_RELEASE: Duration = Duration::from_millis(100);
+const REPLY_TIMEOUT_AFTER_LOCAL_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +126,7 @@ impl Lease {
     ///
     /// `failure` is the last failure of the other request, or `None` if that request knows who holds the lock. `released_at` is the time at
     /// which the other request released the lock, or `None` if it was not the holder.
-    pub fn learn_from_other_request(
+    pub fn inherit_last_known_status(
         &mut self,
         failure: Option<Failure>,
         released_at: Option<Tick>,
@@ -207,17 +207,17 @@ impl Lease {
     }
 
     /// Ends the wait. Reports a timeout if the lock is known to be taken. Otherwise, reports the last error.
-    pub(super) fn time_out(&mut self, now: Tick) {
+    pub(super) fn end_wait_at_deadline(&mut self, now: Tick) {
         let last_held_at = self.waiting().and_then(|wait| wait.last_held_at);
         let is_reply_overdue =
-            last_held_at.is_some_and(|at| now > at + MAX_REPLY_TIME_AFTER_RELEASE);
+            last_held_at.is_some_and(|at| now > at + REPLY_TIMEOUT_AFTER_LOCAL_RELEASE);
         if is_reply_overdue && self.attempts_to_clean_up.contains(self.attempt) {
             // This process was the last known holder of the lock, and the current attempt has received no reply. The client does not know
             // whether the lock is taken, so report an error instead of a timeout.
             self.last_failure.get_or_insert(Failure::NoReply);
         }
         match self.last_failure {
-            None if !self.is_single_attempt() => self.end_with(LeaseEvent::TimedOut),
+            None if !self.is_single_attempt() => self.end_with_event(LeaseEvent::TimedOut),
             _ => self.end_with_failure(),
         }
     }

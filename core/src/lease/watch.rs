@@ -21,7 +21,7 @@ pub(super) struct KeyWatch {
     pub(super) notification: Option<Notification>,
     pub(super) key_read_schedule: KeyReadSchedule,
     /// The earliest time for the next read of the key. The first notification after a grant ignores this time, and causes a read at once.
-    pub(super) earliest_read_at: Option<Tick>,
+    pub(super) earliest_next_read_at: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +40,8 @@ pub(super) enum Notification {
 pub(super) enum KeyReadSchedule {
     #[default]
     NotDue,
-    /// The client will read the key at `earliest_read_at`. It schedules such a read after the lock is granted, after a read has failed, and
-    /// when notifications arrive too fast.
+    /// The client will read the key at `earliest_next_read_at`. It schedules such a read after the lock is granted, after a read has
+    /// failed, and when notifications arrive too fast.
     Due,
     /// The client is acquiring or renewing the lock, and must read the key afterwards. The server reports changes only for keys that the
     /// client has read.
@@ -51,13 +51,13 @@ pub(super) enum KeyReadSchedule {
 impl KeyWatch {
     pub(super) fn schedule_read(&mut self, at: Tick) {
         self.key_read_schedule = KeyReadSchedule::Due;
-        self.earliest_read_at = Some(at);
+        self.earliest_next_read_at = Some(at);
     }
 
     /// Remembers that the key is being read now.
     pub(super) fn mark_read_started(&mut self, now: Tick) {
         if replace(&mut self.key_read_schedule, KeyReadSchedule::NotDue) == KeyReadSchedule::Due {
-            self.earliest_read_at = Some(now + MIN_BACKOFF);
+            self.earliest_next_read_at = Some(now + MIN_BACKOFF);
         }
     }
 
@@ -65,7 +65,10 @@ impl KeyWatch {
     pub(super) fn handle_key_written(&mut self, sent_at: Tick) {
         match self.key_read_schedule {
             KeyReadSchedule::DueAfterWrite => self.schedule_read(sent_at + FIRST_READ_DELAY),
-            _ => (self.key_read_schedule, self.earliest_read_at) = (KeyReadSchedule::NotDue, None),
+            _ => {
+                (self.key_read_schedule, self.earliest_next_read_at) =
+                    (KeyReadSchedule::NotDue, None)
+            }
         }
     }
 }
@@ -126,8 +129,8 @@ impl Lease {
             false => Notification::Expected,
         });
         // Limit the rate of reads, so that a burst of notifications does not cause a burst of reads.
-        if watch.earliest_read_at.is_none_or(|end| now >= end) || is_before_first_read {
-            watch.earliest_read_at = Some(now + MIN_BACKOFF);
+        if watch.earliest_next_read_at.is_none_or(|end| now >= end) || is_before_first_read {
+            watch.earliest_next_read_at = Some(now + MIN_BACKOFF);
             self.apply(Input::KeyChanged, now);
         } else if matches!(self.state, State::Backoff | State::Held) {
             watch.key_read_schedule = KeyReadSchedule::Due;
@@ -136,7 +139,7 @@ impl Lease {
 
     /// Makes a waiting request try again. Call this method when a command from the same process may have freed the lock. The request gets
     /// no notification in that case, because the store does not notify a process of its own writes.
-    pub fn handle_lock_may_be_free(&mut self, now: Tick) {
+    pub fn handle_possible_release(&mut self, now: Tick) {
         self.forget_holder();
         self.apply(Input::KeyChanged, now);
     }
@@ -152,7 +155,7 @@ impl Lease {
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::ReplacingOldToken => self.watch.schedule_read(now),
-            State::Backoff => self.handle_lock_may_be_free(now),
+            State::Backoff => self.handle_possible_release(now),
             _ => {}
         }
     }
@@ -162,12 +165,12 @@ impl Lease {
     ///
     /// Call this after sending a command that may read the key, such as `SCAN`. If the key has expired, such a command deletes it, and the
     /// server does not notify the sender.
-    pub fn handle_maybe_expired(&mut self, now: Tick) {
+    pub fn handle_possible_key_expiry(&mut self, now: Tick) {
         if self
             .waiting()
             .is_some_and(|wait| wait.holder.valid_until.is_none())
         {
-            self.handle_lock_may_be_free(now);
+            self.handle_possible_release(now);
         }
     }
 
@@ -183,7 +186,7 @@ impl Lease {
         let can_renew = self.timing().renew_every().is_some() && !self.exceeds_max_hold(now);
         if self.state.is_held() && !can_renew {
             self.attempts_to_clean_up
-                .push_confirmed(self.confirmed_attempt);
+                .push_confirmed_attempt(self.confirmed_attempt);
             self.apply(Input::KeyChanged, now);
         } else {
             self.forget_holder();

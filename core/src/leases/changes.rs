@@ -7,13 +7,13 @@ use crate::lease::{Lease, Outcome};
 use crate::time::Tick;
 
 /// After this many consecutive notifications about unchanged keys, the client assumes that the server has no room to track more keys.
-const MAX_NEEDLESS_NOTIFICATIONS: u32 = 100;
+const MAX_SPURIOUS_NOTIFICATIONS: u32 = 100;
 /// Two notifications count as consecutive if the time between them is shorter than this.
 const MAX_NOTIFICATION_GAP: Duration = Duration::from_secs(1);
 /// Two estimates of a key's expiry time count as equal if they differ by less than this.
-const MAX_EXPIRY_DIFFERENCE: Duration = Duration::from_millis(5);
+const EXPIRY_TIME_TOLERANCE: Duration = Duration::from_millis(5);
 
-/// The ID of a waiter to wake, and the method to call on its `Lease`, such as `handle_lock_may_be_free`.
+/// The ID of a waiter to wake, and the method to call on its `Lease`, such as `handle_possible_release`.
 type WaiterToWake = (LeaseId, fn(&mut Lease, Tick));
 
 impl LeaseTable {
@@ -25,7 +25,7 @@ impl LeaseTable {
     }
 
     /// Returns whether the store has sent a notification about the key of this lease since the last call of
-    /// [`clear_notification`](LeaseTable::clear_notification).
+    /// [`mark_notification_handled`](LeaseTable::mark_notification_handled).
     pub(crate) fn has_pending_notification(&self, id: LeaseId) -> bool {
         self.lease(id).is_some_and(Lease::has_pending_notification)
     }
@@ -33,20 +33,25 @@ impl LeaseTable {
     /// Marks the notifications about a key as handled. Call this after the client has read the key. `outcome` is the result of that read,
     /// or `None` if the result is not known yet.
     #[inline]
-    pub(crate) fn clear_notification(&mut self, now: Tick, id: LeaseId, outcome: Option<Outcome>) {
+    pub(crate) fn mark_notification_handled(
+        &mut self,
+        now: Tick,
+        id: LeaseId,
+        outcome: Option<Outcome>,
+    ) {
         let slot = self.slot_mut(id);
         let was_notified = slot.is_some_and(|slot| slot.lease.take_notification());
         if let (true, Some(outcome)) = (was_notified, outcome) {
-            self.count_needless_notification(now, id, outcome);
+            self.count_spurious_notification(now, id, outcome);
         }
     }
 
-    /// Updates the count of needless notifications. A notification is needless if `outcome` shows that the key has not changed.
+    /// Updates the count of spurious notifications. A notification is spurious if `outcome` shows that the key has not changed.
     ///
-    /// Many needless notifications suggest that the server has no room to track more keys. To make room, it stops tracking one key and
+    /// Many spurious notifications suggest that the server has no room to track more keys. To make room, it stops tracking one key and
     /// notifies the client. The client reads that key again, so the server has to stop tracking another key, and so on.
     #[cold]
-    fn count_needless_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
+    fn count_spurious_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         if self
             .all_keys_deleted_at
             .is_some_and(|at| now < at + MAX_NOTIFICATION_GAP)
@@ -55,7 +60,7 @@ impl LeaseTable {
             // database was emptied, so the client's keys may be unchanged.
             return;
         }
-        let is_needless = match outcome {
+        let is_spurious = match outcome {
             Outcome::StillHeld => true,
             Outcome::Refused {
                 own_attempt: None,
@@ -64,7 +69,7 @@ impl LeaseTable {
             } => self.last_seen(id).is_some_and(|last_seen| {
                 let lease_end = now + remaining;
                 let previous_end = last_seen.lease_end.replace(lease_end);
-                let tolerance = MAX_EXPIRY_DIFFERENCE.min(remaining / 8);
+                let tolerance = EXPIRY_TIME_TOLERANCE.min(remaining / 8);
                 last_seen.is_token_unchanged
                     && previous_end.is_some_and(|previous_end| lease_end < previous_end + tolerance)
             }),
@@ -72,8 +77,8 @@ impl LeaseTable {
             _ => false,
         };
         let is_consecutive = now < self.last_notification_at + MAX_NOTIFICATION_GAP;
-        self.needless_notifications = match is_needless {
-            true if is_consecutive => self.needless_notifications.saturating_add(1),
+        self.spurious_notification_count = match is_spurious {
+            true if is_consecutive => self.spurious_notification_count.saturating_add(1),
             true => 1,
             false => 0,
         };
@@ -90,17 +95,17 @@ impl LeaseTable {
         let slot = self.slot(id)?;
         let is_shared = slot.sharing().is_shared();
         let wake = match outcome {
-            Outcome::Released { .. } => Lease::handle_lock_may_be_free,
-            Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_lock_may_be_free,
+            Outcome::Released { .. } => Lease::handle_possible_release,
+            Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_possible_release,
             // This process has written the key, so the server has stopped notifying it of changes. Wake the waiter, so that its next
             // attempt subscribes to the key again.
-            Outcome::Granted { .. } if is_shared => Lease::handle_lock_may_be_free,
+            Outcome::Granted { .. } if is_shared => Lease::handle_possible_release,
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
-                Lease::handle_lock_may_be_free
+                Lease::handle_possible_release
             }
             // The command may have read an expired key. In that case, the server deletes the key without notifying this process.
             Outcome::Refused { .. } | Outcome::Gone | Outcome::Failed { .. } => {
-                Lease::handle_maybe_expired
+                Lease::handle_possible_key_expiry
             }
             Outcome::Granted { .. } | Outcome::StillHeld | Outcome::Unanswered { .. } => {
                 return None;
@@ -129,16 +134,16 @@ impl LeaseTable {
         self.update_all(now, Lease::handle_key_changed);
     }
 
-    /// Tells the waiters that their keys may have expired (see [`Lease::handle_maybe_expired`]). Call this after a command such as `SCAN`,
-    /// which can delete expired keys without sending notifications.
-    pub fn handle_maybe_expired(&mut self, now: Tick) {
+    /// Tells the waiters that their keys may have expired (see [`Lease::handle_possible_key_expiry`]). Call this after a command such as
+    /// `SCAN`, which can delete expired keys without sending notifications.
+    pub fn handle_possible_key_expiry(&mut self, now: Tick) {
         for index in self.waiters_in_backoff.clone() {
-            self.update_lease(now, self.id(index), Lease::handle_maybe_expired);
+            self.update_lease(now, self.id(index), Lease::handle_possible_key_expiry);
         }
     }
 
     /// Handles a notification about the key of this lease, like [`handle_key_changed`](LeaseTable::handle_key_changed).
-    pub fn handle_key_changed_by_id(&mut self, now: Tick, id: LeaseId) {
+    pub fn handle_key_changed_for_lease(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::handle_key_changed);
     }
 
@@ -150,9 +155,9 @@ impl LeaseTable {
     /// Returns `true` if the store has sent many notifications in a row about unchanged keys. This suggests that the store has no room to
     /// track more keys. When this method returns `true`, it resets its count of these notifications.
     pub fn take_tracking_overflow(&mut self) -> bool {
-        let are_too_many = self.needless_notifications >= MAX_NEEDLESS_NOTIFICATIONS;
+        let are_too_many = self.spurious_notification_count >= MAX_SPURIOUS_NOTIFICATIONS;
         if are_too_many {
-            self.needless_notifications = 0;
+            self.spurious_notification_count = 0;
         }
         are_too_many
     }

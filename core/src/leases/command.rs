@@ -186,7 +186,7 @@ impl LeaseTable {
         if becomes_fair {
             // Make another attempt now, so that the request gets a place in the queue.
             self.make_fair(id);
-            self.handle_key_changed_by_id(now, id);
+            self.handle_key_changed_for_lease(now, id);
         }
     }
 
@@ -242,7 +242,7 @@ impl LeaseTable {
             names: &self.names,
             requested_at_ms: slot.requested_at_ms,
             secret: &slot.secret,
-            rotated_secrets: extras.map_or(&[], |extras| extras.rotation.secrets()),
+            rotated_token_secrets: extras.map_or(&[], |extras| extras.rotation.secrets()),
             newest_attempt: slot.lease.attempt(),
             is_fenced: slot.fence_above().is_some(),
         }
@@ -255,8 +255,11 @@ impl LeaseTable {
             _ if op.keep_locked => {
                 // The rest of the minimum hold time becomes the key's TTL. This time may have run out after `poll_op` returned the
                 // operation. Use at least 1 ms, because the store needs a positive TTL.
-                let min_hold_left = slot.lease.min_hold_left(self.now).unwrap_or_default();
-                AfterRelease::KeepLocked(min_hold_left.max(Duration::from_millis(1)))
+                let remaining_min_hold_time = slot
+                    .lease
+                    .remaining_min_hold_time(self.now)
+                    .unwrap_or_default();
+                AfterRelease::KeepLocked(remaining_min_hold_time.max(Duration::from_millis(1)))
             }
             Some(waiter_lease) => AfterRelease::HandOver {
                 waiter_lease,
@@ -267,7 +270,7 @@ impl LeaseTable {
                     // locks, do not add a waiter that has an attempt in flight.
                     let is_under_way = matches!(
                         next.lease.state(),
-                        State::Acquiring | State::ReplacingOldToken | State::Confirming
+                        State::Acquiring | State::ReplacingOldToken | State::RenewingBeforeGrant
                     );
                     if (op.shared || next.sharing().is_shared()) && is_under_way {
                         return None;

@@ -166,13 +166,13 @@ pub struct LeaseTable {
     /// Whether the store has failed to send a notification.
     missed_notification: bool,
     /// How many times in a row the store has sent a notification although the key had not changed.
-    needless_notifications: u32,
-    /// The time at which `needless_notifications` was last updated.
+    spurious_notification_count: u32,
+    /// The time at which `spurious_notification_count` was last updated.
     last_notification_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     all_keys_deleted_at: Option<Tick>,
     /// A cached copy of a recent lease's settings. Held leases that have the same settings point to this copy, which saves memory.
-    cached_settings: Option<Arc<LeaseSettings>>,
+    cached_lease_settings: Option<Arc<LeaseSettings>>,
 }
 
 impl LeaseTable {
@@ -199,10 +199,10 @@ impl LeaseTable {
             reply_timeout: DEFAULT_REPLY_TIMEOUT,
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
             missed_notification: false,
-            needless_notifications: 0,
+            spurious_notification_count: 0,
             last_notification_at: Tick::ZERO,
             all_keys_deleted_at: None,
-            cached_settings: None,
+            cached_lease_settings: None,
         }
     }
 
@@ -369,7 +369,7 @@ impl LeaseTable {
     }
 
     /// Returns an operation that was cancelled after `poll_op` returned it. If you have not started to send the operation, discard it and
-    /// call [`handle_unsent`](LeaseTable::handle_unsent).
+    /// call [`handle_unsent_op`](LeaseTable::handle_unsent_op).
     pub fn poll_cancelled_op(&mut self) -> Option<Op> {
         self.cancelled_ops.pop()
     }
@@ -378,7 +378,7 @@ impl LeaseTable {
 
     /// Handles the outcome of an operation.
     pub fn handle_outcome(&mut self, now: Tick, id: LeaseId, seq: Seq, outcome: Outcome) {
-        self.clear_notification(now, id, Some(outcome));
+        self.mark_notification_handled(now, id, Some(outcome));
         let wake_up = self.waiter_to_wake_after(id, outcome);
         self.update_lease(now, id, |lease, now| {
             lease.handle_outcome(now, seq, outcome)
@@ -399,8 +399,10 @@ impl LeaseTable {
     }
 
     /// Handles an operation that was [cancelled](LeaseTable::poll_cancelled_op) before its first byte was sent.
-    pub fn handle_unsent(&mut self, now: Tick, op: Op) {
-        self.update_lease(now, op.id, |lease, now| lease.handle_unsent(now, op.kind));
+    pub fn handle_unsent_op(&mut self, now: Tick, op: Op) {
+        self.update_lease(now, op.id, |lease, now| {
+            lease.handle_unsent_op(now, op.kind)
+        });
     }
 
     /// Marks the lock as no longer held. Call this as soon as the first part of a reply shows that the key was deleted or overwritten. When
@@ -454,7 +456,7 @@ impl LeaseTable {
                 // the last known holder and error from the first request.
                 let key = &self.slots[index as usize].key;
                 if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
-                    self.copy_last_seen(now, first_in_queue, index);
+                    self.copy_last_holder_and_error(now, first_in_queue, index);
                 }
             }
             let lease = &mut *self.slots[index as usize].lease;
@@ -545,7 +547,8 @@ impl Slot {
             fair: self.lease.is_fair(),
             shared: self.sharing().is_shared(),
             replicas: self.extras.as_ref().and_then(|extras| extras.replicas),
-            keep_locked: op.kind == OpKind::Release && self.lease.min_hold_left(now).is_some(),
+            keep_locked: op.kind == OpKind::Release
+                && self.lease.remaining_min_hold_time(now).is_some(),
             waits: !self.lease.is_single_attempt(),
             may_be_lost: self.lease.may_be_lost(),
         }

@@ -72,7 +72,7 @@ fn reused_slot_gets_a_new_lease_id() {
     let op = leases.poll_op(START).unwrap();
     leases.drop_guard(START, first_id);
     while let Some(op) = leases.poll_cancelled_op() {
-        leases.handle_unsent(START, op);
+        leases.handle_unsent_op(START, op);
     }
     assert!(leases.is_empty());
     let second_id = acquire(&mut leases, START, b"b", Wait::Forever);
@@ -357,7 +357,7 @@ fn s15_expired_lock_does_not_block_requests_of_the_same_process() {
 }
 
 #[test]
-fn s15_double_grant_in_one_process_is_detected_at_once() {
+fn s15_process_detects_at_once_that_it_was_granted_the_same_lock_twice() {
     // Both attempts succeed, because the key was deleted between them.
     let mut leases = leases();
     let first = acquire(&mut leases, START, b"a", Wait::Forever);

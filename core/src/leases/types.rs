@@ -72,8 +72,8 @@ pub struct Options {
     /// How many clients can hold the lock at the same time. A shared lock is always [fair](Options::fair_waiter_lease): requests get it in
     /// the order in which they were made.
     pub sharing: Sharing,
-    /// Whether every renewal [writes a new token](crate::lease::Lease::with_token_rotation). Each new token needs random bytes, which you pass
-    /// to [`LeaseTable::provide_random_bytes`](super::LeaseTable::provide_random_bytes).
+    /// Whether every renewal [writes a new token](crate::lease::Lease::with_token_rotation). Each new token needs random bytes, which you
+    /// pass to [`LeaseTable::provide_random_bytes`](super::LeaseTable::provide_random_bytes).
     pub rotate_token: bool,
 }
 

@@ -65,7 +65,7 @@ impl LeaseTable {
             self.waiters_in_backoff.remove(&index);
         }
         if state == State::Held {
-            slot.lease.compact(&mut self.cached_settings);
+            slot.lease.compact(&mut self.cached_lease_settings);
         } else if state == State::Done && old_state != State::Done {
             // Invalidate the old `LeaseId`, because another request can now reuse this slot.
             slot.generation = slot.generation.wrapping_add(1);
@@ -151,7 +151,7 @@ impl LeaseTable {
     }
 
     /// Copies the last known holder and the last error from one request to another. Both requests are for the same lock.
-    pub(super) fn copy_last_seen(&mut self, now: Tick, from: u32, to: u32) {
+    pub(super) fn copy_last_holder_and_error(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
         let is_held_by_this_process = source.state.is_held() && source.lease.state() != State::Lost;
         let (failure, mut last_seen) = if is_held_by_this_process {
@@ -173,7 +173,7 @@ impl LeaseTable {
         };
         let slot = &mut self.slots[to as usize];
         slot.lease
-            .learn_from_other_request(failure, is_held_by_this_process.then_some(now));
+            .inherit_last_known_status(failure, is_held_by_this_process.then_some(now));
         // If there is no error text to copy, keep the existing text of request `to`. That request may have received only part of a reply,
         // and may still need the text to report the failure.
         let own_text = slot
@@ -226,7 +226,7 @@ impl LeaseTable {
         let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
         // The next request in the queue may time out before the store replies. Copy the last known holder of the lock to that request, so
         // that its `TimedOut` event can still name a holder.
-        self.copy_last_seen(now, index, promoted);
+        self.copy_last_holder_and_error(now, index, promoted);
         self.slots[promoted as usize].lease.start_attempts(now);
         Some(promoted)
     }

@@ -40,7 +40,7 @@ pub struct LockInfo {
     pub other_holders: Vec<Box<str>>,
     /// The times at which the other holders requested the lock, in the same order as `other_holders`. Each entry is a Unix time in
     /// milliseconds on that holder's clock, and is for display only.
-    pub other_holders_requested_at_ms: Vec<Option<u64>>,
+    pub other_holder_request_times_ms: Vec<Option<u64>>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
 }
@@ -93,7 +93,7 @@ impl StoreFacts {
 
     /// Records that the store refused a request for information. `section` is the name of an `INFO` section, or `TIME`. `text` is the
     /// store's error reply.
-    pub(crate) fn add_refused_section(&mut self, section: &str, text: &[u8]) {
+    pub(crate) fn record_info_error(&mut self, section: &str, text: &[u8]) {
         let text = escape_text(text).into();
         self.refused.push((section.into(), text));
     }
@@ -109,11 +109,12 @@ impl LockInfo {
             label: parsed.map(|parsed| parsed.label.into()),
             requested_at_ms: parsed.and_then(|parsed| parsed.requested_at_ms),
             remaining: None,
-            // A token shows whether the holder has a fence, but does not contain the fence. Store 0 until `with_fence` sets the real value.
+            // A token shows whether the holder has a fence, but does not contain the fence. Store 0 until `with_last_fence` sets the real
+            // value.
             fence: (kind == Some(TokenKind::Fenced)).then_some(0),
             released_early: kind == Some(TokenKind::MinHoldPlaceholder),
             other_holders: Vec::new(),
-            other_holders_requested_at_ms: Vec::new(),
+            other_holder_request_times_ms: Vec::new(),
             warnings: match (token, kind) {
                 (Some(_), Some(_)) => Vec::new(),
                 (Some(_), None) => [Warning::ForeignValue].into(),
@@ -123,7 +124,7 @@ impl LockInfo {
     }
 
     /// Sets `fence` to `last_fence`. Does nothing if the holder did not request a fence.
-    pub(super) fn with_fence(mut self, last_fence: Option<u64>) -> LockInfo {
+    pub(super) fn with_last_fence(mut self, last_fence: Option<u64>) -> LockInfo {
         self.fence = self.fence.and(last_fence);
         self
     }

@@ -35,7 +35,7 @@ pub(super) enum Progress {
 /// The state of a query that lists locks.
 #[derive(Clone, Debug)]
 pub(super) struct ListProgress {
-    key_start: Vec<u8>,
+    key_prefix: Vec<u8>,
     pattern: Vec<u8>,
     /// The maximum number of names to return.
     limit: usize,
@@ -76,7 +76,7 @@ impl Progress {
             },
             Query::StoreInfo => Progress::StoreInfo(StoreFacts::default()),
             Query::List { start, limit } => {
-                Progress::List(ListProgress::new(names.key_start(start)?, limit))
+                Progress::List(ListProgress::new(names.key_prefix(start)?, limit))
             }
         })
     }
@@ -88,7 +88,7 @@ impl Progress {
             Progress::StoreInfo(store_facts) => *store_facts = StoreFacts::default(),
             Progress::List(list) => {
                 let restart_count = list.restart_count + 1;
-                *list = ListProgress::new(core::mem::take(&mut list.key_start), list.limit);
+                *list = ListProgress::new(core::mem::take(&mut list.key_prefix), list.limit);
                 list.restart_count = restart_count;
             }
         }
@@ -109,7 +109,7 @@ impl Progress {
             Progress::List(list) if !list.batch.is_empty() => QueryStep::Read { keys: &list.batch },
             Progress::List(list) => QueryStep::Scan {
                 cursor: list.cursor.unwrap_or(0),
-                start: &list.key_start,
+                start: &list.key_prefix,
                 pattern: &list.pattern,
                 count: list.scan_count,
             },
@@ -118,10 +118,10 @@ impl Progress {
 }
 
 impl ListProgress {
-    fn new(key_start: Vec<u8>, limit: usize) -> ListProgress {
+    fn new(key_prefix: Vec<u8>, limit: usize) -> ListProgress {
         ListProgress {
-            pattern: glob_pattern(&key_start),
-            key_start,
+            pattern: glob_pattern(&key_prefix),
+            key_prefix,
             limit,
             scan_count: PREFERRED_PAGE_SIZE,
             cursor: Some(0),

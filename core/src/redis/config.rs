@@ -38,7 +38,7 @@ pub struct RedisConfig {
     pub check_server_settings: bool,
     /// Whether to refuse a server that can evict locks when its memory is full. A server with an unreadable eviction policy is refused too.
     /// Requests then fail with [`ConnectionFault::UnsuitableServer`](crate::error::ConnectionFault::UnsuitableServer). Default: `false`.
-    pub refuse_evicting_server: bool,
+    pub refuse_server_that_may_evict_keys: bool,
     /// Whether to delay connecting until a lease or a query needs the server. Once open, the connection stays open. Default: `false`.
     pub connects_on_demand: bool,
 }
@@ -57,7 +57,7 @@ impl RedisConfig {
             notifications: true,
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
             check_server_settings: false,
-            refuse_evicting_server: false,
+            refuse_server_that_may_evict_keys: false,
             connects_on_demand: false,
         }
     }

@@ -72,7 +72,7 @@ impl fmt::Display for NoNotifications {
 }
 
 /// Reports why the server sends no notifications, unless the last report gave the same reason.
-pub(super) fn report_no_notifications(
+pub(super) fn report_notifications_unavailable(
     last_reported: &mut Option<NoNotifications>,
     events: &mut VecDeque<ConnectionEvent>,
     reason: NoNotifications,

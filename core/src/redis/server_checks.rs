@@ -1,7 +1,8 @@
 //! Checks the server for settings that endanger locks.
 //!
-//! The checks run after each handshake. If [`RedisConfig::refuse_evicting_server`](super::RedisConfig::refuse_evicting_server) is set, the
-//! client checks the server's eviction policy before it uses the server for locks.
+//! The checks run after each handshake. If
+//! [`RedisConfig::refuse_server_that_may_evict_keys`](super::RedisConfig::refuse_server_that_may_evict_keys) is set, the client checks the
+//! server's eviction policy before it uses the server for locks.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;

@@ -15,7 +15,7 @@ use bytes::{Buf, BytesMut};
 ///
 /// let mut buffer = Buffer::new();
 /// buffer.reserve_space(5)[..5].copy_from_slice(b"hello");
-/// buffer.commit_written(5);
+/// buffer.mark_as_written(5);
 /// buffer.advance(1);
 /// assert_eq!(buffer.chunk(), b"ello");
 /// ```
@@ -45,7 +45,7 @@ impl Buffer {
     /// Adds `count` newly written bytes to the queue. The caller must have written them to the start of the slice from
     /// [`reserve_space`](Buffer::reserve_space).
     #[inline]
-    pub fn commit_written(&mut self, count: usize) {
+    pub fn mark_as_written(&mut self, count: usize) {
         self.end += count.min(self.memory.len() - self.end);
     }
 
@@ -158,7 +158,7 @@ mod tests {
                             expected.push(next);
                             next = next.wrapping_add(1);
                         }
-                        buffer.commit_written(count);
+                        buffer.mark_as_written(count);
                         max_len = max_len.max(expected.len());
                     }
                     2 => {

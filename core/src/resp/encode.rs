@@ -212,7 +212,7 @@ pub fn encode(args: &[Arg<'_>], out: &mut [u8]) -> Result<usize, BufferTooSmall>
 #[inline]
 pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
     if let Some(len) = write_command(args, out.unused_memory()) {
-        out.commit_written(len);
+        out.mark_as_written(len);
     } else {
         grow_and_write(args, out);
     }
@@ -225,7 +225,7 @@ fn grow_and_write(args: &[Arg<'_>], out: &mut super::Buffer) {
     out.reserve_space(len.saturating_add(BLOCK_LEN));
     let written = write_command(args, out.unused_memory());
     debug_assert_eq!(written, Some(len));
-    out.commit_written(len);
+    out.mark_as_written(len);
 }
 
 /// Writes a command to the start of `out` and returns its length, or `None` if it does not fit.

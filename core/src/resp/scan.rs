@@ -302,7 +302,7 @@ impl Scanner {
                                 self.remaining_values[usize::from(self.depth)] -= 1;
                             }
                             self.open_aggregate(count)?;
-                            if self.close_aggregates() {
+                            if self.pop_finished_aggregates() {
                                 return Ok(Some(self.position));
                             }
                         }
@@ -469,10 +469,10 @@ impl Scanner {
     /// Marks the current value as complete. Returns `true` if it was the last value of the frame.
     fn finish_value(&mut self) -> bool {
         self.remaining_values[usize::from(self.depth)] -= 1;
-        self.close_aggregates()
+        self.pop_finished_aggregates()
     }
 
-    fn close_aggregates(&mut self) -> bool {
+    fn pop_finished_aggregates(&mut self) -> bool {
         self.expected = Expected::Type;
         while self.depth > 0 && self.remaining_values[usize::from(self.depth)] == 0 {
             self.depth -= 1;

@@ -65,7 +65,7 @@ pub(crate) fn life() -> Result<(), u8> {
             Output::Idle => break,
             _ => return Err(5),
         };
-        let space = redis.recv_space().get_mut(..reply.len()).ok_or(6)?;
+        let space = redis.receive_buffer().get_mut(..reply.len()).ok_or(6)?;
         space.copy_from_slice(reply);
         redis.received(now, reply.len());
     }

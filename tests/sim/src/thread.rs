@@ -8,7 +8,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tenure_client::runtime::{BlockingReader, Driver, ReadPermit, ReusableBuffers, connect_with};
+use tenure_client::runtime::{
+    BlockingReader, Driver, ReusableBuffers, SocketReadPermit, connect_with,
+};
 use tenure_client::{Config, Error, Locks};
 
 use crate::machine::Client;
@@ -98,7 +100,7 @@ impl Threads {
 /// Reads from the connection while the caller has the permit.
 struct CallerReader<'a> {
     threads: &'a Threads,
-    permit: Option<ReadPermit>,
+    permit: Option<SocketReadPermit>,
     delay: Option<Sleep>,
 }
 

@@ -17,7 +17,7 @@ struct TestDriver {
     capabilities: Capabilities,
     partial_reply: PartialReply,
     /// The operations that were sent and are still waiting for a reply.
-    unanswered_exchanges: Vec<Exchange>,
+    operations_awaiting_reply: Vec<Exchange>,
 }
 
 const NOW: Tick = Tick::ZERO;
@@ -40,7 +40,7 @@ impl TestDriver {
             leases,
             capabilities: Capabilities::of(&ServerInfo::default()),
             partial_reply: PartialReply::default(),
-            unanswered_exchanges: Vec::new(),
+            operations_awaiting_reply: Vec::new(),
         };
         driver.send_all();
         (driver, id)
@@ -49,15 +49,15 @@ impl TestDriver {
     /// Sends all pending operations of the table.
     fn send_all(&mut self) {
         while let Some(op) = self.leases.poll_op(NOW) {
-            self.unanswered_exchanges
+            self.operations_awaiting_reply
                 .push(Exchange::new(&self.capabilities, op));
         }
     }
 
     /// Answers the commands of the only pending operation, with one item of `values` for each. Returns the names of those commands.
     fn reply_with(&mut self, values: &[Value<'_>]) -> Vec<Vec<u8>> {
-        let exchange = self.unanswered_exchanges.pop().expect("an exchange");
-        assert!(self.unanswered_exchanges.is_empty());
+        let exchange = self.operations_awaiting_reply.pop().expect("an exchange");
+        assert!(self.operations_awaiting_reply.is_empty());
         let command = self.leases.command(&exchange.op).expect("it is wanted");
         let mut commands = Vec::new();
         let reply_count = exchange.commands(&command, |args| commands.push(args[0].to_vec()));
@@ -69,13 +69,14 @@ impl TestDriver {
                 sent_at: NOW,
                 remaining_replies: (values.len() - 1 - index) as u8,
             };
-            self.unanswered_exchanges.extend(Exchange::handle_reply(
-                &reply,
-                NOW,
-                &mut self.leases,
-                &mut self.capabilities,
-                &mut self.partial_reply,
-            ));
+            self.operations_awaiting_reply
+                .extend(Exchange::handle_reply(
+                    &reply,
+                    NOW,
+                    &mut self.leases,
+                    &mut self.capabilities,
+                    &mut self.partial_reply,
+                ));
         }
         self.send_all();
         commands
@@ -106,13 +107,13 @@ fn cancelled_attempt_is_not_retried_with_a_fallback_command() {
     driver.leases.drop_guard(NOW, id);
     driver.reply_with(&[Value::Error(b"ERR syntax error")]);
     let kinds: Vec<_> = driver
-        .unanswered_exchanges
+        .operations_awaiting_reply
         .iter()
         .map(|exchange| exchange.op.kind)
         .collect();
     assert_eq!(kinds, [OpKind::Release]);
     driver.reply_with(&[Value::Int(0)]);
-    assert!(driver.leases.is_empty() && driver.unanswered_exchanges.is_empty());
+    assert!(driver.leases.is_empty() && driver.operations_awaiting_reply.is_empty());
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn unanswered_attempt_is_cleaned_up_if_it_may_have_been_executed() {
     let failure = Failure::Connection(ConnectionFault::Closed);
     for maybe_executed in [false, true] {
         let (mut driver, id) = TestDriver::with_request(Wait::Now);
-        let exchange = driver.unanswered_exchanges.pop().unwrap();
+        let exchange = driver.operations_awaiting_reply.pop().unwrap();
         let (leases, partial_reply) = (&mut driver.leases, &mut driver.partial_reply);
         exchange.handle_no_reply(NOW, leases, partial_reply, maybe_executed, failure);
         driver.leases.handle_connection_down(NOW);
@@ -148,7 +149,7 @@ fn s5_lock_is_acquired_even_if_the_follow_up_read_gets_no_reply() {
     };
     driver.leases.acquire(NOW, &request).unwrap();
     driver.send_all();
-    let exchange = driver.unanswered_exchanges.pop().unwrap();
+    let exchange = driver.operations_awaiting_reply.pop().unwrap();
     let command = driver.leases.command(&exchange.op).unwrap();
     assert_eq!(exchange.commands(&command, |_| ()), 3);
     let (leases, partial_reply) = (&mut driver.leases, &mut driver.partial_reply);

@@ -12,7 +12,7 @@ const PAGE: &str = "docs/architecture.md";
 const BEGIN_MARKER: &str = "<!-- states -->\n";
 const END_MARKER: &str = "<!-- to here -->\n";
 
-fn states_section() -> String {
+fn generate_state_machine_docs() -> String {
     let mut section = String::from(
         "This section is generated from the transition table in `core/src/lease/table.rs`, which every lease executes. After a change, run\n\
          `TENURE_BLESS=1 cargo test -p tenure-core --lib diagram`. An input that is not listed for a state is ignored: it can only be a late\n\
@@ -70,7 +70,7 @@ fn states_section() -> String {
     section + "\n</details>\n"
 }
 
-/// Converts a name into words: `ReportTimedOut` -> `report timed out`.
+/// Converts a name into words: `ReportTimeout` -> `report timed out`.
 fn camel_case_to_words(name: &str) -> String {
     let mut out = String::new();
     for letter in name.chars() {
@@ -96,7 +96,7 @@ fn state_diagram_in_the_docs_is_up_to_date() {
     let page = std::fs::read_to_string(&path).expect(PAGE);
     let (before, rest) = page.split_once(BEGIN_MARKER).expect(BEGIN_MARKER);
     let (stored, after) = rest.split_once(END_MARKER).expect(END_MARKER);
-    let section = states_section();
+    let section = generate_state_machine_docs();
     if std::env::var_os("TENURE_BLESS").is_some_and(|value| value == "1") {
         let page = format!("{before}{BEGIN_MARKER}{section}{END_MARKER}{after}");
         std::fs::write(&path, page).expect("the docs can be written");

@@ -35,7 +35,7 @@ struct LeaseUnderTest {
     guard_dropped: bool,
     /// Whether the request or lock is ending. If `true`, the only operation that the `Lease` may still start is `OpKind::Release`.
     allows_only_cleanup: bool,
-    released_attempts: Vec<u32>,
+    cleaned_up_attempts: Vec<u32>,
     newest_attempt: u32,
 }
 
@@ -67,7 +67,7 @@ impl LeaseUnderTest {
             is_lost: false,
             guard_dropped: false,
             allows_only_cleanup: false,
-            released_attempts: Vec::new(),
+            cleaned_up_attempts: Vec::new(),
             newest_attempt: 0,
         }
     }
@@ -127,7 +127,7 @@ impl LeaseUnderTest {
                         | State::Acquiring
                         | State::Backoff
                         | State::ReplacingOldToken
-                        | State::Confirming
+                        | State::RenewingBeforeGrant
                 );
                 lease.release(now);
                 assert!(!lease.is_held_at(now));
@@ -159,7 +159,7 @@ impl LeaseUnderTest {
             11 => lease.record_round_trip_time(MS * (arg % 200) as u32),
             12 => {
                 if let Some(op) = self.cancelled_ops.pop() {
-                    lease.handle_unsent(now, op.kind);
+                    lease.handle_unsent_op(now, op.kind);
                 }
             }
             13..=15 => self.now = now + MS * (arg % 50) as u32,
@@ -200,7 +200,7 @@ impl LeaseUnderTest {
         match op.kind {
             OpKind::Release => {
                 self.allows_only_cleanup = true;
-                self.released_attempts
+                self.cleaned_up_attempts
                     .extend(self.lease.attempts_to_clean_up().as_slice());
                 assert!(
                     !self.is_lost || self.guard_dropped,
@@ -220,7 +220,7 @@ impl LeaseUnderTest {
                         .own_token_attempts()
                         .any(|own_attempt| own_attempt == attempt)
                 );
-                assert!(!self.released_attempts.contains(&attempt), "S5b");
+                assert!(!self.cleaned_up_attempts.contains(&attempt), "S5b");
                 assert!(!self.allows_only_cleanup, "S4: {op:?}");
             }
         }

@@ -11,7 +11,7 @@ const MS: Duration = Duration::from_millis(1);
 const START: Tick = Tick::from_micros(1_000_000);
 
 /// Returns a lease that is ready to make its first attempt.
-fn ready_lease(wait: Wait) -> Lease {
+fn lease_before_first_attempt(wait: Wait) -> Lease {
     let timing = LeaseConfig::new(MS * 1_000).build().unwrap();
     let mut lease = Lease::new(START, timing, wait, MS * 500, 1);
     lease.start_attempts(START);
@@ -35,7 +35,7 @@ fn no_reply(maybe_executed: bool) -> Outcome {
 }
 
 fn held_lease() -> Lease {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let op = next_op(&mut lease);
     lease.handle_outcome(START, op.seq, granted(START));
     assert!(matches!(
@@ -106,7 +106,7 @@ fn s4_lost_lock_is_cleaned_up_on_release_and_drop_but_not_on_abandon() {
 
 #[test]
 fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(false));
     assert!(lease.attempts_to_clean_up().is_empty());
@@ -139,7 +139,7 @@ fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
 #[test]
 fn s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
     // A proxy sends a command twice. The first copy acquires the lock, so the server refuses the second copy.
-    let mut lease = ready_lease(Wait::Now);
+    let mut lease = lease_before_first_attempt(Wait::Now);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(
         START,
@@ -177,7 +177,7 @@ fn s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
 
 #[test]
 fn s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     for attempt in 1..=7 {
         assert_eq!(lease.poll_event(), None, "{attempt}");
         let op = next_op(&mut lease);
@@ -196,7 +196,7 @@ fn s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
 #[test]
 fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
     // A proxy sends each command twice. The server executes the original and refuses the duplicate. The client sees only the refusal.
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     for attempt in 1..=7 {
         assert_eq!(lease.poll_event(), None, "{attempt}");
         let op = next_op(&mut lease);
@@ -221,7 +221,7 @@ fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
 #[test]
 fn s5_attempt_that_ends_with_a_script_error_is_cleaned_up() {
     let failure = Failure::Server(ServerError::WrongType);
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let op = next_op(&mut lease);
     lease.handle_outcome(
         START,
@@ -238,34 +238,34 @@ fn s5_attempt_that_ends_with_a_script_error_is_cleaned_up() {
 
 #[test]
 fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled_op(), Some(first_op));
     // The attempt to acquire the lock may have written a token, so `drop_guard` queued a release. When the driver reports that it never
     // sent the attempt, the `Lease` cancels this release.
     let release_op = next_op(&mut lease);
-    lease.handle_unsent(START, first_op.kind);
+    lease.handle_unsent_op(START, first_op.kind);
     assert_eq!(lease.state(), State::Done);
     assert_eq!(lease.poll_cancelled_op(), Some(release_op));
 }
 
 #[test]
 fn s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(true));
     let second_op = next_op(&mut lease);
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled_op(), Some(second_op));
-    lease.handle_unsent(START, second_op.kind);
+    lease.handle_unsent_op(START, second_op.kind);
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
 }
 
 #[test]
-fn s6_dropping_a_request_between_attempts_starts_the_cleanup_at_once() {
-    let mut lease = ready_lease(Wait::Forever);
+fn s6_cleanup_starts_at_once_if_a_request_is_dropped_between_attempts() {
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(true));
     let second_op = next_op(&mut lease);
@@ -285,7 +285,7 @@ fn s6_dropping_a_request_between_attempts_starts_the_cleanup_at_once() {
 
 #[test]
 fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
     lease.handle_outcome(START, first_op.seq, granted(START));
@@ -301,7 +301,7 @@ fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
 
 #[test]
 fn s6_no_cleanup_is_sent_for_an_attempt_that_has_expired() {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let op = next_op(&mut lease);
     lease.handle_outcome(START, op.seq, no_reply(true));
     lease.handle_connection_down(START);
@@ -449,7 +449,7 @@ fn s8_message_mentions_a_pause_if_the_loss_is_noticed_late() {
 
 #[test]
 fn late_reply_to_a_superseded_operation_is_ignored() {
-    let mut lease = ready_lease(Wait::For(MS * 10));
+    let mut lease = lease_before_first_attempt(Wait::For(MS * 10));
     let first_op = next_op(&mut lease);
     lease.handle_timeout(START + MS * 10);
     assert_eq!(
@@ -475,7 +475,7 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
 
 #[test]
 fn s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
-    let mut lease = ready_lease(Wait::For(MS * 100));
+    let mut lease = lease_before_first_attempt(Wait::For(MS * 100));
     let mut now = START;
     let mut last_attempt_at = START;
     loop {
@@ -511,7 +511,7 @@ fn s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
 
 #[test]
 fn s9_late_refusal_is_followed_by_one_last_attempt() {
-    let mut lease = ready_lease(Wait::For(MS * 100));
+    let mut lease = lease_before_first_attempt(Wait::For(MS * 100));
     let first_op = next_op(&mut lease);
     // The last attempt is due at 95 ms, but the reply to the first attempt does not arrive until 96 ms.
     let refused_at = START + MS * 96;
@@ -535,9 +535,9 @@ fn s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
     let microsecond = Duration::from_micros(1);
     for (delay, expected_state) in [
         (MS * 450, State::Held),
-        (MS * 450 + microsecond, State::Confirming),
+        (MS * 450 + microsecond, State::RenewingBeforeGrant),
     ] {
-        let mut lease = ready_lease(Wait::Forever);
+        let mut lease = lease_before_first_attempt(Wait::Forever);
         let first_op = next_op(&mut lease);
         lease.handle_outcome(START + delay, first_op.seq, granted(START));
         assert_eq!(lease.state(), expected_state);
@@ -546,7 +546,7 @@ fn s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
         (MS * 675, State::Held),
         (MS * 675 + microsecond, State::CleaningUp),
     ] {
-        let mut lease = ready_lease(Wait::Forever);
+        let mut lease = lease_before_first_attempt(Wait::Forever);
         let first_op = next_op(&mut lease);
         let resumed_at = START + MS * 600;
         lease.handle_outcome(resumed_at, first_op.seq, granted(START));
@@ -558,7 +558,7 @@ fn s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
 
 #[test]
 fn s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
-    let mut lease = ready_lease(Wait::Forever);
+    let mut lease = lease_before_first_attempt(Wait::Forever);
     let (mut now, mut attempts_after_expiry) = (START, 0);
     for _ in 0..200 {
         let op = next_op(&mut lease);

@@ -72,7 +72,7 @@ fn acquire_renew_release(server: Server) -> (Vec<String>, Vec<String>, Vec<Strin
 }
 
 #[test]
-fn redis_renews_by_script_and_releases_by_command() {
+fn redis_renews_with_a_script_and_releases_with_delex() {
     let (acquire, renew, release, _) = acquire_renew_release(Server::redis());
     assert_eq!(acquire, ["SET NX GET"]);
     assert_eq!(renew, ["EVAL"]);
@@ -93,8 +93,8 @@ fn valkey_releases_with_delifeq() {
 }
 
 #[test]
-fn missing_commands_are_detected_by_trying_them_once_per_connection() {
-    let (acquire, renew, release, mut world) = acquire_renew_release(Server::older_version());
+fn unsupported_command_is_tried_only_once_per_connection() {
+    let (acquire, renew, release, mut world) = acquire_renew_release(Server::old_redis());
     assert_eq!(acquire, ["SET NX GET", "SET NX"]);
     assert_eq!(renew, ["EVAL"]);
     assert_eq!(release, ["EVAL"]);
@@ -178,9 +178,9 @@ fn concurrent_releases_each_fall_back_to_the_script() {
 }
 
 #[test]
-fn client_omits_get_if_the_user_has_no_read_permission() {
+fn client_omits_the_get_option_if_the_user_has_no_read_permission() {
     let (acquire, renew, release, mut world) = acquire_renew_release(Server {
-        has_read_permission: false,
+        can_read_keys: false,
         ..Server::valkey()
     });
     assert_eq!(acquire, ["SET NX GET", "SET NX"]);
@@ -212,7 +212,7 @@ fn client_reads_holder_and_ttl_after_a_refused_attempt() {
     for (server, expected) in [
         (Server::redis(), ["SET NX GET", "PTTL"].to_vec()),
         (
-            Server::older_version(),
+            Server::old_redis(),
             ["SET NX GET", "SET NX", "GET", "PTTL"].to_vec(),
         ),
     ] {
@@ -238,8 +238,8 @@ fn client_reads_holder_and_ttl_after_a_refused_attempt() {
 }
 
 #[test]
-fn script_replaces_the_token_of_an_unanswered_attempt_on_old_servers() {
-    let mut world = World::new(Server::older_version());
+fn on_old_servers_a_script_replaces_the_token_of_an_unanswered_attempt() {
+    let mut world = World::new(Server::old_redis());
     world.run(ms(30));
     let earlier_lock = world.acquire_and_assert_held("warm", timing(ms(30_000)));
     world.release(earlier_lock);
@@ -265,7 +265,7 @@ fn script_replaces_the_token_of_an_unanswered_attempt_on_old_servers() {
 
 #[test]
 fn s5_key_written_by_a_failed_script_is_deleted() {
-    let mut world = World::new(Server::older_version());
+    let mut world = World::new(Server::old_redis());
     world.run(ms(30));
     let earlier_lock = world.acquire_and_assert_held("warm", timing(ms(30_000)));
     world.release(earlier_lock);
@@ -290,7 +290,7 @@ fn s5_key_written_by_a_failed_script_is_deleted() {
 
 #[test]
 fn key_of_another_type_is_never_changed() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server.clone());
         world
             .server
@@ -368,7 +368,7 @@ fn retry_after_noscript_survives_a_connection_failure() {
     world.client.renew_now(world.now, id);
     world.drive();
     let bytes = b"-NOSCRIPT No matching script\r\nnonsense\r\n";
-    world.client.recv_space()[..bytes.len()].copy_from_slice(bytes);
+    world.client.receive_buffer()[..bytes.len()].copy_from_slice(bytes);
     world.client.received(world.now, bytes.len());
     world.loses_all_bytes = false;
     let valid_until_before = world.client.leases().lease(id).unwrap().valid_until();
@@ -384,7 +384,7 @@ fn retry_after_noscript_survives_a_connection_failure() {
 fn first_release_sends_the_full_script_text() {
     // The first release sends the full script, not its SHA. Sending the SHA could fail with `NOSCRIPT` and require a retry. If the process
     // exited before that retry, the lock would not be released.
-    let mut world = World::new(Server::older_version());
+    let mut world = World::new(Server::old_redis());
     world.run(ms(30));
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.client.drop_guard(world.now, id);
@@ -434,8 +434,8 @@ fn client_still_reads_other_keys_after_a_permission_error() {
     });
     for kind in [OpKind::Acquire { attempt: 1 }, OpKind::Renew { attempt: 1 }] {
         let op = op(kind);
-        assert_eq!(capabilities.form(&op), CommandForm::SetGet);
-        capabilities.handle_error(CommandForm::SetGet, &op, ServerError::NoPerm, false);
+        assert_eq!(capabilities.form(&op), CommandForm::SetWithGet);
+        capabilities.handle_error(CommandForm::SetWithGet, &op, ServerError::NoPerm, false);
         assert_eq!(
             capabilities.form(&op),
             CommandForm::Set,
@@ -444,18 +444,18 @@ fn client_still_reads_other_keys_after_a_permission_error() {
         capabilities.handle_error(CommandForm::Set, &op, ServerError::NoPerm, false);
         assert_eq!(
             capabilities.form(&op),
-            CommandForm::SetGet,
+            CommandForm::SetWithGet,
             "or a key that is not permitted"
         );
     }
 }
 
 #[test]
-fn out_of_memory_server_allows_renewal_but_refuses_to_replace_an_old_token() {
+fn server_that_is_out_of_memory_allows_renewal_but_not_token_replacement() {
     let mut capabilities = Capabilities::of(&ServerInfo::default());
     let mut meaning_of_error = |kind| {
         capabilities.handle_error(
-            CommandForm::SetGet,
+            CommandForm::SetWithGet,
             &op(kind),
             ServerError::OutOfMemory,
             false,
@@ -465,8 +465,8 @@ fn out_of_memory_server_allows_renewal_but_refuses_to_replace_an_old_token() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ParsedReply::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // `ReplaceOldToken` replaces the token of an earlier attempt with a new token. A server that is out of memory refuses this write even in a
-    // script. So the operation fails, and the client knows that the new token was not written.
+    // `ReplaceOldToken` replaces the token of an earlier attempt with a new token. A server that is out of memory refuses this write even
+    // in a script. So the operation fails, and the client knows that the new token was not written.
     assert_eq!(
         meaning_of_error(OpKind::ReplaceOldToken { attempt: 2, old: 1 }),
         ParsedReply::Reply(Reply::Failed {

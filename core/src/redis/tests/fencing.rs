@@ -59,8 +59,8 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
 }
 
 #[test]
-fn s14_fence_grows_with_each_holder_on_every_server() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+fn s14_each_new_holder_gets_a_higher_fence_on_every_kind_of_server() {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let mut previous_fence = 0;
         for _ in 0..5 {
@@ -156,7 +156,7 @@ fn s14_fence_continues_from_the_server_clock_after_data_loss() {
 }
 
 #[test]
-fn s14_nothing_is_written_if_the_counter_or_fence_above_is_invalid() {
+fn s14_nothing_is_written_if_the_counter_or_the_fence_above_option_is_invalid() {
     for (fence_above, counter, expected) in [
         (DAY * 2, None, FenceFault::FenceAboveTooHigh),
         (
@@ -186,7 +186,7 @@ fn s14_nothing_is_written_if_the_counter_or_fence_above_is_invalid() {
         let id = acquire(&mut world, fence_above);
         assert_eq!(failure(&world, id), Failure::Fence(expected));
         // The request fails at once, after one attempt, and there is nothing to clean up.
-        assert_eq!(world.server.count_commands("EVAL"), 1);
+        assert_eq!(world.server.count_commands_containing("EVAL"), 1);
         assert_eq!(world.server.keys, keys);
         assert!(world.client.leases().is_empty());
     }
@@ -255,7 +255,7 @@ fn s14_fence_stays_the_same_when_a_late_grant_is_renewed() {
     world.run(ms(10));
     let counter = String::from_utf8(counter).unwrap();
     assert_eq!(counter.parse(), Ok(fence_of(&world, id)));
-    assert_eq!(world.server.count_commands("IFEQ"), 1);
+    assert_eq!(world.server.count_commands_containing("IFEQ"), 1);
 }
 
 #[test]
@@ -272,10 +272,10 @@ fn s14_token_and_fence_are_discarded_after_a_script_error() {
     // Now the server refuses the acquire script without executing it. The error does not tell the client whether its token was written, so
     // the client tries to delete the token anyway.
     let mut world = World::new(Server::redis());
-    world.server.has_read_permission = false;
+    world.server.can_read_keys = false;
     let id = acquire(&mut world, 0);
     assert_eq!(failure(&world, id), Failure::Server(ServerError::NoPerm));
-    assert_eq!(world.server.count_commands("DELEX"), 1);
+    assert_eq!(world.server.count_commands_containing("DELEX"), 1);
 }
 
 #[test]
@@ -301,9 +301,9 @@ fn s14_fenced_waiter_is_notified_when_the_lock_is_free() {
         .put("lock:a", other_token.as_bytes(), Some(1 << 40));
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(30_000)), Wait::Forever);
     world.run(ms(50));
-    let attempts = world.server.count_commands("EVAL");
+    let attempts = world.server.count_commands_containing("EVAL");
     world.server.remove("lock:a");
     world.run(ms(5));
     assert!(world.is_held(id));
-    assert_eq!(world.server.count_commands("EVAL"), attempts + 1);
+    assert_eq!(world.server.count_commands_containing("EVAL"), attempts + 1);
 }

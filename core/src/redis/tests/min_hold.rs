@@ -17,7 +17,7 @@ fn with_min_hold(lease: Duration) -> Timing {
 }
 
 fn on_each_server(test: impl Fn(World)) {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         test(World::new(server));
     }
 }
@@ -110,7 +110,7 @@ fn s6_lock_kept_for_minimum_hold_time_is_shown_as_released_but_blocks_waiters() 
 }
 
 #[test]
-fn s6_minimum_hold_time_applies_if_the_guard_of_a_lost_lock_is_dropped() {
+fn s6_dropping_the_guard_of_a_lost_lock_respects_the_minimum_hold_time() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.loses_all_bytes = true;
@@ -147,7 +147,7 @@ fn s6_minimum_hold_does_not_apply_if_the_caller_never_received_the_lock() {
 }
 
 #[test]
-fn s3_early_release_does_not_overwrite_another_holders_key() {
+fn s3_early_release_does_not_overwrite_the_key_of_another_holder() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.server.put("lock:a", b"theirs", Some(1 << 40));

@@ -94,7 +94,7 @@ fn s9_waiter_notices_a_release_just_before_it_subscribes() {
 }
 
 #[test]
-fn s9_waiter_notices_a_release_just_before_it_subscribes_on_old_servers() {
+fn s9_waiter_on_an_old_server_notices_a_release_that_happens_just_before_it_subscribes() {
     for command in ["SET", "GET", "PTTL"] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         config.max_poll_interval = Duration::MAX;
@@ -117,7 +117,7 @@ fn s9_waiter_notices_a_release_just_before_it_subscribes_on_old_servers() {
 }
 
 #[test]
-fn s9_waiter_overtaken_by_another_client_is_notified_again() {
+fn s9_waiter_is_notified_again_after_another_client_takes_the_lock_first() {
     let (mut world, id) = world_with_waiter();
     for _ in 0..5 {
         // The key is deleted, and another client takes the lock before the waiter's attempt arrives.
@@ -264,12 +264,12 @@ fn s9_notification_that_arrives_during_a_poll_does_not_count_as_missed() {
         give_lock_to_other_client(&mut world.server, expires_at);
         let id = world.acquire("a", timing(LEASE), Wait::Forever);
         // The test deletes the key while the client waits for a reply.
-        while world.server.count_commands("SET") < 2 {
-            let read_count = world.server.count_commands("PTTL");
+        while world.server.count_commands_containing("SET") < 2 {
+            let read_count = world.server.count_commands_containing("PTTL");
             world.run(world.latency / 4);
             if world.client.unanswered_count() > 0
                 && read_count == 1
-                && world.server.count_commands("SET") == 1
+                && world.server.count_commands_containing("SET") == 1
             {
                 world.server.remove(KEY);
                 break;
@@ -312,10 +312,10 @@ fn client_reports_once_that_it_gets_no_notifications_and_then_polls() {
             },
             NoNotifications::Refused("ERR unknown subcommand 'TRACKING'".into()),
         ),
-        (Server::older_version(), NoNotifications::NoResp3),
+        (Server::old_redis(), NoNotifications::NoResp3),
         (
             Server {
-                has_read_permission: false,
+                can_read_keys: false,
                 ..Server::redis()
             },
             NoNotifications::NoPermission,
@@ -346,7 +346,8 @@ fn polling_only_client_does_not_subscribe_to_notifications() {
     world.run(ms(7_000));
     assert!(world.is_held(id) && reasons_for_polling(&world).is_empty());
     assert_eq!(
-        world.server.count_commands("CLIENT") + world.server.count_commands("PTTL"),
+        world.server.count_commands_containing("CLIENT")
+            + world.server.count_commands_containing("PTTL"),
         0
     );
 }
@@ -408,12 +409,12 @@ fn holder_subscribes_again_shortly_after_its_last_renewal() {
         world.run(ms(10));
     }
     // During a quick series of renewals, the client does not subscribe to the key. It subscribes once, shortly after the last renewal.
-    assert_eq!(world.server.count_commands("CACHING"), 0);
+    assert_eq!(world.server.count_commands_containing("CACHING"), 0);
     world.run(ms(100));
-    assert_eq!(world.server.count_commands("CACHING"), 1);
+    assert_eq!(world.server.count_commands_containing("CACHING"), 1);
     assert!(world.server.subscribed_keys.contains(KEY.as_bytes()));
     // Only the client's own renewals changed the key, so the client has no reason to check for a force release.
-    assert_eq!(world.server.count_commands("forced"), 0);
+    assert_eq!(world.server.count_commands_containing("forced"), 0);
     world.server.remove(KEY);
     world.run(ms(10));
     assert_eq!(reported_loss(&world, id).1, Cause::Gone);
@@ -432,10 +433,10 @@ fn notification_about_an_unchanged_token_does_not_end_the_lock() {
         world.run(ms(10));
         assert!(world.is_held(id));
     }
-    assert_eq!(world.server.count_commands("SET"), 1);
+    assert_eq!(world.server.count_commands_containing("SET"), 1);
     // The client continues to renew the lock, and stays subscribed to the key.
     world.run(ms(7_000));
-    assert_eq!(world.server.count_commands("SET"), 2);
+    assert_eq!(world.server.count_commands_containing("SET"), 2);
     world.server.remove(KEY);
     world.run(ms(10));
     assert_eq!(reported_loss(&world, id).1, Cause::Gone);
@@ -514,7 +515,7 @@ fn holder_learns_who_force_released_its_lock() {
 #[test]
 fn renewals_and_releases_also_detect_a_force_release() {
     for is_release in [false, true] {
-        for server in [Server::redis(), Server::older_version()] {
+        for server in [Server::redis(), Server::old_redis()] {
             let mut world = World::new(server);
             let id = world.acquire_and_assert_held("a", timing(LEASE));
             force_release(&mut world.server, "admin");
@@ -597,11 +598,11 @@ fn reply_to_an_unsent_command_does_not_extend_the_lease() {
     let id = world.acquire_and_assert_held("a", timing(LEASE));
     let valid_until = world.client.leases().lease(id).unwrap().valid_until();
     // Block the transport. The client queues two commands to read the key, but cannot send them.
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     world.run(ms(200));
     // A reply arrives although no command was sent. The client must not mistake it for the reply to a queued command.
     let reply = b"+OK\r\n";
-    world.client.recv_space()[..reply.len()].copy_from_slice(reply);
+    world.client.receive_buffer()[..reply.len()].copy_from_slice(reply);
     world.client.received(world.now, reply.len());
     world.drive();
     assert!(!world.client.is_up());
@@ -617,7 +618,7 @@ fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
     let config = LeaseConfig::new(LEASE).max_hold(ms(40_000));
     let id = world.acquire_and_assert_held("a", config.build().unwrap());
     world.run(ms(24_000));
-    let renewal_count = world.server.count_commands("SET");
+    let renewal_count = world.server.count_commands_containing("SET");
     world.server.change_keys(|server| {
         let entry = server.keys.get_mut(KEY.as_bytes()).unwrap();
         entry.1 = entry.1.map(|expires_at| expires_at + 1_000);
@@ -625,7 +626,7 @@ fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
     world.run(world.latency * 3 / 2);
     world.client.renew_now(world.now, id);
     world.run(ms(10));
-    assert_eq!(world.server.count_commands("SET"), renewal_count);
+    assert_eq!(world.server.count_commands_containing("SET"), renewal_count);
     let last_event = &world.events.last().unwrap().2;
     assert!(
         matches!(last_event, EventKind::RenewalFailed(_)),
@@ -663,7 +664,7 @@ fn s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
 fn s9_client_falls_back_to_polling_if_pttl_is_denied() {
     for seed in 0..50 {
         let server = Server {
-            denies_pttl: true,
+            denies_pttl_command: true,
             ..Server::redis()
         };
         let mut world = World::with_notifications(server, seed);
@@ -671,7 +672,7 @@ fn s9_client_falls_back_to_polling_if_pttl_is_denied() {
         give_lock_to_other_client(&mut world.server, expires_at);
         world.run(ms(5));
         let id = world.acquire("a", timing(LEASE), Wait::Forever);
-        while world.server.count_commands("PTTL lock") < 1 {
+        while world.server.count_commands_containing("PTTL lock") < 1 {
             world.run(world.latency / 4);
         }
         world.run(world.latency);
@@ -689,7 +690,7 @@ fn s9_client_falls_back_to_polling_if_pttl_is_denied() {
 #[test]
 fn missing_read_permission_for_one_lock_does_not_affect_other_requests() {
     let mut world = World::new(Server {
-        denies_get: true,
+        denies_get_command: true,
         ..Server::redis()
     });
     let id =
@@ -900,7 +901,7 @@ fn is_held_is_false_as_soon_as_the_client_sees_that_the_key_is_gone() {
 
 #[test]
 fn foreign_value_of_any_size_counts_as_another_holder() {
-    for server in [Server::redis(), Server::older_version()] {
+    for server in [Server::redis(), Server::old_redis()] {
         let mut world = World::with_notifications(server, 1);
         let held_lock = world.acquire_and_assert_held("a", timing(ms(6_000)));
         world.server.put(KEY_C, &other_token(), None);
@@ -934,7 +935,7 @@ const KEY_C: &str = "lock:c";
 #[test]
 fn shared_lock_counts_as_held_for_an_exclusive_request() {
     for is_fenced in [false, true] {
-        for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+        for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
             let mut world = World::with_notifications(server, 1);
             let expires_at = (world.now + LEASE).as_micros();
             let shared_lock_value = (StoredValue::SortedSet, Some(expires_at));

@@ -9,7 +9,7 @@ use crate::leases::EventKind;
 
 /// Acquires a lock, simulates an outage, and returns whether the lock was lost. `renewal_phase` sets when the outage starts: from 0 (the
 /// start of a renewal interval) to 16 (its end).
-fn is_lock_lost_in_outage(
+fn outage_causes_lock_loss(
     lease: Duration,
     renewal_phase: u32,
     outage: Duration,
@@ -44,7 +44,7 @@ fn s7_lock_survives_an_outage_that_lasts_a_third_of_the_lease() {
         for renewal_phase in 0..=16 {
             for seed in 0..12 {
                 for connect_result in [ConnectResult::Hangs, ConnectResult::Refused] {
-                    let is_lost = is_lock_lost_in_outage(
+                    let is_lost = outage_causes_lock_loss(
                         lease,
                         renewal_phase,
                         lease / 3,
@@ -69,7 +69,7 @@ fn s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
             // lease after the last renewal, and reconnecting takes at most another 1/5. That is early enough, because the client gives
             // up the lock only after 2/3 of a lease.
             let slow_connect = ConnectResult::SucceedsAfter((lease / 5).min(ms(4_000)));
-            let is_lost = is_lock_lost_in_outage(
+            let is_lost = outage_causes_lock_loss(
                 lease,
                 renewal_phase,
                 lease * 2,
@@ -87,7 +87,7 @@ fn s7_lock_is_lost_if_an_outage_exceeds_two_thirds_of_the_lease() {
         for renewal_phase in 0..=16 {
             for connect_result in [ConnectResult::Hangs, ConnectResult::Refused] {
                 assert!(
-                    is_lock_lost_in_outage(
+                    outage_causes_lock_loss(
                         lease,
                         renewal_phase,
                         lease * 2 / 3 + ms(2),
@@ -121,7 +121,7 @@ fn s12_local_clock_going_back_does_not_affect_held_locks() {
 }
 
 #[test]
-fn s12_clock_jump_past_expiry_is_reported_as_one_loss() {
+fn s12_loss_is_reported_once_if_the_clock_jumps_past_expiry() {
     use crate::time::Tick;
     for jump in [Tick::from_micros(10_000_000_000_000), Tick::MAX] {
         let mut world = World::new(Server::redis());

@@ -68,14 +68,14 @@ fn force_release(world: &mut World) -> Option<LockInfo> {
 }
 
 #[test]
-fn shared_lock_handed_over_to_a_waiter_shows_the_label_of_the_waiter() {
+fn shared_lock_shows_the_label_of_the_waiter_that_received_it() {
     let token = Token::with_kind(TokenKind::Reserved, "them", 7, &[9; 16], 0);
     let info = LockInfo::of(Some(&[token.as_bytes(), b" 3"].concat()));
     assert_eq!(info.label.as_deref(), Some("them"));
 }
 
 #[test]
-fn force_release_reports_no_fence() {
+fn forced_release_does_not_report_a_fencing_token() {
     let mut world = connected_world(Server::redis());
     let token = Token::with_kind(TokenKind::Fenced, "them", 7, &[9; 16], 1);
     put(&mut world, "lock:a", token.as_bytes(), Some(LEASE));
@@ -203,9 +203,9 @@ fn list_needs_few_scans_even_with_many_unrelated_keys() {
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
     assert_eq!(list(&mut world, "", 10).names.len(), 1);
     assert!(
-        world.server.count_commands("SCAN") < 20,
+        world.server.count_commands_containing("SCAN") < 20,
         "{}",
-        world.server.count_commands("SCAN")
+        world.server.count_commands_containing("SCAN")
     );
 }
 
@@ -238,7 +238,7 @@ fn force_release_returns_the_holder_and_records_who_did_it() {
         force_release(&mut world),
         Some(LockInfo::of(Some(b"theirs")))
     );
-    assert_eq!(world.server.count_commands("EVALSHA"), 2);
+    assert_eq!(world.server.count_commands_containing("EVALSHA"), 2);
     let list_value = (StoredValue::List, None);
     world.server.keys.insert(b"lock:a".to_vec(), list_value);
     assert_eq!(force_release(&mut world), Some(LockInfo::of(None)));
@@ -301,7 +301,7 @@ fn s8_holder_learns_who_force_released_its_lock_even_if_it_is_taken_again() {
 fn permission_errors_of_admin_queries_are_reported() {
     for query in [INSPECT, FORCE_RELEASE] {
         let mut world = connected_world(Server::redis());
-        world.server.has_read_permission = false;
+        world.server.can_read_keys = false;
         let id = world.query(&query);
         world.run(ms(5));
         let fault = world.query_result(id).1.as_ref().unwrap_err();
@@ -339,8 +339,8 @@ fn permanent_connection_error_fails_an_admin_query_at_once() {
     let mut world = World::new(Server::redis());
     let id = world.query(&INSPECT);
     world.run(Duration::from_micros(1_200));
-    world.client.recv_space()[..13].copy_from_slice(b"-WRONGPASS no");
-    world.client.recv_space()[13..15].copy_from_slice(b"\r\n");
+    world.client.receive_buffer()[..13].copy_from_slice(b"-WRONGPASS no");
+    world.client.receive_buffer()[13..15].copy_from_slice(b"\r\n");
     world.client.received(world.now, 15);
     world.drive();
     let wrong_password = Failure::Connection(ConnectionFault::Handshake(ServerError::WrongPass));
@@ -348,7 +348,7 @@ fn permanent_connection_error_fails_an_admin_query_at_once() {
 }
 
 #[test]
-fn client_resends_reads_after_a_disconnect_but_not_a_force_release() {
+fn queries_are_resent_after_a_disconnect_but_a_forced_release_is_not() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
     let start: &[u8] = b"";
@@ -369,35 +369,35 @@ fn client_resends_reads_after_a_disconnect_but_not_a_force_release() {
     for id in reads {
         assert!(world.query_result(id).1.is_ok());
     }
-    assert_eq!(world.server.count_commands("EVAL"), 0);
+    assert_eq!(world.server.count_commands_containing("EVAL"), 0);
 }
 
 #[test]
 fn unsent_force_release_is_sent_on_the_next_connection() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     let id = world.query(&FORCE_RELEASE);
     world.run(ms(5));
-    world.write_limit = usize::MAX;
+    world.max_bytes_per_write = usize::MAX;
     world.disconnect();
     world.run(ms(1_000));
     assert!(matches!(
         world.query_result(id).1,
         Ok(Answer::Removed(Some(_)))
     ));
-    assert_eq!(world.server.count_commands("EVAL"), 1);
+    assert_eq!(world.server.count_commands_containing("EVAL"), 1);
 }
 
 #[test]
 fn unanswered_force_release_has_an_unknown_outcome() {
     let mut world = connected_world(Server::redis());
     world.connect_result = ConnectResult::Refused;
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     let unsent = world.query(&FORCE_RELEASE);
     world.run(ms(11_000));
     assert_eq!(failure(&world, unsent).1, Failure::NoReply);
-    world.write_limit = usize::MAX;
+    world.max_bytes_per_write = usize::MAX;
     world.loses_replies = true;
     let sent = world.query(&FORCE_RELEASE);
     world.run(ms(11_000));
@@ -425,9 +425,9 @@ fn list_query_ends_even_if_connections_keep_failing() {
         world.run(ms(30));
         // The connection closes before the list is complete.
         world.query(&INSPECT);
-        let scans_before = world.server.count_commands("SCAN");
+        let scans_before = world.server.count_commands_containing("SCAN");
         world.run_until(world.now + ms(2));
-        if world.server.count_commands("SCAN") > scans_before || disconnects == 0 {
+        if world.server.count_commands_containing("SCAN") > scans_before || disconnects == 0 {
             world.disconnect();
             disconnects += 1;
         }
@@ -440,15 +440,15 @@ fn list_query_ends_even_if_connections_keep_failing() {
 fn cancelled_admin_query_is_neither_sent_nor_answered() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     let unsent = world.query(&FORCE_RELEASE);
     world.client.cancel_query(unsent);
-    world.write_limit = usize::MAX;
+    world.max_bytes_per_write = usize::MAX;
     let sent = world.query(&INSPECT);
     world.client.cancel_query(sent);
     world.run(ms(20));
     assert_eq!(world.query_results, []);
-    assert_eq!(world.server.count_commands("EVAL"), 0);
+    assert_eq!(world.server.count_commands_containing("EVAL"), 0);
     assert!(world.stored_token("a").is_some());
     assert_eq!(inspect(&mut world, "b"), None);
 }

@@ -69,9 +69,9 @@ proptest! {
     /// The client never panics on random method calls, timestamps or replies. Each request has at most one result, and each lock ends at
     /// most once.
     #[test]
-    fn random_calls_and_replies_cause_no_panic(steps in prop::collection::vec((0u8..22, any::<u32>()), 0..200), check: bool, refuse_evicting_server: bool) {
+    fn random_calls_and_replies_cause_no_panic(steps in prop::collection::vec((0u8..22, any::<u32>()), 0..200), check: bool, refuse_server_that_may_evict_keys: bool) {
         let mut config = RedisConfig::new(Names::new("", "me").unwrap());
-        (config.check_server_settings, config.refuse_evicting_server) = (check, refuse_evicting_server);
+        (config.check_server_settings, config.refuse_server_that_may_evict_keys) = (check, refuse_server_that_may_evict_keys);
         let mut client = RedisClient::new(config, 1);
         let (mut queries, mut answered): (Vec<QueryId>, Vec<QueryId>) = (Vec::new(), Vec::new());
         let mut now = Tick::ZERO;
@@ -98,11 +98,11 @@ proptest! {
                 10 | 11 => {
                     let bytes = REPLIES[arg as usize % REPLIES.len()];
                     let n = if arg % 50 == 0 { bytes.len() / 2 } else { bytes.len() };
-                    client.recv_space()[..n].copy_from_slice(&bytes[..n]);
+                    client.receive_buffer()[..n].copy_from_slice(&bytes[..n]);
                     client.received(now, n);
                 }
                 12 if arg % 10 == 0 => {
-                    let n = client.recv_space().len();
+                    let n = client.receive_buffer().len();
                     client.received(now, (arg as usize / 10) % (2 * n));
                 }
                 13 => now = now + Duration::from_micros(u64::from(arg % 400_000)),
@@ -180,16 +180,16 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
                     ConnectResult::Succeeds
                 }
             }
-            _ if driver_mode == DriverMode::DelaysOutput => world.server.keys.clear(),
+            _ if driver_mode == DriverMode::DelayedOutput => world.server.keys.clear(),
             _ => {}
         }
         world.run(ms(10 + step_rng.next_u64() % 250));
-        // A lock can have two holders only if the server has lost its data. The test simulates data loss only in `DelaysOutput` mode.
+        // A lock can have two holders only if the server has lost its data. The test simulates data loss only in `DelayedOutput` mode.
         for name in ["lock:a", "lock:b", "lock:c"] {
             let holders = ids.iter().filter(|id| {
                 world.is_held(**id) && world.client.leases().key(**id) == name.as_bytes()
             });
-            let max_holders = if driver_mode == DriverMode::DelaysOutput {
+            let max_holders = if driver_mode == DriverMode::DelayedOutput {
                 2
             } else {
                 1
@@ -229,20 +229,20 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
 }
 
 #[test]
-fn unnecessary_driver_calls_change_nothing() {
+fn unnecessary_calls_by_the_driver_have_no_effect() {
     for seed in 1..30 {
-        let (events, world) = simulate(seed, DriverMode::OnlyNecessaryCalls);
+        let (events, world) = simulate(seed, DriverMode::MakesOnlyNecessaryCalls);
         // Even if the driver makes unnecessary calls, the client must send the same commands and report the same events at the same times.
-        let (events_again, world_again) = simulate(seed, DriverMode::UnnecessaryCalls);
+        let (events_again, world_again) = simulate(seed, DriverMode::MakesUnnecessaryCalls);
         assert_eq!(events, events_again, "seed {seed}");
         assert_eq!(world.server.log, world_again.server.log, "seed {seed}");
     }
 }
 
 #[test]
-fn locks_stay_safe_if_the_driver_processes_output_late() {
+fn locks_stay_safe_if_the_driver_handles_output_late() {
     // `simulate` itself checks the rules, so this test needs no assertion.
     for seed in 1..80 {
-        simulate(seed, DriverMode::DelaysOutput);
+        simulate(seed, DriverMode::DelayedOutput);
     }
 }

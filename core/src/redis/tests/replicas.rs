@@ -67,7 +67,7 @@ fn s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
     for (server, on_disk) in [
         (server_with_replicas(1), false),
         (Server::valkey(), true),
-        (Server::older_version(), false),
+        (Server::old_redis(), false),
     ] {
         let mut world = World::with_notifications(
             Server {
@@ -107,7 +107,7 @@ fn s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
             }
         }
         assert!(writes >= 5, "{log:?}");
-        assert_eq!(world.server.count_commands("WAIT"), writes);
+        assert_eq!(world.server.count_commands_containing("WAIT"), writes);
     }
 }
 
@@ -226,7 +226,10 @@ fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
     let commands = sent_commands(&world, log_len);
     let count_waits =
         |commands: &[String]| commands.iter().filter(|line| **line == "WAIT 1").count();
-    assert!(world.server.count_commands("IFEQ") >= 1, "{commands:?}");
+    assert!(
+        world.server.count_commands_containing("IFEQ") >= 1,
+        "{commands:?}"
+    );
     assert_ne!(world.stored_token("a"), Some(first_token));
     world.run(ms(10_000));
     assert!(world.events_of(id).is_empty());
@@ -338,7 +341,7 @@ fn s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
 }
 
 #[test]
-fn s16_fence_of_an_unconfirmed_grant_is_never_used() {
+fn s16_fencing_token_is_never_used_unless_replicas_confirm_it() {
     let mut world = World::new(server_with_replicas(0));
     let options = Options {
         fence_above: Some(0),

@@ -67,7 +67,7 @@ fn loss_cause(world: &World, id: LeaseId) -> Cause {
 
 #[test]
 fn a5_every_renewal_writes_a_new_token_on_every_server() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
         let mut seen_tokens = Vec::new();
@@ -103,8 +103,8 @@ fn a5_token_stays_the_same_without_rotation() {
 }
 
 #[test]
-fn a5_only_one_copy_of_a_process_keeps_the_lock_after_a_renewal() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+fn a5_if_a_process_is_cloned_only_one_copy_keeps_the_lock_after_a_renewal() {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
         original.run(ms(2_000));
@@ -139,7 +139,7 @@ fn a5_only_one_copy_of_a_process_keeps_the_lock_after_a_renewal() {
 
 #[test]
 fn a5_cloned_processes_do_not_accept_each_others_tokens() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
         // The server executes a renewal that writes a new token, but the reply is lost. Then the test clones the process. The next tokens
@@ -167,7 +167,7 @@ fn a5_cloned_processes_do_not_accept_each_others_tokens() {
 
 #[test]
 fn a5_lock_survives_if_the_reply_to_a_token_rotation_is_lost() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
         renew(&mut world, id);
@@ -222,7 +222,7 @@ fn s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
 
 #[test]
 fn s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         for case in 0..4 {
             let mut world = World::new(server.clone());
             let id = acquire(&mut world);
@@ -246,12 +246,12 @@ fn s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
                 }
                 // The renewal that writes a new token has not been sent yet.
                 _ => {
-                    world.write_limit = 0;
+                    world.max_bytes_per_write = 0;
                     world.client.renew_now(world.now, id);
                 }
             }
             world.drive();
-            world.write_limit = usize::MAX;
+            world.max_bytes_per_write = usize::MAX;
             world.release(id);
             world.run(ms(600));
             assert_eq!(world.stored_token("a"), None, "{case}");
@@ -265,7 +265,7 @@ fn s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
 
 #[test]
 fn s7_lock_with_token_rotation_survives_if_the_server_is_out_of_memory() {
-    for server in [Server::valkey(), Server::older_version()] {
+    for server in [Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
         world.run(ms(1_000));
@@ -330,7 +330,7 @@ fn s7_unanswered_token_rotations_are_limited_during_a_long_outage() {
 #[test]
 fn a5_lock_survives_an_unanswered_token_rotation_without_read_permission() {
     let mut world = World::new(Server::valkey());
-    world.server.has_read_permission = false;
+    world.server.can_read_keys = false;
     let id = acquire(&mut world);
     renew(&mut world, id);
     for _ in 0..3 {

@@ -37,14 +37,14 @@ fn s1_validity_starts_when_the_command_is_sent() {
 fn s1_send_time_is_taken_just_before_the_first_byte_leaves() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     let id = world.acquire("a", timing(ms(10_000)), Wait::Forever);
     // The transport first accepts no bytes, then a single byte, and then all remaining bytes.
     world.run(ms(700));
-    world.write_limit = 1;
+    world.max_bytes_per_write = 1;
     let first_byte_at = world.now;
     world.drive();
-    world.write_limit = usize::MAX;
+    world.max_bytes_per_write = usize::MAX;
     world.run(ms(5));
     assert_eq!(
         world.events_of(id),
@@ -91,8 +91,8 @@ fn s2_buffered_reply_does_not_revive_an_expired_lock() {
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     // While the process is paused, the server executes a renewal. The pause is longer than the lease.
     world.run(ms(560));
-    let renewal_count = world.server.count_commands("IFEQ");
-    while world.server.count_commands("IFEQ") == renewal_count {
+    let renewal_count = world.server.count_commands_containing("IFEQ");
+    while world.server.count_commands_containing("IFEQ") == renewal_count {
         world.run(Duration::from_micros(100));
     }
     world.pause(ms(3_500));
@@ -123,12 +123,12 @@ fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
 }
 
 #[test]
-fn s2_client_reads_buffered_replies_before_giving_up_a_lock() {
+fn s2_buffered_replies_are_read_before_a_lock_is_given_up() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.run(ms(520));
-    let renewal_count = world.server.count_commands("IFEQ");
-    while world.server.count_commands("IFEQ") == renewal_count {
+    let renewal_count = world.server.count_commands_containing("IFEQ");
+    while world.server.count_commands_containing("IFEQ") == renewal_count {
         world.run(Duration::from_micros(100));
     }
     // The reply to a renewal arrives while the client is paused. Without that reply, the client would give up the lock at 2.0 s. The client
@@ -142,7 +142,7 @@ fn s2_client_reads_buffered_replies_before_giving_up_a_lock() {
 
 #[test]
 fn s3_client_does_not_write_a_key_that_was_deleted_or_replaced() {
-    for server in [Server::redis(), Server::valkey(), Server::older_version()] {
+    for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let (gone, changed) = (
             world.acquire_and_assert_held("gone", timing(ms(3_000))),
@@ -172,14 +172,14 @@ fn s3_client_does_not_write_a_key_that_was_deleted_or_replaced() {
 fn s4_release_cancels_an_unsent_renewal() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     world.client.renew_now(world.now, id);
     world.drive();
     world.client.release(world.now, id);
     assert!(!world.is_held(id));
-    world.write_limit = usize::MAX;
+    world.max_bytes_per_write = usize::MAX;
     world.run(ms(100));
-    assert_eq!(world.server.count_commands(" IFEQ "), 0);
+    assert_eq!(world.server.count_commands_containing(" IFEQ "), 0);
     assert_eq!(
         world.server.log.last().unwrap().1.split(' ').next(),
         Some("DELIFEQ")
@@ -197,7 +197,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
     for ending in 0..3 {
         let mut world = World::new(Server::valkey());
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-        world.write_limit = 0;
+        world.max_bytes_per_write = 0;
         world.client.renew_now(world.now, id);
         world.drive();
         match ending {
@@ -226,7 +226,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
 fn s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     world.client.renew_now(world.now, id);
     world.drive();
     // Simulate a pause that lasts beyond `valid_until`. Then request a renewal before the driver handles the timeout.
@@ -251,12 +251,12 @@ fn s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
 fn s4_partly_sent_renewal_is_completed_before_the_release() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    world.write_limit = 1;
+    world.max_bytes_per_write = 1;
     world.client.renew_now(world.now, id);
     // The transport accepts only one byte.
     let _ = world.client.poll_output(world.now);
     world.client.handle_transmitted(world.now, 1);
-    world.write_limit = usize::MAX;
+    world.max_bytes_per_write = usize::MAX;
     // The simulated server never received the first byte of the renewal, so it cannot parse the renewal. Check the client's output directly
     // instead.
     world.client.release(world.now, id);
@@ -339,7 +339,7 @@ fn s5_validity_restarts_when_the_token_of_an_unanswered_attempt_is_replaced() {
 }
 
 #[test]
-fn s5_key_with_the_token_of_another_request_counts_as_held_by_other() {
+fn s5_request_does_not_mistake_the_token_of_another_request_for_its_own() {
     let mut world = World::new(Server::redis());
     world.acquire_and_assert_held("a", timing(ms(30_000)));
     // Copy the token of lock "a" to the key of lock "b". A request for "b" must not mistake this token for its own.
@@ -371,9 +371,12 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
     world.delivery_delay_after_disconnect = None;
     let second = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let token = world.stored_token("a");
-    let deletion_count = world.server.count_commands("DELEX");
+    let deletion_count = world.server.count_commands_containing("DELEX");
     world.run(ms(5_000));
-    assert_eq!(world.server.count_commands("DELEX"), deletion_count + 1);
+    assert_eq!(
+        world.server.count_commands_containing("DELEX"),
+        deletion_count + 1
+    );
     assert_eq!(world.stored_token("a"), token);
     assert!(world.is_held(second));
 }
@@ -472,7 +475,7 @@ fn s5_connection_with_an_overdue_reply_is_closed() {
 }
 
 #[test]
-fn s6_request_cancelled_at_any_moment_leaves_no_lock_behind() {
+fn s6_cancelling_a_request_at_any_moment_leaves_no_lock_behind() {
     // Each iteration drops the request a tenth of a round trip later than the previous one.
     for tenths in 0..40 {
         let mut world = World::new(Server::redis());
@@ -515,7 +518,7 @@ fn s6_every_attempt_that_may_have_succeeded_is_cleaned_up() {
 }
 
 #[test]
-fn s6_unanswered_cleanup_is_repeated() {
+fn s6_cleanup_is_retried_if_it_gets_no_reply() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;
@@ -552,7 +555,7 @@ fn s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
 }
 
 #[test]
-fn s6_client_gives_up_cleanup_after_a_permanent_error() {
+fn s6_cleanup_is_abandoned_after_a_permanent_error() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.server.command_error = Some("NOPERM this user has no permissions");
@@ -572,10 +575,13 @@ fn s7_every_lock_is_renewed_immediately_after_a_reconnect() {
         world.acquire_and_assert_held(name, timing(ms(30_000)));
     }
     world.run(ms(500));
-    let renewal_count = world.server.count_commands("IFEQ");
+    let renewal_count = world.server.count_commands_containing("IFEQ");
     world.disconnect();
     world.run(ms(20));
-    assert_eq!(world.server.count_commands("IFEQ"), renewal_count + 3);
+    assert_eq!(
+        world.server.count_commands_containing("IFEQ"),
+        renewal_count + 3
+    );
 }
 
 #[test]

@@ -30,12 +30,12 @@ pub(super) struct Server {
     pub(super) supports_delex: bool,
     pub(super) supports_delifeq: bool,
     /// Whether the user has the permission to read keys.
-    pub(super) has_read_permission: bool,
+    pub(super) can_read_keys: bool,
     /// Whether the memory is full. If so, the server refuses `SET`, and scripts cannot store a new token or fence.
     pub(super) is_out_of_memory: bool,
     pub(super) is_read_only: bool,
-    pub(super) denies_pttl: bool,
-    pub(super) denies_get: bool,
+    pub(super) denies_pttl_command: bool,
+    pub(super) denies_get_command: bool,
     pub(super) max_subscriptions: usize,
     /// If set, every command except `HELLO` fails with this error.
     pub(super) command_error: Option<&'static str>,
@@ -49,7 +49,7 @@ pub(super) struct Server {
     /// Whether the client has turned on notifications with `CLIENT TRACKING`.
     pub(super) is_tracking: bool,
     /// Set by `CLIENT CACHING`. Makes the server subscribe the client to the key that the next command reads.
-    pub(super) subscribe_on_next_read: bool,
+    pub(super) next_read_subscribes_client: bool,
     /// The keys that the client has subscribed to. When one of them changes, the server sends a notification and ends that subscription.
     pub(super) subscribed_keys: BTreeSet<Vec<u8>>,
     /// Encoded notifications that the server has not sent yet.
@@ -65,9 +65,9 @@ pub(super) struct Server {
     pub(super) wait_command_error: Option<&'static str>,
     /// Whether the client has sent a write on this connection. Until the first write, `WAIT` succeeds at once and reports 9 replicas (an
     /// arbitrary high number).
-    pub(super) connection_has_written: bool,
+    pub(super) was_write_sent_on_connection: bool,
     /// How long the last command blocks this connection, in microseconds. The server sends the reply after this time.
-    pub(super) blocked_us: u64,
+    pub(super) block_duration_us: u64,
     /// All executed commands, and the times of their execution. Spaces separate the arguments of a command.
     pub(super) log: Vec<(u64, String)>,
 }
@@ -81,11 +81,11 @@ impl Server {
             supports_ifeq: true,
             supports_delex: true,
             supports_delifeq: false,
-            has_read_permission: true,
+            can_read_keys: true,
             is_out_of_memory: false,
             is_read_only: false,
-            denies_pttl: false,
-            denies_get: false,
+            denies_pttl_command: false,
+            denies_get_command: false,
             max_subscriptions: usize::MAX,
             command_error: None,
             next_script_error: None,
@@ -93,7 +93,7 @@ impl Server {
             start_time_us: 1_796_000_000_000_000,
             tracking_error: None,
             is_tracking: false,
-            subscribe_on_next_read: false,
+            next_read_subscribes_client: false,
             subscribed_keys: BTreeSet::new(),
             unsent_notifications: Vec::new(),
             memory_info: "maxmemory:0\r\nmaxmemory_policy:noeviction\r\n",
@@ -101,8 +101,8 @@ impl Server {
             delete_key_after_command: None,
             replicas: 0,
             wait_command_error: None,
-            connection_has_written: false,
-            blocked_us: 0,
+            was_write_sent_on_connection: false,
+            block_duration_us: 0,
             log: Vec::new(),
         }
     }
@@ -117,7 +117,7 @@ impl Server {
     }
 
     /// Returns an old server, without `HELLO`, `SET NX GET`, `SET IFEQ` or `DELEX`.
-    pub(super) fn older_version() -> Server {
+    pub(super) fn old_redis() -> Server {
         Server {
             hello_reply: None,
             supports_nx_get: false,
@@ -142,7 +142,7 @@ impl Server {
     }
 
     /// Returns the number of commands in the log that contain this text.
-    pub(super) fn count_commands(&self, text: &str) -> usize {
+    pub(super) fn count_commands_containing(&self, text: &str) -> usize {
         self.log
             .iter()
             .filter(|(_, line)| line.contains(text))
@@ -205,7 +205,7 @@ impl Server {
         self.delete_expired_keys(now);
         // Send the pending notifications before the reply.
         let mut bytes = core::mem::take(&mut self.unsent_notifications);
-        let subscribe_on_next_read = core::mem::take(&mut self.subscribe_on_next_read);
+        let next_read_subscribes_client = core::mem::take(&mut self.next_read_subscribes_client);
         let keys_before = self.keys.clone();
         bytes.extend(self.execute(now, args));
         // If the client itself writes a key, its subscription to this key ends without a notification (`NOLOOP`).
@@ -213,11 +213,11 @@ impl Server {
         self.subscribed_keys
             .retain(|key| keys_before.get(key) == keys.get(key));
         bytes.extend(core::mem::take(&mut self.unsent_notifications));
-        if subscribe_on_next_read
+        if next_read_subscribes_client
             && matches!(&args[0][..], b"GET" | b"GETRANGE" | b"PTTL")
-            && self.has_read_permission
-            && !(self.denies_pttl && args[0] == b"PTTL")
-            && !(self.denies_get && args[0] == b"GET")
+            && self.can_read_keys
+            && !(self.denies_pttl_command && args[0] == b"PTTL")
+            && !(self.denies_get_command && args[0] == b"GET")
         {
             self.subscribed_keys.insert(args[1].clone());
             while self.subscribed_keys.len() > self.max_subscriptions {
@@ -259,18 +259,18 @@ impl Server {
         if words[0] == "HELLO" {
             // `HELLO` starts a new connection, so reset the state of the previous one.
             self.is_tracking = false;
-            self.connection_has_written = false;
+            self.was_write_sent_on_connection = false;
             self.subscribed_keys.clear();
             self.unsent_notifications.clear();
         }
         let arg = |at: usize| args.get(at).cloned().unwrap_or_default();
-        self.connection_has_written |=
+        self.was_write_sent_on_connection |=
             matches!(words[0], "SET" | "EVAL" | "EVALSHA" | "DELEX" | "DELIFEQ");
         match words[0] {
             "WAIT" | "WAITAOF" => self.wait_for_replicas(&words),
             "CLIENT" => match self.tracking_error {
                 None if words[1] == "CACHING" && self.is_tracking => {
-                    self.subscribe_on_next_read = true;
+                    self.next_read_subscribes_client = true;
                     b"+OK\r\n".to_vec()
                 }
                 None if words[1..] == ["TRACKING", "ON", "OPTIN", "NOLOOP"] => {
@@ -290,16 +290,16 @@ impl Server {
                 .into_bytes(),
             },
             "SET" | "EVAL" if self.is_read_only => error_reply("READONLY You can't write against a read only replica."),
-            "PTTL" if self.denies_pttl => error_reply("NOPERM no"),
-            "GET" if self.denies_get => error_reply("NOPERM no"),
+            "PTTL" if self.denies_pttl_command => error_reply("NOPERM no"),
+            "GET" if self.denies_get_command => error_reply("NOPERM no"),
             "SET" => self.run_set(now, &words, args),
-            "GET" if !self.has_read_permission => error_reply("NOPERM no"),
+            "GET" if !self.can_read_keys => error_reply("NOPERM no"),
             "GET" => match self.keys.get(&arg(1)) {
                 None => self.null_reply(),
                 Some((StoredValue::Text(text), _)) => bulk_string(text),
                 Some(_) => error_reply("WRONGTYPE Operation against a key"),
             },
-            "GETRANGE" if !self.has_read_permission => error_reply("NOPERM no"),
+            "GETRANGE" if !self.can_read_keys => error_reply("NOPERM no"),
             "GETRANGE" => match self.keys.get(&arg(1)) {
                 None => bulk_string(b""),
                 Some((StoredValue::Text(text), _)) => bulk_string(&text[..text.len().min(256)]),
@@ -329,7 +329,7 @@ impl Server {
                 Some((StoredValue::List, _)) => b"+list\r\n".to_vec(),
                 Some((StoredValue::SortedSet, _)) => b"+zset\r\n".to_vec(),
             },
-            "PTTL" if !self.has_read_permission => error_reply("NOPERM no"),
+            "PTTL" if !self.can_read_keys => error_reply("NOPERM no"),
             "PTTL" => match self.keys.get(&arg(1)) {
                 None => integer_reply(-2),
                 Some((_, None)) => integer_reply(-1),
@@ -370,10 +370,10 @@ impl Server {
         let read_number = |at: usize| words[at].parse::<u64>().expect("a number");
         let (requested_replicas, timeout_ms) =
             (read_number(words.len() - 2), read_number(words.len() - 1));
-        if self.connection_has_written && u64::from(self.replicas) < requested_replicas {
-            self.blocked_us = timeout_ms * 1000;
+        if self.was_write_sent_on_connection && u64::from(self.replicas) < requested_replicas {
+            self.block_duration_us = timeout_ms * 1000;
         }
-        let confirmed_count = match self.connection_has_written {
+        let confirmed_count = match self.was_write_sent_on_connection {
             true => i64::from(self.replicas),
             false => 9,
         };
@@ -398,7 +398,7 @@ impl Server {
         if (ifeq.is_some() && !self.supports_ifeq) || (nx && get && !self.supports_nx_get) {
             return error_reply("ERR syntax error");
         }
-        if get && !self.has_read_permission {
+        if get && !self.can_read_keys {
             return error_reply("NOPERM no");
         }
         if self.is_out_of_memory {
@@ -481,7 +481,7 @@ impl Server {
     }
 
     fn run_script(&mut self, now: u64, sha: &str, key: &[u8], argv: &[Vec<u8>]) -> Vec<u8> {
-        if !self.has_read_permission {
+        if !self.can_read_keys {
             return error_reply("NOPERM no");
         }
         if sha == commands::FORCE_RELEASE.sha {

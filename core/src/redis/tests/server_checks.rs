@@ -1,5 +1,5 @@
-//! Tests of how the client reports server settings that endanger locks. A strict client (one with `refuse_evicting_server`) refuses a server that
-//! can evict keys.
+//! Tests of how the client reports server settings that endanger locks. A strict client (one with `refuse_server_that_may_evict_keys`)
+//! refuses a server that can evict keys.
 
 use std::vec::Vec;
 
@@ -15,9 +15,12 @@ use crate::redis::{ConnectionEvent, RedisConfig};
 
 const MEMORY_INFO_WITH_EVICTION: &str = "maxmemory:1048576\r\nmaxmemory_policy:allkeys-lru\r\n";
 
-fn world_with_checks(server: Server, refuse_evicting_server: bool) -> World {
+fn world_with_checks(server: Server, refuse_server_that_may_evict_keys: bool) -> World {
     let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
-    (config.check_server_settings, config.refuse_evicting_server) = (true, refuse_evicting_server);
+    (
+        config.check_server_settings,
+        config.refuse_server_that_may_evict_keys,
+    ) = (true, refuse_server_that_may_evict_keys);
     World::with_config(config, server, 1)
 }
 
@@ -68,12 +71,12 @@ fn locks_work_and_no_risk_is_reported_if_info_is_denied() {
     (world.server.memory_info, world.server.persistence_info) =
         ("-NOPERM no", "-ERR unknown command");
     world.acquire_and_assert_held("a", timing(ms(30_000)));
-    assert_eq!(world.server.count_commands("INFO"), 2);
+    assert_eq!(world.server.count_commands_containing("INFO"), 2);
     assert!(risks(&world).is_empty());
 }
 
 #[test]
-fn first_lock_is_requested_before_the_server_check() {
+fn server_check_does_not_delay_the_first_lock_request() {
     let mut world = world_with_checks(Server::redis(), false);
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.run(ms(30));
@@ -117,8 +120,8 @@ fn strict_client_takes_no_lock_on_a_server_that_evicts_keys() {
         assert_eq!(report.failure, Failure::Connection(fault));
         let error = world.query_result(query).1.as_ref().unwrap_err();
         assert_eq!(error.failure, Failure::Connection(fault));
-        assert_eq!(world.server.count_commands("SET"), 0);
-        assert_eq!(world.server.count_commands("CLIENT"), 0);
+        assert_eq!(world.server.count_commands_containing("SET"), 0);
+        assert_eq!(world.server.count_commands_containing("CLIENT"), 0);
         // The client reconnects at growing intervals. It requests locks only when the server's settings are safe.
         world.run(ms(10_000));
         assert!(world.connect_attempts < 40, "{}", world.connect_attempts);
@@ -149,12 +152,12 @@ fn strict_client_waits_while_the_server_is_loading() {
 }
 
 #[test]
-fn strict_client_requests_no_lock_before_the_eviction_check() {
-    let mut world = world_with_checks(Server::older_version(), true);
+fn strict_client_checks_the_eviction_policy_before_requesting_a_lock() {
+    let mut world = world_with_checks(Server::old_redis(), true);
     world.server.memory_info = MEMORY_INFO_WITH_EVICTION;
     world.server.persistence_info = MEMORY_INFO_WITH_EVICTION;
     world.acquire("a", timing(ms(30_000)), Wait::Now);
     world.run(ms(50));
-    assert_eq!(world.server.count_commands("SET"), 0);
+    assert_eq!(world.server.count_commands_containing("SET"), 0);
     assert_eq!(risks(&world), [&eviction_risk()]);
 }

@@ -57,7 +57,7 @@ fn s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
 }
 
 #[test]
-fn s10_wait_fails_with_no_reply_if_the_server_is_unresponsive() {
+fn s10_waiter_gets_an_error_if_the_server_does_not_reply() {
     let mut world = World::new(Server::redis());
     let held_lock = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let queued_request = acquire(&mut world, None, ms(1_000));

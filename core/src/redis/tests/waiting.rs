@@ -151,7 +151,7 @@ fn s9_timeout_reports_an_unknown_holder_if_the_token_became_unreadable() {
     let id = world.acquire("a", timing(ms(3_000)), Wait::For(ms(250)));
     world.run(ms(100));
     // From now on, the client has no permission to read the token, so it does not know the holder.
-    world.server.has_read_permission = false;
+    world.server.can_read_keys = false;
     world.run(ms(200));
     assert_eq!(world.events_of(id), [&EventKind::TimedOut(Holder::UNKNOWN)]);
 }
@@ -226,7 +226,7 @@ fn s9_late_grant_is_renewed_before_the_caller_gets_it() {
 }
 
 #[test]
-fn s9_late_grant_is_confirmed_with_a_longer_reply_timeout() {
+fn s9_renewal_after_a_late_grant_has_a_longer_reply_timeout() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let timing = timing(ms(3_000));
@@ -249,7 +249,7 @@ fn s9_late_grant_is_confirmed_with_a_longer_reply_timeout() {
 }
 
 #[test]
-fn s9_lock_is_released_if_both_grant_and_confirmation_arrive_late() {
+fn s9_lock_is_released_if_the_acquire_and_renewal_replies_are_both_late() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);
@@ -270,13 +270,13 @@ fn s9_try_acquire_confirms_a_late_grant_after_a_reconnect() {
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Now);
     world.pause(ms(600));
-    world.write_limit = 0;
+    world.max_bytes_per_write = 0;
     world.drive();
     assert_eq!(
         world.client.leases().lease(id).unwrap().state(),
-        State::Confirming
+        State::RenewingBeforeGrant
     );
-    world.write_limit = usize::MAX;
+    world.max_bytes_per_write = usize::MAX;
     world.disconnect();
     world.run(ms(100));
     assert!(world.is_held(id), "{:?}", world.events_of(id));
@@ -326,7 +326,7 @@ fn s9_waiters_in_different_processes_poll_at_different_times() {
 }
 
 #[test]
-fn s9_waiter_gets_the_lock_as_soon_as_the_holders_lease_expires() {
+fn s9_waiter_gets_the_lock_as_soon_as_the_current_lease_expires() {
     let mut world = World::new(Server::redis());
     let expires_at = world.now + ms(700);
     world
@@ -338,7 +338,7 @@ fn s9_waiter_gets_the_lock_as_soon_as_the_holders_lease_expires() {
 }
 
 #[test]
-fn next_local_waiter_tries_right_after_the_release() {
+fn next_local_waiter_tries_as_soon_as_the_lock_is_released() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let second = world.acquire("a", timing(ms(30_000)), Wait::Forever);
@@ -359,7 +359,7 @@ fn next_local_waiter_tries_right_after_the_release() {
 }
 
 #[test]
-fn next_local_waiter_tries_right_after_a_loss() {
+fn next_local_waiter_tries_as_soon_as_the_lock_is_lost() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let second = world.acquire("a", timing(ms(3_000)), Wait::Forever);
@@ -526,7 +526,7 @@ fn failure_does_not_show_the_text_of_an_earlier_error() {
 }
 
 #[test]
-fn past_connection_error_is_not_reported_at_the_timeout() {
+fn timeout_does_not_report_an_earlier_connection_error() {
     let mut world = World::new(Server::redis());
     world.server.put("lock:a", OTHER_TOKEN, None);
     world.connect_result = ConnectResult::Refused;
@@ -576,7 +576,7 @@ fn lock_without_renewals_ends_after_one_lease_unless_renewed_explicitly() {
     world.run(ms(1_000));
     world.disconnect();
     world.run(ms(500));
-    assert_eq!(world.server.count_commands("IFEQ"), 0);
+    assert_eq!(world.server.count_commands_containing("IFEQ"), 0);
     world.client.renew_now(world.now, id);
     let requested_at = world.now;
     world.run(ms(100));
@@ -585,12 +585,12 @@ fn lock_without_renewals_ends_after_one_lease_unless_renewed_explicitly() {
         Some(requested_at + ms(2_700))
     );
     world.run(ms(4_000));
-    assert_eq!(world.server.count_commands("IFEQ"), 1);
+    assert_eq!(world.server.count_commands_containing("IFEQ"), 1);
     assert_eq!(world.last_event(id).0, requested_at + ms(2_400));
 }
 
 #[test]
-fn lock_ends_before_max_hold_is_exceeded() {
+fn lock_is_lost_before_the_maximum_hold_time_ends() {
     let timing = LeaseConfig::new(ms(3_000))
         .max_hold(ms(10_000))
         .build()

@@ -39,11 +39,11 @@ pub(super) enum ConnectResult {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum DriverMode {
     /// The driver makes exactly the calls that are necessary.
-    OnlyNecessaryCalls,
+    MakesOnlyNecessaryCalls,
     /// The driver calls `handle_timeout` and `poll_output` even when nothing is due.
-    UnnecessaryCalls,
+    MakesUnnecessaryCalls,
     /// The driver sometimes processes the output of the client late.
-    DelaysOutput,
+    DelayedOutput,
 }
 
 /// An open connection. It stores the bytes in transit and their arrival times.
@@ -52,7 +52,7 @@ struct Connection {
     to_server: VecDeque<(Tick, Vec<u8>)>,
     to_client: VecDeque<(Tick, Vec<u8>)>,
     /// Commands that the server has received but not executed yet, in encoded form.
-    unexecuted_bytes: Vec<u8>,
+    pending_command_bytes: Vec<u8>,
     /// The time until which a command blocks this connection. `None` if the connection is not blocked.
     blocked_until: Option<Tick>,
     /// Whether the connection has lost bytes in an outage. A broken connection never delivers bytes again.
@@ -70,13 +70,13 @@ impl ReplyMode {
     /// Executes the received commands in order. Stops at a command that blocks the connection.
     fn answer_commands(&self, connection: &mut Connection, server: &mut Server, now: Tick) {
         let mut replies = Vec::new();
-        while let Some(args) = take_command(&mut connection.unexecuted_bytes) {
+        while let Some(args) = take_command(&mut connection.pending_command_bytes) {
             let reply = server.execute_and_notify(now.as_micros(), &args);
-            let blocked_us = core::mem::take(&mut server.blocked_us);
-            if blocked_us > 0 {
+            let block_duration_us = core::mem::take(&mut server.block_duration_us);
+            if block_duration_us > 0 {
                 // The server sends the earlier replies before the command blocks the connection.
                 self.send(connection, now, core::mem::take(&mut replies));
-                let unblocked_at = now + Duration::from_micros(blocked_us);
+                let unblocked_at = now + Duration::from_micros(block_duration_us);
                 connection.blocked_until = Some(unblocked_at);
                 self.send(connection, unblocked_at, reply);
                 return;
@@ -113,7 +113,7 @@ pub(super) struct World {
     /// Whether the client receives each reply in a separate read.
     pub(super) sends_replies_separately: bool,
     /// The maximum number of bytes that the transport accepts in one write.
-    pub(super) write_limit: usize,
+    pub(super) max_bytes_per_write: usize,
     /// If set, commands in transit survive a disconnect and reach the server after this delay. If `None`, they are lost.
     pub(super) delivery_delay_after_disconnect: Option<Duration>,
     pub(super) events: Vec<(Tick, LeaseId, EventKind)>,
@@ -125,7 +125,7 @@ pub(super) struct World {
     /// The source of random bytes for new tokens. `None` simulates a system that cannot provide random bytes.
     pub(super) entropy: Option<Rng>,
     /// Whether the driver still has to process some output of the client.
-    has_delayed_output: bool,
+    is_output_delayed: bool,
     connection: Option<Connection>,
     /// Commands that are still in transit after their connection has closed, with their arrival times.
     late_commands: VecDeque<(Tick, Vec<u8>)>,
@@ -162,16 +162,16 @@ impl World {
             loses_all_bytes: false,
             loses_replies: false,
             sends_replies_separately: false,
-            write_limit: usize::MAX,
+            max_bytes_per_write: usize::MAX,
             delivery_delay_after_disconnect: None,
             events: Vec::new(),
             query_results: Vec::new(),
             connection_events: Vec::new(),
             connect_attempts: 0,
-            driver_mode: DriverMode::OnlyNecessaryCalls,
+            driver_mode: DriverMode::MakesOnlyNecessaryCalls,
             rng: Rng::new(seed),
             entropy: Some(Rng::new(seed + 0x5eed)),
-            has_delayed_output: false,
+            is_output_delayed: false,
             connection: None,
             late_commands: VecDeque::new(),
             connect_attempt: None,
@@ -316,7 +316,8 @@ impl World {
         Some(String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `delivery_delay_after_disconnect` is set.
+    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `delivery_delay_after_disconnect`
+    /// is set.
     pub(super) fn disconnect(&mut self) {
         if let Some(connection) = &mut self.connection {
             connection.to_client.clear();
@@ -333,14 +334,16 @@ impl World {
     pub(super) fn run_until(&mut self, end: Tick) {
         self.drive();
         while let Some(mut next_event_at) = self.next_event_at().filter(|time| *time <= end) {
-            if self.has_delayed_output {
+            if self.is_output_delayed {
                 next_event_at = next_event_at
                     .max(self.now + Duration::from_micros(100))
                     .min(end);
             }
-            if next_event_at <= self.now && self.has_delayed_output {
-                self.has_delayed_output = false;
-            } else if self.driver_mode == DriverMode::UnnecessaryCalls && next_event_at > self.now {
+            if next_event_at <= self.now && self.is_output_delayed {
+                self.is_output_delayed = false;
+            } else if self.driver_mode == DriverMode::MakesUnnecessaryCalls
+                && next_event_at > self.now
+            {
                 let time_left = next_event_at.saturating_since(self.now) - Duration::from_micros(1);
                 let unnecessary_call_at = self.now + self.rng.duration_up_to(time_left);
                 self.client.handle_timeout(unnecessary_call_at);
@@ -440,7 +443,7 @@ impl World {
             if connection.is_broken {
                 continue;
             }
-            connection.unexecuted_bytes.extend(bytes);
+            connection.pending_command_bytes.extend(bytes);
             if connection.blocked_until.is_none() {
                 reply_mode.answer_commands(connection, &mut self.server, tick);
             }
@@ -483,7 +486,7 @@ impl World {
             if !connection.is_broken {
                 let mut unread = &bytes[..];
                 while !unread.is_empty() {
-                    let space = self.client.recv_space();
+                    let space = self.client.receive_buffer();
                     let len = unread.len().min(space.len());
                     space[..len].copy_from_slice(&unread[..len]);
                     self.client.received(self.now, len);
@@ -492,14 +495,14 @@ impl World {
             }
         }
         self.client.handle_timeout(self.now);
-        if self.driver_mode == DriverMode::DelaysOutput
-            && !self.has_delayed_output
+        if self.driver_mode == DriverMode::DelayedOutput
+            && !self.is_output_delayed
             && self.rng.next_u64() % 4 == 0
         {
-            self.has_delayed_output = true;
+            self.is_output_delayed = true;
             return;
         }
-        self.has_delayed_output = false;
+        self.is_output_delayed = false;
         loop {
             self.provide_random_bytes();
             match self.client.poll_output(self.now) {
@@ -522,7 +525,7 @@ impl World {
                     };
                 }
                 Output::Transmit(bytes) => {
-                    let len = bytes.len().min(self.write_limit);
+                    let len = bytes.len().min(self.max_bytes_per_write);
                     if len == 0 {
                         return;
                     }

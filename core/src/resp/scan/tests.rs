@@ -126,7 +126,7 @@ fn string_payloads_are_skipped_without_being_read() {
 }
 
 #[test]
-fn endless_line_is_read_once_and_only_up_to_the_limit() {
+fn unterminated_line_is_scanned_only_once_and_only_up_to_the_limit() {
     let line = [b"+".as_slice(), &[b'x'; 1_000_000]].concat();
     for piece_len in [1, 1460, line.len()] {
         let (result, bytes_read) = scan_in_pieces(&line, piece_len, Limits::DEFAULT);

@@ -87,7 +87,7 @@ impl OneLease {
             return;
         };
         for _ in 0..MAX_READS {
-            let read = socket.read(self.redis.recv_space());
+            let read = socket.read(self.redis.receive_buffer());
             // Read the clock after the socket, so that a late reply cannot extend a lock that has expired.
             let now = self.clock.now();
             match read {

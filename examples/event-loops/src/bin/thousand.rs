@@ -139,7 +139,7 @@ impl ManyLeases {
     /// Reads until the socket would block. Only then does `mio` report new bytes again.
     fn read(&mut self) {
         while let Transport::Open(socket) = &mut self.transport {
-            let read = socket.read(self.redis.recv_space());
+            let read = socket.read(self.redis.receive_buffer());
             let now = self.clock.now();
             match read {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,

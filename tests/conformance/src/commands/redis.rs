@@ -179,7 +179,7 @@ impl Redis {
                 if let Action::Swap {
                     old_attempt: old, ..
                 } = command.action
-                    && exchange.form == CommandForm::SetGet
+                    && exchange.form == CommandForm::SetWithGet
                     && command.tokens.token(old).as_bytes() == token =>
             {
                 Reply::Granted { fence: None }

@@ -278,8 +278,8 @@ impl Totals {
 ///
 /// A lock that is being released has no guard that could be dropped. If the caller drops the future of the release, the release continues.
 ///
-/// The other transitions occur at most a few times in 100,000 histories. They need a token replacement, a confirmation or a check in flight, which
-/// lasts less than a millisecond. In this time, one of these things must happen:
+/// The other transitions occur at most a few times in 100,000 histories. They need a token replacement, a confirmation or a check in
+/// flight, which lasts less than a millisecond. In this time, one of these things must happen:
 ///
 /// - Another client writes the key right after a repeated command.
 /// - A connection is cut while its socket is full.
@@ -290,7 +290,7 @@ const CORE_LEVEL_ONLY: &[(State, Input)] = &[
     (State::ReplacingOldToken, Input::FinalRefusal),
     (State::ReplacingOldToken, Input::GrantedLate),
     (State::ReplacingOldToken, Input::Unsent),
-    (State::Confirming, Input::Unsent),
+    (State::RenewingBeforeGrant, Input::Unsent),
     (State::Checking, Input::Unsent),
 ];
 

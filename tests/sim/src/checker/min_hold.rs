@@ -89,7 +89,7 @@ fn check_release(
             .min_hold
             .mul_f64(1.0 - DRIFT)
             .saturating_sub(TOLERANCE);
-    let min_hold_left = min_hold_end.saturating_since(now);
+    let remaining_min_hold_time = min_hold_end.saturating_since(now);
     let taken = Duration::from_millis(ms);
     let until = min_hold_end.min(now + taken.mul_f64(1.0 - DRIFT).saturating_sub(TOLERANCE));
     let client = request.client;
@@ -102,8 +102,8 @@ fn check_release(
     let forgotten = last.token != token
         && (ledger.promoted_since(last.at) || ledger.broken_since(&request.key, client, last.at));
     let excused = cloned || forgotten || ledger.broken_since_for(client, granted);
-    (taken < min_hold_left && !excused).then(|| {
-        format!("S6 request {id} keeps its key taken for {taken:?}, but {min_hold_left:?} of its minimum hold time is left")
+    (taken < remaining_min_hold_time && !excused).then(|| {
+        format!("S6 request {id} keeps its key taken for {taken:?}, but {remaining_min_hold_time:?} of its minimum hold time is left")
     })
 }
 

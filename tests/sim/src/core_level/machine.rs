@@ -123,7 +123,7 @@ impl ReplayableClient {
 
     /// Passes up to `max` received bytes to the client, and returns their number.
     pub(super) fn receive(&mut self, now: Tick, from: &mut VecDeque<u8>, max: usize) -> usize {
-        let space = self.redis.recv_space();
+        let space = self.redis.receive_buffer();
         let n = space.len().min(from.len()).min(max);
         for (to, from) in space.iter_mut().zip(from.drain(..n)) {
             *to = from;
@@ -187,7 +187,7 @@ impl RecordedCall {
             RecordedCall::ConnectFailed(now) => redis.handle_connect_failed(*now, "refused"),
             RecordedCall::Disconnected(now) => redis.handle_disconnected(*now),
             RecordedCall::Received(now, bytes) => {
-                redis.recv_space()[..bytes.len()].copy_from_slice(bytes);
+                redis.receive_buffer()[..bytes.len()].copy_from_slice(bytes);
                 redis.received(*now, bytes.len());
             }
             RecordedCall::Transmitted(now, n) => redis.handle_transmitted(*now, *n),

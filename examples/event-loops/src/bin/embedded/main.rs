@@ -111,7 +111,7 @@ impl<B: Board> Device<B> {
         for _ in 0..MAX_READS {
             let read = match socket.read_ready() {
                 Ok(false) => return,
-                Ok(true) => socket.read(self.redis.recv_space()),
+                Ok(true) => socket.read(self.redis.receive_buffer()),
                 Err(error) => Err(error),
             };
             let now = self.board.now();
