@@ -24,8 +24,8 @@ const GREETING: &str = "select connection_id(), cast(@@global.read_only as char)
 
 /// Returns the name that a lock has for `GET_LOCK` and similar functions. Usually this is the name itself.
 ///
-/// If the name has more than 64 UTF-16 units, looks like a hash or is not UTF-8, its SHA-256 is used instead, in upper-case hexadecimal
-/// digits.
+/// If the name has more than 64 UTF-16 units, looks like a hash, contains a zero byte or is not UTF-8, its SHA-256 is used instead, in
+/// upper-case hexadecimal digits. On MySQL, the store also uses the hash if the name has a character above U+FFFF, such as an emoji.
 ///
 /// ```
 /// assert_eq!(tenure_mysql::lock_name("order:42"), "order:42");
@@ -34,8 +34,12 @@ const GREETING: &str = "select connection_id(), cast(@@global.read_only as char)
 pub fn lock_name(name: impl AsRef<[u8]>) -> String {
     let bytes = name.as_ref();
     let is_hash = bytes.len() == MAX_NAME_LENGTH && bytes.iter().all(u8::is_ascii_hexdigit);
+    // The server ignores everything after a zero byte.
+    let needs_hash = is_hash || bytes.contains(&0);
     match str::from_utf8(bytes) {
-        Ok(text) if text.encode_utf16().count() <= MAX_NAME_LENGTH && !is_hash => text.to_owned(),
+        Ok(text) if text.encode_utf16().count() <= MAX_NAME_LENGTH && !needs_hash => {
+            text.to_owned()
+        }
         _ => hash(bytes),
     }
 }
@@ -169,8 +173,8 @@ impl Session for LockSession {
 
     fn name(&self, key: &[u8]) -> SessionLockName {
         let (mut text, ignores_case) = (lock_name(key), self.ignores_case);
-        // MySQL refuses characters such as emojis, and ignores everything after a zero byte.
-        if ignores_case && text.contains(|char| char == '\0' || char > '\u{ffff}') {
+        // MySQL refuses characters such as emojis.
+        if ignores_case && text.contains(|char| char > '\u{ffff}') {
             text = hash(key);
         }
         SessionLockName { text, ignores_case }

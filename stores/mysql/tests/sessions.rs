@@ -88,6 +88,17 @@ fn session_lock_names_ignore_case_only_on_mysql() {
     });
 }
 
+/// Both servers ignore everything after a zero byte.
+#[test]
+fn names_that_differ_after_a_zero_byte_are_different_locks() {
+    on_both(|server| {
+        let (ours, theirs) = (connect(server), connect(server));
+        let _held = ours.acquire("a\0b").unwrap();
+        assert!(is_taken(&theirs, "a\0b"));
+        assert!(!is_taken(&theirs, "a\0c") && !is_taken(&theirs, "a"));
+    });
+}
+
 #[test]
 fn inspect_shows_which_session_holds_a_lock() {
     on_both(|server| {
