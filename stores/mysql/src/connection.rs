@@ -19,6 +19,12 @@ use crate::error;
 /// The first statement of a message that is a single transaction.
 pub(crate) const BEGIN: &str = "start transaction;";
 
+/// If a statement fails, its transaction stays open until the client rolls it back. The client may be frozen or cut off by then. With this
+/// setting, the server ends the session after 2 s, so that the rows of the transaction do not stay locked.
+const LIMIT_IDLE_TIME: &str = "set session wait_timeout = 2;";
+/// Reverts [`LIMIT_IDLE_TIME`] after the transaction.
+const RESTORE_IDLE_TIME: &str = ";set session wait_timeout = 2147483";
+
 /// After this time without use, the server may have closed the connection. The client does not know, because nothing reads from the
 /// connection in the meantime.
 const MAY_BE_CLOSED_AFTER: Duration = Duration::from_secs(1);
@@ -168,14 +174,19 @@ fn drive<T: Send>(runtime: &Runtime, work: impl Future<Output = T> + Send) -> T 
 /// Executes a message.
 async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, RowsResult) {
     let mut was_executed = false;
-    let error = match read(&mut conn, &sql, &mut was_executed).await {
+    let transaction = sql
+        .strip_prefix(BEGIN)
+        .map(|statements| [BEGIN, LIMIT_IDLE_TIME, statements, RESTORE_IDLE_TIME].concat());
+    let message = transaction.as_deref().unwrap_or(&sql);
+    let error = match read(&mut conn, message, &mut was_executed).await {
         Ok(rows) => return (Some(conn), Ok(rows)),
         Err(error) => error,
     };
     let mut is_usable = !error::ends_connection(&error);
     if is_usable && sql.starts_with(BEGIN) {
         // Roll back, because the server keeps the transaction open and the next statement would become part of it.
-        is_usable = conn.query_drop("rollback").await.is_ok();
+        let rollback = format!("rollback{RESTORE_IDLE_TIME}");
+        is_usable = conn.query_drop(rollback).await.is_ok();
     }
     let error = error::of(&error);
     let is_one_transaction = sql.starts_with(BEGIN) && sql.ends_with("commit");
@@ -228,6 +239,19 @@ mod tests {
             assert!(query(&transaction).is_err());
             query("do 1; commit").unwrap();
             assert!(query("select id from kept").unwrap().is_empty());
+        });
+    }
+
+    #[test]
+    fn idle_time_is_limited_only_during_a_transaction() {
+        on_both(|server| {
+            let url = crate::server(&server.url()).unwrap();
+            let mut connection = DatabaseConnection::open(&url, TIMEOUT).unwrap();
+            for statement in ["select 1", "select nothing"] {
+                let _ = connection.query(TIMEOUT, format!("{BEGIN}{statement};commit"));
+                let rows = connection.query(TIMEOUT, "select @@wait_timeout".to_owned());
+                assert_eq!(rows.unwrap()[0].get(0), Some(2_147_483));
+            }
         });
     }
 }

@@ -499,4 +499,34 @@ mod tests {
             assert_eq!(server.sql(rows), ["held"]);
         });
     }
+
+    #[test]
+    fn failed_renewal_of_a_frozen_client_does_not_keep_its_rows_locked() {
+        on_both(|server| {
+            let url = crate::server(&server.url()).unwrap();
+            let mut table = Table {
+                connection: &mut DatabaseConnection::open(&url, TIMEOUT).unwrap(),
+                clock: &ServerClock::default(),
+                timeout: TIMEOUT,
+            };
+            table.prepare().unwrap();
+            let renewals = [b"a", b"b"].map(|key| {
+                table.acquire(key, b"me", TIMEOUT, None).unwrap();
+                Renewal {
+                    key: key.as_slice().into(),
+                    token: b"me".as_slice().into(),
+                    ttl: TIMEOUT,
+                }
+            });
+            let lock =
+                |name| format!("select 1 from tenure_locks where name = '{name}' for update");
+            let mut other = server.session();
+            other.sql(&format!("begin; {}", lock("b")));
+            // The renewal locks `a`, and fails on `b`. Like a frozen client, this one never reads the error.
+            table.timeout = Duration::from_millis(100);
+            table.renew(&renewals).unwrap_err();
+            while server.sql("show global status like 'Innodb_row_lock_waits'") == ["0"] {}
+            server.sql(&format!("set innodb_lock_wait_timeout = 30; {}", lock("a")));
+        });
+    }
 }
