@@ -130,6 +130,16 @@ pub(crate) fn is_undone(error: &StoreError) -> bool {
     error.text.ends_with("(1213)")
 }
 
+/// Returns whether a statement has timed out while it waited for a locked row or table.
+pub(crate) fn is_lock_timeout(error: &StoreError) -> bool {
+    error.text.ends_with("(1205)")
+}
+
+/// Returns the error for a command that was not sent, because another transaction has locked its row.
+pub(crate) fn locked_row() -> StoreError {
+    StoreError::new(StoreFault::Busy, LOCKED)
+}
+
 /// Returns the error for a missing reply. The server may still execute the statement.
 pub(crate) fn no_answer(timeout: Duration) -> StoreError {
     let (fault, advice) = match timeout < SHORT_TIMEOUT {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use mysql_async::Opts;
@@ -26,6 +27,11 @@ const BATCH: usize = 1_000;
 const TRIES: usize = 20;
 /// How many calls are executed between two deletions of old rows.
 const SWEEP_EVERY: usize = 10_000;
+/// After a command has timed out on a locked row, other commands do not wait for their rows for this long. Otherwise, each locked row would
+/// delay all renewals by another second.
+const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
+/// How long a command still waits for its row in that time. Other clients of Tenure lock a row only for a moment.
+const SHORT_ROW_WAIT: Duration = Duration::from_millis(20);
 
 /// The store in a MySQL or MariaDB database.
 pub(crate) struct MySql {
@@ -36,6 +42,8 @@ pub(crate) struct MySql {
     watch: WatchedKeys,
     /// How many calls remain until old rows are deleted again.
     until_sweep: usize,
+    /// When a command last timed out on a locked row.
+    blocked_at: Option<Instant>,
 }
 
 impl MySql {
@@ -48,6 +56,7 @@ impl MySql {
             clock: ServerClock::default(),
             watch: WatchedKeys::default(),
             until_sweep: random as usize % SWEEP_EVERY,
+            blocked_at: None,
         }
     }
 
@@ -115,12 +124,35 @@ impl MySql {
         })
     }
 
+    /// Returns whether a command should fail at once, because its row is locked and another command has just waited in vain.
+    fn should_skip(&mut self, command: &Command<'_>, timeout: Duration) -> bool {
+        let was_blocked = self
+            .blocked_at
+            .is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
+        // A holder depends on its renewals, and a read does not wait for the row.
+        if !was_blocked || matches!(command.action, Action::Swap { .. } | Action::Read { .. }) {
+            return false;
+        }
+        let mut is_locked = || {
+            let is_locked = self.query(timeout, true, |table| table.is_row_locked(command.key));
+            is_locked.unwrap_or(false)
+        };
+        if !is_locked() {
+            return false;
+        }
+        thread::sleep(SHORT_ROW_WAIT);
+        is_locked()
+    }
+
     fn execute_one(
         &mut self,
         command: &Command<'_>,
         timeout: Duration,
     ) -> Result<Reply<'static>, StoreError> {
         let until = Instant::now() + timeout;
+        if self.should_skip(command, timeout) {
+            return Err(error::locked_row());
+        }
         // A release that is executed twice would report that the lock was lost.
         let is_repeatable = !matches!(command.action, Action::Release { .. });
         let mut maybe_executed = false;
@@ -134,6 +166,9 @@ impl MySql {
                 Ok(None) => {}
                 Err(error) => {
                     maybe_executed |= error.maybe_executed;
+                    if error::is_lock_timeout(&error) {
+                        self.blocked_at = Some(Instant::now());
+                    }
                     if !error::is_undone(&error) || left.is_zero() {
                         return Err(StoreError {
                             maybe_executed,

@@ -171,6 +171,15 @@ impl Table<'_> {
         Ok(column(self.query(sql)?).collect())
     }
 
+    /// Returns whether another transaction has locked the row of a key. Needs MySQL 8 or MariaDB 10.6.
+    pub(crate) fn is_row_locked(&mut self, key: &[u8]) -> Result<bool, StoreError> {
+        let row = format!("from tenure_locks where name = {}", Hex(key));
+        let rows = self.query(format!(
+            "select count(*) into @unlocked {row} for update skip locked; select 1 {row} and @unlocked = 0"
+        ))?;
+        Ok(!rows.is_empty())
+    }
+
     pub(crate) fn read(&mut self, key: &[u8]) -> Result<KeyRow, StoreError> {
         self.state(read(key))
     }

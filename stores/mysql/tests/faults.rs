@@ -271,3 +271,32 @@ fn locked_account_is_denied() {
         assert!(matches!(locks.ready(), Err(Error::Denied(_))));
     });
 }
+
+#[test]
+fn releases_of_many_locked_rows_do_not_cost_an_unrelated_lock() {
+    on_both(|server| {
+        let locks = server.connect();
+        let lease = Duration::from_secs(10);
+        let acquire = |name: u32| locks.lock(name.to_string()).lease(LONG).acquire().unwrap();
+        let blocked: Vec<_> = (0..16).map(acquire).collect();
+        let unrelated = locks.lock("z").lease(lease).acquire().unwrap();
+        let mut other = server.session();
+        other.sql("begin");
+        for name in 0..blocked.len() {
+            other.sql(&format!(
+                "select 1 from tenure_locks where name = 'lock:{name}' for update"
+            ));
+        }
+        thread::scope(|scope| {
+            for lock in blocked {
+                scope.spawn(|| drop(lock));
+            }
+            let lost = unrelated.lost_timeout(lease);
+            other.sql("commit");
+            assert_eq!(lost, None);
+        });
+        // The client repeats the releases, so it need not wait until the lease ends.
+        let next = server.connect().lock("0").wait(LONG / 2).acquire();
+        assert!(next.is_ok(), "{next:?}");
+    });
+}
