@@ -389,9 +389,10 @@ impl Engine for MySql {
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
+        let mut changed = self.watch.take_expired();
         let (keys, admits) = self.watch.locks_to_check();
         if keys.is_empty() {
-            return Ok(None);
+            return Ok((!changed.is_empty()).then_some(changed));
         }
         let mut table = Table {
             connection: open_connection(&mut self.connection)?,
@@ -400,7 +401,8 @@ impl Engine for MySql {
         };
         let states = table.inspect(&keys, &admits);
         let states = states.inspect_err(|error| self.handle_error(error))?;
-        Ok(Some(self.watch.compare(states)))
+        changed.extend(self.watch.compare(states));
+        Ok(Some(changed))
     }
 
     fn polling_settings(&self) -> PollingSettings {

@@ -95,10 +95,22 @@ impl WatchedKeys {
         }
     }
 
+    /// Removes the keys whose time is over. Returns those for which a request may still wait, so that it makes another attempt.
+    pub(crate) fn take_expired(&mut self) -> Vec<Bytes> {
+        let now = Instant::now();
+        let mut awaited = Vec::new();
+        self.keys.retain(|key, watched| {
+            if watched.until <= now && !watched.waiting.is_empty() {
+                awaited.push(key.clone());
+            }
+            watched.until > now
+        });
+        awaited
+    }
+
     /// Returns the keys to check, in order, and the condition, as SQL, under which a request of this client can share a lock.
     pub(crate) fn locks_to_check(&mut self) -> (Vec<&[u8]>, String) {
         let now = Instant::now();
-        self.keys.retain(|_, watched| watched.until > now);
         let waiting = self.keys.values().flat_map(|watched| &watched.waiting);
         let waiting = waiting.filter(|waiting| waiting.queued.is_some_and(Sharing::is_shared));
         let mut waiting = waiting.map(|waiting| &*waiting.token).peekable();

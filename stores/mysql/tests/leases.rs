@@ -16,6 +16,15 @@ fn held_by_another(locks: &Locks, name: &str) -> bool {
     matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
 }
 
+/// Connects a client whose waiters make another attempt only if the store reports a change, or if the lease of the holder ends.
+fn connect_without_retries(server: &Server) -> Locks {
+    let config = Config::from_url(&server.url()).unwrap();
+    let config = config.max_poll_interval(Duration::MAX);
+    let locks = open_with(&config, tenure_mysql::open).unwrap();
+    locks.ready().unwrap();
+    locks
+}
+
 /// How many statements of this kind the server has executed.
 fn count(server: &Server, statement: &str) -> u64 {
     let rows = server.sql(&format!("show global status like 'Com_{statement}'"));
@@ -213,5 +222,24 @@ fn abandoned_lock_is_free_when_its_lease_ends() {
             assert!(held_by_another(&theirs, "a"));
             request_on(&theirs).acquire().unwrap().release().unwrap();
         }
+    });
+}
+
+#[test]
+fn waiter_notices_the_release_of_a_lock_that_never_expires() {
+    on_both(|server| {
+        let (ours, theirs) = (connect_without_retries(server), server.connect());
+        server.sql(
+            "insert into tenure_locks (name, token, until_us) values ('lock:a', 'x', ~0 >> 1)",
+        );
+        thread::scope(|scope| {
+            let waiting = scope.spawn(|| ours.lock("a").wait(LONG).acquire());
+            // Without the end of a lease, the client checks a key for one second after each attempt. Let that time pass.
+            thread::sleep(Duration::from_secs(2));
+            theirs.force_release("a").unwrap().unwrap();
+            let released_at = Instant::now();
+            let _lock = waiting.join().unwrap().unwrap();
+            assert!(released_at.elapsed() < LONG / 2);
+        });
     });
 }
