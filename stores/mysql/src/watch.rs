@@ -14,6 +14,9 @@ use crate::table::{KeyRow, list};
 /// How much longer than its lease a key is checked, because the request may make its next attempt a little late.
 const EXTRA_TIME: Duration = Duration::from_secs(1);
 
+/// How long an expired key is kept if the client does not check for changes.
+const FORGET_AFTER: Duration = Duration::from_secs(10);
+
 /// How often to check whether a waiter can share a lock because another lease has ended. After a release this is not necessary, because the
 /// waiters are admitted at once.
 const CHECK_ROOM_EVERY: Duration = Duration::from_millis(250);
@@ -23,13 +26,17 @@ const CHECK_ROOM_EVERY: Duration = Duration::from_millis(250);
 pub(crate) struct WatchedKeys {
     keys: BTreeMap<Bytes, Watched>,
     checked_room_at: Option<Instant>,
+    /// Old keys are forgotten when there are more keys than this.
+    max_keys: usize,
 }
 
 struct Watched {
     /// The token of the exclusive lock that this client holds.
     held: Option<Bytes>,
-    /// The waiting requests of this client.
+    /// The requests of this client that are in the queue.
     waiting: Vec<WatchedWaiter>,
+    /// Whether a request that is not in the queue may be waiting. Such requests are not listed, because they end without another command.
+    has_unqueued_waiter: bool,
     /// When to stop checking the key. By then the request has made another attempt, or the lock was renewed.
     until: Instant,
 }
@@ -37,11 +44,15 @@ struct Watched {
 struct WatchedWaiter {
     /// The token that a fair lock gets when it is handed over to this request.
     token: Bytes,
-    /// How many requests may share the lock with this one. `None` if the request is not in the queue.
-    queued: Option<Sharing>,
+    /// How many requests may share the lock with this one.
+    sharing: Sharing,
 }
 
 impl Watched {
+    fn is_awaited(&self) -> bool {
+        self.has_unqueued_waiter || !self.waiting.is_empty()
+    }
+
     /// Removes a request that no longer waits.
     fn leave(&mut self, tokens: &TokenFactory<'_>) {
         if !self.waiting.is_empty() {
@@ -67,6 +78,7 @@ impl WatchedKeys {
                 let held = tokens.token(new);
                 let watched = self.watch(command.key, command.ttl);
                 watched.leave(tokens);
+                watched.has_unqueued_waiter = false;
                 if watched.held.as_deref() != Some(held.as_bytes()) {
                     watched.held = Some(held.as_bytes().into());
                 }
@@ -100,7 +112,7 @@ impl WatchedKeys {
         let now = Instant::now();
         let mut awaited = Vec::new();
         self.keys.retain(|key, watched| {
-            if watched.until <= now && !watched.waiting.is_empty() {
+            if watched.until <= now && watched.is_awaited() {
                 awaited.push(key.clone());
             }
             watched.until > now
@@ -112,7 +124,7 @@ impl WatchedKeys {
     pub(crate) fn locks_to_check(&mut self) -> (Vec<&[u8]>, String) {
         let now = Instant::now();
         let waiting = self.keys.values().flat_map(|watched| &watched.waiting);
-        let waiting = waiting.filter(|waiting| waiting.queued.is_some_and(Sharing::is_shared));
+        let waiting = waiting.filter(|waiting| waiting.sharing.is_shared());
         let mut waiting = waiting.map(|waiting| &*waiting.token).peekable();
         let is_room_due = self
             .checked_room_at
@@ -143,11 +155,9 @@ impl WatchedKeys {
                 (None, None) => true,
                 (None, Some((state, admits))) => {
                     // The lock is shared now, so a request that is not in the queue must join it.
-                    let concerns = |waiting: &WatchedWaiter| {
-                        token == Some(&waiting.token)
-                            || (state.is_shared() && waiting.queued.is_none())
-                    };
-                    *admits || !state.is_held() || watched.waiting.iter().any(concerns)
+                    let must_join = state.is_shared() && watched.has_unqueued_waiter;
+                    let concerns = |waiting: &WatchedWaiter| token == Some(&waiting.token);
+                    *admits || !state.is_held() || must_join || watched.waiting.iter().any(concerns)
                 }
             };
             if has_changed {
@@ -163,7 +173,7 @@ impl WatchedKeys {
         if let Some(watched) = self.keys.get_mut(command.key) {
             watched.held = None;
             watched.leave(&command.tokens);
-            if watched.waiting.is_empty() {
+            if !watched.is_awaited() {
                 self.keys.remove(command.key);
             }
         }
@@ -178,18 +188,65 @@ impl WatchedKeys {
     ) {
         let watched = self.watch(key, time);
         watched.leave(tokens);
-        let token = tokens.waiter_token().as_bytes().into();
-        watched.waiting.push(WatchedWaiter { token, queued });
+        match queued {
+            Some(sharing) => {
+                let token = tokens.waiter_token().as_bytes().into();
+                watched.waiting.push(WatchedWaiter { token, sharing });
+            }
+            None => watched.has_unqueued_waiter = true,
+        }
     }
 
     fn watch(&mut self, key: &[u8], time: Duration) -> &mut Watched {
-        let until = Instant::now() + time + EXTRA_TIME;
+        let now = Instant::now();
+        if self.keys.len() > self.max_keys {
+            self.keys
+                .retain(|_, watched| watched.until + FORGET_AFTER > now);
+            self.max_keys = 2 * self.keys.len();
+        }
+        let until = now + time + EXTRA_TIME;
         let watched = self.keys.entry(key.into()).or_insert(Watched {
             held: None,
             waiting: Vec::new(),
+            has_unqueued_waiter: false,
             until,
         });
         watched.until = until.max(watched.until);
         watched
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_core::names::Names;
+
+    use super::*;
+
+    /// Records a refused attempt of a new request that is not in the queue.
+    fn refuse(watch: &mut WatchedKeys, key: &[u8], request: u128) {
+        let (names, secret) = (Names::new("lock:", "me").unwrap(), request.to_le_bytes());
+        let tokens = TokenFactory::new(&names, &secret, 1);
+        watch.wait(key, &tokens, None, Duration::from_secs(60));
+    }
+
+    #[test]
+    fn repeated_attempts_for_a_taken_lock_do_not_pile_up() {
+        let mut watch = WatchedKeys::default();
+        (0..100).for_each(|request| refuse(&mut watch, b"a", request));
+        assert!(watch.keys[b"a".as_slice()].waiting.len() <= 1);
+        assert_eq!(watch.compare(Vec::new()), [Bytes::from(*b"a")]);
+    }
+
+    /// A client with `polling_only` never checks for changes.
+    #[test]
+    fn old_keys_are_forgotten_without_a_check() {
+        let mut watch = WatchedKeys::default();
+        let long_ago = Instant::now() - Duration::from_secs(20);
+        for request in 0..1_000_u128 {
+            let key = request.to_le_bytes();
+            refuse(&mut watch, &key, request);
+            watch.keys.get_mut(key.as_slice()).unwrap().until = long_ago;
+        }
+        assert!(watch.keys.len() < 100);
     }
 }
