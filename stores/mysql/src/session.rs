@@ -237,6 +237,23 @@ impl Session for LockSession {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::on_both;
+
+    /// A frozen process keeps its connection, so the server has to end the session.
+    #[test]
+    fn lock_of_a_silent_session_is_free_after_its_idle_timeout() {
+        on_both(|server| {
+            let (lease, timeout) = (Duration::from_millis(1_500), Duration::from_secs(60));
+            let mut session = LockSession::new(crate::server(&server.url()).unwrap());
+            session.open(timeout).unwrap();
+            session.set_idle_timeout(Some(lease));
+            let locked_at = Instant::now();
+            let locked = session.try_lock(&[session.name(b"a")], timeout);
+            assert_eq!(locked.unwrap(), [true]);
+            assert_eq!(server.sql("select get_lock('a', 30)"), ["1"]);
+            assert!(locked_at.elapsed() >= lease);
+        });
+    }
 
     /// The expected names were computed with the .NET library.
     #[test]

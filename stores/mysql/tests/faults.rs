@@ -300,3 +300,35 @@ fn releases_of_many_locked_rows_do_not_cost_an_unrelated_lock() {
         assert!(next.is_ok(), "{next:?}");
     });
 }
+
+#[test]
+fn attempt_is_repeated_if_its_connection_ends_before_the_commit() {
+    on_both(|server| {
+        let locks = server.connect();
+        locks.acquire("a").unwrap().release().unwrap();
+        let mut other = server.session();
+        let own_id = other.sql("select connection_id()").remove(0);
+        let client = format!(
+            "select id from information_schema.processlist where db = 'tenure' and id not in ({own_id}, connection_id())
+              and info like '%insert into tenure_locks%'"
+        );
+        for fair in [false, true] {
+            let request = locks.lock("a").lease(10 * LONG).wait(LONG);
+            let request = if fair { request.fair() } else { request };
+            other.sql("begin; select 1 from tenure_locks for update");
+            thread::scope(|scope| {
+                let waiting = scope.spawn(|| request.acquire());
+                let id = loop {
+                    match server.sql(&client).pop() {
+                        Some(id) => break id,
+                        None => assert!(!waiting.is_finished()),
+                    }
+                };
+                other.sql(&format!("kill {id}; commit"));
+                let lock = waiting.join().unwrap().unwrap();
+                assert!(lock.release().unwrap().confirmed);
+            });
+            assert!(locks.inspect("a").unwrap().is_none());
+        }
+    });
+}

@@ -243,3 +243,34 @@ fn waiter_notices_the_release_of_a_lock_that_never_expires() {
         });
     });
 }
+
+#[test]
+fn waiters_for_many_names_poll_with_one_statement() {
+    on_both(|server| {
+        let (ours, theirs) = (connect_without_retries(server), server.connect());
+        let names = ["a", "b", "c"];
+        for name in names {
+            let held = theirs.lock(name).lease(10 * LONG).acquire().unwrap();
+            held.abandon();
+        }
+        server.sql("set global log_output = 'TABLE', global general_log = 1");
+        // The keys `lock:a`, `lock:b` and `lock:c`.
+        let polls = "select 1 from mysql.general_log where thread_id <> connection_id()
+            and argument like 'select l.name%6c6f636b3a61%6c6f636b3a62%6c6f636b3a63%'";
+        thread::scope(|scope| {
+            let ours = &ours;
+            let waiting =
+                names.map(|name| scope.spawn(move || ours.lock(name).wait(LONG).acquire()));
+            while server.sql(polls).is_empty() {
+                assert!(!waiting[0].is_finished(), "no statement reads all keys");
+                thread::sleep(Duration::from_millis(5));
+            }
+            server.sql("update tenure_locks set token = '', until_us = 0");
+            let released_at = Instant::now();
+            for waiter in waiting {
+                waiter.join().unwrap().unwrap().release().unwrap();
+            }
+            assert!(released_at.elapsed() < LONG / 2);
+        });
+    });
+}

@@ -369,6 +369,26 @@ fn s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
 }
 
 #[test]
+fn waiter_subscribes_to_releases_again_after_a_reconnect() {
+    let server = Server::start(&["log_statement=all"]);
+    let database = server.database();
+    let (ours, theirs) = (database.connect(), connect_without_polling(&database));
+    let held = ours.lock("a").lease(10 * LONG).acquire().unwrap();
+    let waiting = spawn_waiter(&theirs, "a");
+    wait_until_subscribed(&server, &theirs);
+    database.cut_connections(&database.session());
+    wait_until("the client subscribes again", || {
+        server.log().matches(": listen tenure_released").count() == 2
+    });
+    // The client executes this query after the attempt.
+    theirs.inspect("a").unwrap();
+    held.release().unwrap();
+    let released_at = Instant::now();
+    assert!(waiting.join().unwrap().unwrap());
+    assert!(released_at.elapsed() < LONG / 4);
+}
+
+#[test]
 fn store_info_names_other_schemas_with_locks() {
     let database = Server::shared().database();
     let locks = database.connect();

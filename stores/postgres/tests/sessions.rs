@@ -129,6 +129,25 @@ fn locks_are_lost_when_their_session_ends() {
     assert!(held.release().unwrap().confirmed);
 }
 
+#[test]
+fn renewal_notices_a_lock_that_its_living_session_no_longer_has() {
+    let database = Server::shared().database();
+    // With this function, each release frees all locks of the session.
+    database.session().run(&format!(
+        "alter database {} set search_path = public, pg_catalog;
+        create function public.pg_advisory_unlock(id bigint) returns boolean language sql as $$
+          select pg_advisory_unlock_all(); select true
+        $$",
+        database.name
+    ));
+    let locks = open(&database);
+    let held = locks.lock("a").lease(10 * LONG).acquire().unwrap();
+    held.renew_now().unwrap();
+    locks.acquire("b").unwrap().release().unwrap();
+    held.renew_now().unwrap_err();
+    assert_eq!(held.lost_timeout(LONG).unwrap().cause, Cause::Gone);
+}
+
 /// A process that holds the lock `a`, with a lease of 2 s.
 struct Holder(Child);
 
