@@ -129,10 +129,12 @@ fn s5_attempt_interrupted_by_a_lost_connection_is_retried() {
     drop(locks.acquire("a").unwrap());
     program.run("begin; select * from tenure_locks for update");
     let waiting = spawn_waiter(&locks, "a");
+    let blocked =
+        "from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
     wait_until("the attempt waits for the row", || {
-        admin.number("select count(*) from pg_locks where not granted") > 0
+        admin.number(&format!("select count(*) {blocked}")) > 0
     });
-    admin.run("select pg_terminate_backend(pid) from pg_locks where not granted");
+    admin.run(&format!("select pg_terminate_backend(pid) {blocked}"));
     program.run("commit");
     assert!(waiting.join().unwrap().unwrap());
     assert!(locks.list("").unwrap().names.is_empty());
