@@ -46,6 +46,7 @@ pub(crate) struct DatabaseConnection {
     runtime: Option<Runtime>,
     session: SessionState,
     used_at: Instant,
+    blocked_at: Option<Instant>,
 }
 
 enum SessionState {
@@ -75,6 +76,7 @@ impl DatabaseConnection {
             runtime: Some(runtime),
             session: SessionState::Closed,
             used_at: Instant::now(),
+            blocked_at: None,
         };
         connection.session = session.map_err(|error| StoreError {
             maybe_executed: false,
@@ -86,6 +88,11 @@ impl DatabaseConnection {
     /// Returns whether the connection may have ended without the client's knowledge.
     pub(crate) fn is_idle(&self) -> bool {
         self.used_at.elapsed() >= MAY_BE_CLOSED_AFTER
+    }
+
+    /// Returns when a statement last timed out on a locked row or table, even if its caller had already given up.
+    pub(crate) fn blocked_at(&self) -> Option<Instant> {
+        self.blocked_at
     }
 
     /// Returns whether messages can be sent.
@@ -133,6 +140,9 @@ impl DatabaseConnection {
         let left = until.saturating_duration_since(Instant::now());
         let (conn, answer) = drive(runtime, async { time::timeout(left, exchange).await }).ok()?;
         self.used_at = Instant::now();
+        if answer.as_ref().is_err_and(error::is_lock_timeout) {
+            self.blocked_at = Some(self.used_at);
+        }
         self.session = conn.map_or(SessionState::Closed, SessionState::Idle);
         Some(answer)
     }

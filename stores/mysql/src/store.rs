@@ -42,8 +42,6 @@ pub(crate) struct MySql {
     watch: WatchedKeys,
     /// How many calls remain until old rows are deleted again.
     until_sweep: usize,
-    /// When a command last timed out on a locked row.
-    blocked_at: Option<Instant>,
 }
 
 impl MySql {
@@ -56,7 +54,6 @@ impl MySql {
             clock: ServerClock::default(),
             watch: WatchedKeys::default(),
             until_sweep: random as usize % SWEEP_EVERY,
-            blocked_at: None,
         }
     }
 
@@ -126,22 +123,22 @@ impl MySql {
 
     /// Returns whether a command should fail at once, because its row is locked and another command has just waited in vain.
     fn should_skip(&mut self, command: &Command<'_>, timeout: Duration) -> bool {
-        let was_blocked = self
-            .blocked_at
-            .is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
+        let connection = self.connection.as_ref().ok();
+        let blocked_at = connection.and_then(DatabaseConnection::blocked_at);
+        let was_blocked = blocked_at.is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
         // A holder depends on its renewals, and a read does not wait for the row.
         if !was_blocked || matches!(command.action, Action::Swap { .. } | Action::Read { .. }) {
             return false;
         }
-        let mut is_locked = || {
-            let is_locked = self.query(timeout, true, |table| table.is_row_locked(command.key));
-            is_locked.unwrap_or(false)
-        };
-        if !is_locked() {
-            return false;
-        }
-        thread::sleep(SHORT_ROW_WAIT);
-        is_locked()
+        let is_locked = self.query(timeout, true, |table| {
+            if !table.is_row_locked(command.key)? {
+                return Ok(false);
+            }
+            thread::sleep(SHORT_ROW_WAIT);
+            table.is_row_locked(command.key)
+        });
+        // `Busy` means that the whole table is locked, or that an earlier statement is still waiting.
+        is_locked.unwrap_or_else(|error| error.fault == StoreFault::Busy)
     }
 
     fn execute_one(
@@ -166,9 +163,6 @@ impl MySql {
                 Ok(None) => {}
                 Err(error) => {
                     maybe_executed |= error.maybe_executed;
-                    if error::is_lock_timeout(&error) {
-                        self.blocked_at = Some(Instant::now());
-                    }
                     if !error::is_undone(&error) || left.is_zero() {
                         return Err(StoreError {
                             maybe_executed,

@@ -3,7 +3,7 @@
 mod common;
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use common::{Server, on_both};
 use tenure_blocking::{Attempt, Config, Error, Locks, open_with};
@@ -330,5 +330,25 @@ fn attempt_is_repeated_if_its_connection_ends_before_the_commit() {
             });
             assert!(locks.inspect("a").unwrap().is_none());
         }
+    });
+}
+
+/// Here the client gives up before the server does. This also happens to attempts that share a batch with the renewal of a short lease.
+#[test]
+fn attempts_do_not_wait_for_one_locked_row_after_another() {
+    on_both(|server| {
+        let locks = server.connect_by(&format!("{}&reply_timeout=900ms", server.url()));
+        let names: Vec<String> = (0..24).map(|number| number.to_string()).collect();
+        for name in &names {
+            drop(locks.acquire(name).unwrap());
+        }
+        while !locks.list("").unwrap().names.is_empty() {}
+        let mut other = server.session();
+        other.sql("begin; select 1 from tenure_locks for update");
+        let started_at = Instant::now();
+        for name in &names {
+            locks.try_acquire(name).unwrap_err();
+        }
+        assert!(started_at.elapsed() < Duration::from_secs(16));
     });
 }
