@@ -28,7 +28,7 @@ use crate::waiting_requests::Awaited;
 const TRIES: u32 = 20;
 /// The longest wait for a row that another transaction has locked. In the meantime, the other locks of this client must wait too.
 const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The wait for each further locked row in the same batch. It is short, because the replies of a batch are delivered together.
+/// The wait for each further locked row. It is short, because the replies of a batch are delivered together, and later batches must wait.
 const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A parameter of a statement, and its type. With explicit types, a statement needs only one round trip and no name on the server, which
@@ -44,7 +44,7 @@ pub(crate) struct DatabaseConnection {
     process: Option<i32>,
     /// Whether the server notifies this client of releases.
     pub(crate) is_subscribed: AtomicBool,
-    /// Whether a command of the current batch has timed out on a locked row.
+    /// Whether a command has recently timed out on a locked row.
     pub(crate) was_blocked: bool,
     /// The prepared statements. `None` if a pooler is used.
     pub(crate) prepared: Option<Arc<Prepared>>,

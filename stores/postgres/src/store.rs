@@ -32,6 +32,9 @@ const SWEEP_EVERY: usize = 10_000;
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How often to check for notifications that were not reported to the client. There should be none.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// After a command has timed out on a locked row, attempts and releases wait only briefly for their rows for this long. Otherwise, each
+/// locked row would delay all renewals by another second.
+const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
 
 /// The store in a PostgreSQL database.
 pub(crate) struct Postgres {
@@ -46,6 +49,8 @@ pub(crate) struct Postgres {
     clock: ServerClock,
     /// How many commands remain until old rows are deleted again.
     until_sweep: usize,
+    /// When a command last timed out after a full wait for a locked row.
+    blocked_at: Option<Instant>,
 }
 
 impl Postgres {
@@ -63,6 +68,7 @@ impl Postgres {
             },
             clock: ServerClock::default(),
             until_sweep: random as usize % SWEEP_EVERY,
+            blocked_at: None,
         }
     }
 
@@ -327,15 +333,26 @@ impl Engine for Postgres {
         timeout: Duration,
     ) -> Vec<Result<Reply<'static>, StoreError>> {
         let mut replies = Vec::with_capacity(commands.len());
+        let was_blocked = self
+            .blocked_at
+            .is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
+        let mut is_batch_blocked = false;
         while replies.len() < commands.len() {
+            self.set_blocked(is_batch_blocked || was_blocked);
             let rest = &commands[replies.len()..];
             let together = &rest[..batch::independent(rest)];
             let done = self.execute_together(together, timeout);
             for (command, done) in together.iter().zip(done) {
+                // A holder depends on its renewals, so an earlier batch does not shorten their wait.
+                let is_renewal = matches!(command.action, Action::Swap { .. });
+                self.set_blocked(is_batch_blocked || (was_blocked && !is_renewal));
                 let reply = done.unwrap_or_else(|| self.execute_one(command, timeout));
                 if let Err(error) = &reply {
                     self.handle_error(error);
-                    self.set_blocked(error.fault == StoreFault::Busy);
+                    is_batch_blocked = error.fault == StoreFault::Busy;
+                    if is_batch_blocked && !was_blocked {
+                        self.blocked_at = Some(Instant::now());
+                    }
                 }
                 replies.push(reply);
             }

@@ -2,7 +2,7 @@
 
 mod common;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use common::{LONG, Server, connect, wait_until};
 use tenure_blocking::LockOptions;
@@ -75,6 +75,23 @@ fn s7_many_locked_rows_do_not_cost_an_unrelated_lock() {
     });
     session.run("commit");
     unrelated.renew_now().unwrap();
+}
+
+/// Renewals wait behind these attempts. With one second for each row, unrelated locks would be lost.
+#[test]
+fn attempts_do_not_wait_for_one_locked_row_after_another() {
+    let database = Server::shared().database();
+    let (locks, session) = (database.connect(), database.session());
+    let names: Vec<String> = (0..16).map(|number| number.to_string()).collect();
+    for name in &names {
+        locks.acquire(name).unwrap().release().unwrap();
+    }
+    session.run("begin; select 1 from tenure_locks for update");
+    let started_at = Instant::now();
+    for name in &names {
+        locks.try_acquire(name).unwrap_err();
+    }
+    assert!(started_at.elapsed() < Duration::from_secs(10));
 }
 
 #[test]
