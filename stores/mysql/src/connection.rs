@@ -87,7 +87,12 @@ impl DatabaseConnection {
 
     /// Returns whether the connection may have ended without the client's knowledge.
     pub(crate) fn is_idle(&self) -> bool {
-        self.used_at.elapsed() >= MAY_BE_CLOSED_AFTER
+        self.idle_time() >= MAY_BE_CLOSED_AFTER
+    }
+
+    /// Returns the time since the last message or reply.
+    pub(crate) fn idle_time(&self) -> Duration {
+        self.used_at.elapsed()
     }
 
     /// Returns when a statement last timed out on a locked row or table, even if its caller had already given up.

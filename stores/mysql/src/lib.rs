@@ -19,12 +19,11 @@
 //! ```
 //!
 //! The store is tested with MariaDB 10.11 and MySQL 9.7. Each client has one connection. To acquire, renew or release a lock takes one
-//! round trip. Renewals that are due at the same time share one round trip and one commit.
+//! round trip. One `update` renews all exclusive locks that are due at the same time, and another renews all holders of shared locks.
 //!
-//! If the connection has been idle for a second, a release takes two round trips. The first one checks that the connection is still open.
-//! The store cannot simply repeat the release on a new connection, because a release that is executed twice reports a lost lock. This
-//! affects shared locks and clients with [`polling_only`](tenure_client::Config::polling_only). Otherwise the client checks its locks twice
-//! a second, so the connection is not idle.
+//! With [`polling_only`](tenure_client::Config::polling_only), the client sends nothing between two renewals, and does not notice if the
+//! connection ends. After a second without a statement, a release then takes two round trips: the first one tests the connection. The store
+//! cannot simply repeat the release on a new connection, because a release that is executed twice reports a lost lock.
 //!
 //! # Tables
 //!

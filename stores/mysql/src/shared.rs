@@ -16,7 +16,7 @@ use tenure_core::store::Waiter;
 use crate::fair::{AttemptOutcome, AttemptParameters, first, join, lock};
 use crate::table::{
     DAY, Hex, KeyRow, NOW, Renewal, Table, begin_renewal, bytes, clamp, column, columns, list,
-    micros,
+    micros, ttl_by_token,
 };
 
 /// Acquires a share of the lock if there is room and no earlier waiter, or if the request was already admitted. Otherwise the request can
@@ -202,17 +202,26 @@ pub(crate) fn renew(
     table: &mut Table<'_>,
     places: &[Renewal],
 ) -> Result<HashSet<Bytes>, StoreError> {
-    let renewals = places.iter().map(|place| {
-        let tokens = [&*place.token, &*place.token];
-        change(&place.key, tokens, place.ttl)
-    });
-    let renewals: String = renewals.collect();
-    let begin = begin_renewal(places.iter().map(|place| &*place.key));
+    let keys = || places.iter().map(|place| &*place.key);
+    let (begin, names) = (begin_renewal(keys()), list(keys()));
+    // With pairs, the server looks up each row directly, however many other holders a lock has.
+    let pair = |place: &Renewal| {
+        format!(
+            "name = {} and token = {}",
+            Hex(&place.key),
+            Hex(&place.token)
+        )
+    };
+    let pairs = places.iter().map(pair).collect::<Vec<_>>().join(" or ");
+    let among = format!(
+        "({pairs}) and (select left(l.token, 1) = '*' from tenure_locks l where l.name = tenure_holders.name)"
+    );
     let rows = table.query(format!(
-        "{begin}{renewals}select h.token from tenure_locks l join tenure_holders h on h.name = l.name
-          where l.name in ({}) and left(l.token, 1) = '*' and h.token in ({});commit",
-        list(places.iter().map(|place| &*place.key)),
-        list(places.iter().map(|place| &*place.token)),
+        "{begin}update tenure_holders set until_us = {NOW} + {ttl} where {among};
+        update tenure_locks set until_us = ifnull((select max(h.until_us) from tenure_holders h where h.name = tenure_locks.name), 0)
+          where name in ({names}) and left(token, 1) = '*';
+        select token from tenure_holders where {among};commit",
+        ttl = ttl_by_token(places),
     ))?;
     Ok(column(rows).collect())
 }

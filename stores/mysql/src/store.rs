@@ -27,6 +27,8 @@ const BATCH: usize = 1_000;
 const TRIES: usize = 20;
 /// How many calls are executed between two deletions of old rows.
 const SWEEP_EVERY: usize = 10_000;
+/// How long the connection must have been unused before a check for changes sends an empty statement.
+const KEEP_ALIVE_AFTER: Duration = Duration::from_millis(250);
 /// After a command has timed out on a locked row, other commands do not wait for their rows for this long. Otherwise, each locked row would
 /// delay all renewals by another second.
 const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
@@ -121,6 +123,17 @@ impl MySql {
         })
     }
 
+    /// Sends an empty statement, unless the connection was used recently. A client with only shared locks then notices a broken connection
+    /// soon, and does not have to test the connection before a release.
+    fn keep_alive(&mut self, timeout: Duration) -> Result<(), StoreError> {
+        let mut table = self.table(timeout)?;
+        if table.connection.idle_time() < KEEP_ALIVE_AFTER {
+            return Ok(());
+        }
+        let result = table.query("do 0".to_owned()).map(drop);
+        result.inspect_err(|error| self.handle_error(error))
+    }
+
     /// Returns whether a command should fail at once, because its row is locked and another command has just waited in vain.
     fn should_skip(&mut self, command: &Command<'_>, timeout: Duration) -> bool {
         let connection = self.connection.as_ref().ok();
@@ -179,22 +192,33 @@ impl MySql {
         })
     }
 
-    /// Renews several locks with one statement. Returns the tokens of those that are still held.
+    /// Renews the exclusive locks in one transaction, and the shared locks in another. Returns the tokens of those that are still held.
     fn renew(
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
     ) -> Result<HashSet<Bytes>, StoreError> {
-        let renewals = commands.iter().map(|command| Renewal {
-            key: command.key.into(),
-            token: new_token(command),
-            ttl: command.ttl,
-        });
-        let renewals: Vec<Renewal> = renewals.collect();
-        let is_shared = commands.iter().any(|command| command.sharing.is_shared());
-        self.query(timeout, true, |table| match is_shared {
-            true => shared::renew(table, &renewals),
-            false => table.renew(&renewals),
+        let renewals = |is_shared| -> Vec<Renewal> {
+            let chosen = commands
+                .iter()
+                .filter(|command| command.sharing.is_shared() == is_shared);
+            let renewals = chosen.map(|command| Renewal {
+                key: command.key.into(),
+                token: new_token(command),
+                ttl: command.ttl,
+            });
+            renewals.collect()
+        };
+        let (exclusive, shared) = (renewals(false), renewals(true));
+        self.query(timeout, true, |table| {
+            let mut renewed = HashSet::new();
+            if !exclusive.is_empty() {
+                renewed = table.renew(&exclusive)?;
+            }
+            if !shared.is_empty() {
+                renewed.extend(shared::renew(table, &shared)?);
+            }
+            Ok(renewed)
         })
     }
 
@@ -321,8 +345,7 @@ impl Engine for MySql {
         let mut keys = HashSet::new();
         let joins = |one: &Command<'_>, other: &Command<'_>| {
             keys.insert(one.key.to_vec());
-            let is_alike = one.sharing.is_shared() == other.sharing.is_shared();
-            is_renewal(one) && is_renewal(other) && is_alike && keys.insert(other.key.to_vec())
+            is_renewal(one) && is_renewal(other) && keys.insert(other.key.to_vec())
         };
         for group in commands.chunk_by(joins) {
             self.execute_group(group, timeout, &mut replies);
@@ -386,6 +409,7 @@ impl Engine for MySql {
         let mut changed = self.watch.take_expired();
         let (keys, admits) = self.watch.locks_to_check();
         if keys.is_empty() {
+            self.keep_alive(timeout)?;
             return Ok((!changed.is_empty()).then_some(changed));
         }
         let mut table = Table {

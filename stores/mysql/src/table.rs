@@ -238,25 +238,13 @@ impl Table<'_> {
 
     /// Renews each of these locks. Returns the tokens of those that are still held.
     pub(crate) fn renew(&mut self, locks: &[Renewal]) -> Result<HashSet<Bytes>, StoreError> {
-        let among = |locks: &[&Renewal]| {
-            let (keys, tokens) = (
-                list(locks.iter().map(|lock| &*lock.key)),
-                list(locks.iter().map(|lock| &*lock.token)),
-            );
-            format!("name in ({keys}) and token in ({tokens})")
-        };
-        let begin = begin_renewal(locks.iter().map(|lock| &*lock.key));
-        let mut locks: Vec<&Renewal> = locks.iter().collect();
-        locks.sort_unstable_by_key(|lock| lock.ttl);
-        let updates = locks.chunk_by(|one, other| one.ttl == other.ttl);
-        let updates = updates.map(|same| {
-            let (ttl, among) = (micros(same[0].ttl), among(same));
-            format!("update tenure_locks set until_us = {NOW} + {ttl} where {among};")
-        });
-        let updates: String = updates.collect();
+        let keys = || locks.iter().map(|lock| &*lock.key);
+        let tokens = list(locks.iter().map(|lock| &*lock.token));
+        let among = format!("name in ({}) and token in ({tokens})", list(keys()));
+        let (begin, ttl) = (begin_renewal(keys()), ttl_by_token(locks));
         let rows = self.query(format!(
-            "{begin}{updates}select token from tenure_locks where {};commit",
-            among(&locks)
+            "{begin}update tenure_locks set until_us = {NOW} + {ttl} where {among};
+            select token from tenure_locks where {among};commit"
         ))?;
         Ok(column(rows).collect())
     }
@@ -415,6 +403,18 @@ pub(crate) fn begin_renewal<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String 
     format!(
         "{BEGIN}select count(*) into @locked from tenure_locks force index (primary) where name in ({keys}) for update;"
     )
+}
+
+/// Returns an SQL expression for the TTL of a row in microseconds. The `token` of the row must belong to one of these renewals.
+pub(crate) fn ttl_by_token(renewals: &[Renewal]) -> String {
+    let mut renewals: Vec<&Renewal> = renewals.iter().collect();
+    renewals.sort_unstable_by_key(|renewal| renewal.ttl);
+    let groups = renewals.chunk_by(|one, other| one.ttl == other.ttl);
+    let cases = groups.map(|group| {
+        let tokens = list(group.iter().map(|renewal| &*renewal.token));
+        format!("when token in ({tokens}) then {} ", micros(group[0].ttl))
+    });
+    format!("case {}end", cases.collect::<String>())
 }
 
 /// Returns the statement that reads a [`KeyRow`]. It returns a row even if the key has none.

@@ -166,20 +166,49 @@ fn locks_can_be_listed_and_force_released() {
 fn simultaneous_renewals_share_one_statement() {
     on_both(|server| {
         let locks = server.connect();
-        let held: Vec<Lock> = (0..40)
-            .map(|name| locks.acquire(name.to_string()).unwrap())
-            .collect();
-        let first_end = "select min(until_us) from tenure_locks";
-        let last_end = server.sql("select max(until_us) from tenure_locks");
+        // Each lock has another lease, and every second lock is shared.
+        let acquire = |number: u32| {
+            let request = locks.lock(number.to_string()).lease(LONG * (10 + number));
+            let request = if number % 2 == 0 {
+                request
+            } else {
+                request.shared()
+            };
+            request.acquire().unwrap()
+        };
+        let held: Vec<Lock> = (0..40).map(acquire).collect();
+        // The end of each lease, minus its length.
+        let start = "until_us - 60000000 * (10 + convert(substring(name, 6), unsigned))";
+        let first_start = format!("select min({start}) from tenure_locks");
+        let last_start = server.sql(&format!("select max({start}) from tenure_locks"));
         let before = count(server, "update");
         // After a reconnect, the client renews all its locks at once.
         server.kill_connections();
-        while server.sql(first_end) <= last_end {
+        while server.sql(&first_start) <= last_start {
             assert!(held.iter().all(|lock| lock.is_held()));
             thread::sleep(Duration::from_millis(5));
         }
         let renewals = count(server, "update") - before;
-        assert!(renewals < 10, "{renewals} statements renewed 40 locks");
+        assert!(renewals < 15, "{renewals} statements renewed 40 locks");
+        let now = "unix_timestamp(now(6)) * 1000000";
+        let too_long = format!("select name from tenure_locks where {start} > {now}");
+        assert!(server.sql(&too_long).is_empty());
+    });
+}
+
+/// The client does not check shared locks for changes, but it still has to notice that its connection has ended.
+#[test]
+fn shared_lock_is_renewed_at_once_after_the_connection_ends() {
+    on_both(|server| {
+        let locks = server.connect();
+        let lock = locks.lock("a").shared().lease(LONG * 60).acquire().unwrap();
+        let end = || server.sql("select until_us from tenure_holders");
+        let (first_end, started_at) = (end(), Instant::now());
+        server.kill_connections();
+        while end() == first_end {
+            assert!(lock.is_held() && started_at.elapsed() < LONG);
+            thread::sleep(Duration::from_millis(5));
+        }
     });
 }
 

@@ -61,7 +61,7 @@ pub enum Need {
     Server,
     /// The server has Lua scripts and a memory limit, like Redis.
     Redis,
-    /// The server notifies clients of changes.
+    /// The server notifies clients of every change, even if another program makes it.
     Push,
 }
 

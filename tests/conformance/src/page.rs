@@ -71,7 +71,7 @@ const fn column_title(need: Need) -> &'static str {
         Need::Link => "has a connection, which tests can cut",
         Need::Server => "has a server, which tests can stop",
         Need::Redis => "has Lua scripts and a memory limit",
-        Need::Push => "notifies clients of changes",
+        Need::Push => "notifies clients of changes that other programs make",
     }
 }
 

@@ -13,12 +13,12 @@ use crate::{Outcome, TestContext};
 const LONG_LEASE: Duration = Duration::from_secs(300);
 
 scenarios! {
-    s9_release_wakes_the_next_waiter: [Push];
+    s9_release_wakes_the_next_waiter: [Keys];
     s9_deleting_the_key_wakes_a_waiter: [Push, Keys];
     s9_flushing_the_server_wakes_a_waiter: [Push, Server];
     s9_waiter_is_woken_after_several_reconnects: [Push, Keys, Link];
-    s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected: [Push, Keys, Link];
-    s9_every_waiter_gets_its_turn: [Push];
+    s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected: [Keys, Link];
+    s9_every_waiter_gets_its_turn: [Keys];
     s9_waiter_without_notifications_gets_the_lock_by_polling: [Keys];
     holder_learns_of_a_deleted_key_before_the_next_renewal: [Push, Keys];
     holder_learns_of_a_replaced_key_before_the_next_renewal: [Push, Keys];
