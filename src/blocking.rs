@@ -28,7 +28,7 @@ use crate::open::open;
 /// assert!(locks.try_acquire("a")?.acquired().is_some());
 /// # Ok(()) }
 /// ```
-pub fn connect(url: &str) -> Result<Locks, Error> {
+pub fn connect(url: &str) -> Result<BlockingLocks, Error> {
     connect_config(&Config::from_url(url)?)
 }
 
@@ -36,7 +36,7 @@ pub fn connect(url: &str) -> Result<Locks, Error> {
 ///
 /// # Errors
 /// See [`connect`].
-pub fn connect_config(config: &Config) -> Result<Locks, Error> {
+pub fn connect_config(config: &Config) -> Result<BlockingLocks, Error> {
     let locks = connect_lazily(config)?;
     locks.ready()?;
     Ok(locks)
@@ -46,6 +46,6 @@ pub fn connect_config(config: &Config) -> Result<Locks, Error> {
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the settings cannot work or the system cannot start a thread.
-pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
+pub fn connect_lazily(config: &Config) -> Result<BlockingLocks, Error> {
     open_with(config, open)
 }

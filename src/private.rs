@@ -22,21 +22,21 @@ pub trait FromError {
 #[diagnostic::on_unimplemented(
     message = "an `async` function takes its lock from `tenure::Locks`",
     label = "these are locks for threads",
-    note = "remove `async` from the function to use `tenure::blocking::Locks`"
+    note = "remove `async` from the function to use `tenure::blocking::BlockingLocks`"
 )]
-pub trait AsyncRequest {
+pub trait RunAsync {
     /// Waits for the lock.
     fn acquire(self) -> Acquire;
 }
 
 /// A request for the lock of a function that is not `async`.
 #[diagnostic::on_unimplemented(
-    message = "a function that is not `async` takes its lock from `tenure::blocking::Locks`",
+    message = "a function that is not `async` takes its lock from `tenure::blocking::BlockingLocks`",
     label = "these are locks for `async` functions",
-    note = "make the function `async`, or use `tenure::blocking::Locks` (feature `blocking` of `tenure`)",
+    note = "make the function `async`, or use `tenure::blocking::BlockingLocks` (feature `blocking` of `tenure`)",
     note = "if the function is `async`, put `#[locked]` above `#[tokio::main]`, `#[tokio::test]` and the like"
 )]
-pub trait BlockingRequest {
+pub trait RunBlocking {
     /// The read view of the lock.
     type Held;
     /// Runs `work` under the lock.
@@ -44,7 +44,7 @@ pub trait BlockingRequest {
 }
 
 /// Waits for the lock of an `async` function.
-pub fn acquire(request: impl AsyncRequest) -> Acquire {
+pub fn acquire(request: impl RunAsync) -> Acquire {
     request.acquire()
 }
 
@@ -54,7 +54,7 @@ pub fn not_started<T>(error: Error) -> Result<T, RunError<T>> {
 }
 
 /// Runs the body of a function that is not `async`.
-pub fn run<R: BlockingRequest, T>(
+pub fn run<R: RunBlocking, T>(
     request: R,
     work: impl FnOnce(R::Held) -> T,
 ) -> Result<T, RunError<T>> {
@@ -96,17 +96,17 @@ impl<T, E: From<Error>> FromError for Result<T, E> {
     }
 }
 
-impl AsyncRequest for Request {
+impl RunAsync for Request {
     fn acquire(self) -> Acquire {
         Request::acquire(self)
     }
 }
 
 #[cfg(feature = "blocking")]
-impl BlockingRequest for crate::blocking::Request {
-    type Held = crate::blocking::Held;
+impl RunBlocking for crate::blocking::BlockingRequest {
+    type Held = crate::blocking::BlockingHeld;
 
     fn run<T>(self, work: impl FnOnce(Self::Held) -> T) -> Result<T, RunError<T>> {
-        crate::blocking::Request::run(self, work)
+        crate::blocking::BlockingRequest::run(self, work)
     }
 }

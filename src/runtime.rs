@@ -12,4 +12,6 @@
 #[doc(inline)]
 pub use tenure_client::runtime::*;
 #[cfg(feature = "tokio")]
-pub use tenure_tokio::{OverStream, TokioOver, TokioRuntime, TokioStream, TokioTimer, open_with};
+pub use tenure_tokio::{
+    TokioOver, TokioOverStream, TokioRuntime, TokioStream, TokioTimer, open_with,
+};

@@ -5,7 +5,7 @@ use std::env;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tenure::Inspection;
-use tenure::blocking::Lock;
+use tenure::blocking::BlockingLock;
 
 /// The environment variable in which `tenure run` lists its locks for nested runs. The list contains only hashes, so that it does not
 /// reveal names or tokens.
@@ -82,10 +82,10 @@ pub(crate) fn holder_limits_of_outer_runs(
 
 /// Returns the value of `TENURE_HELD` for the command: the inherited list of locks, followed by the locks of this process.
 pub(crate) fn held_locks_env_value<'a>(
-    locks: impl Iterator<Item = &'a Lock>,
+    locks: impl Iterator<Item = &'a BlockingLock>,
     limit: u32,
 ) -> String {
-    let entry = |lock: &Lock| {
+    let entry = |lock: &BlockingLock| {
         let token = lock.token()?;
         let hash = fingerprint(lock.name(), token_without_secret(token.as_str())?);
         Some(format!("{hash} {hash}/{limit}"))

@@ -6,7 +6,7 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
 use serde_json::{Value, json};
-use tenure::blocking::Locks;
+use tenure::blocking::BlockingLocks;
 use tenure::{OwnerToken, Removed};
 
 use crate::args::StoreArgs;
@@ -94,7 +94,7 @@ pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
 }
 
 fn release_by_token(
-    locks: &Locks,
+    locks: &BlockingLocks,
     name: &[u8],
     token: &OwnerToken,
 ) -> Result<ReleaseResult, ExitError> {
@@ -106,7 +106,7 @@ fn release_by_token(
     })
 }
 
-fn release_by_force(locks: &Locks, name: &[u8]) -> Result<ReleaseResult, ExitError> {
+fn release_by_force(locks: &BlockingLocks, name: &[u8]) -> Result<ReleaseResult, ExitError> {
     let inspection = locks.inspect(name)?;
     let status = LockStatus {
         name,

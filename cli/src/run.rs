@@ -24,7 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
-use tenure::blocking::Attempt;
+use tenure::blocking::{Attempt, BlockingLock};
 use tenure::{Error, Inspection, LockOptions, Lost, Released, Wait};
 
 use crate::args::{RunArgs, WaitLimit};
@@ -42,7 +42,7 @@ enum RunEvent {
     /// This process has received a signal.
     Signal(i32),
     /// The result of the request for the lock.
-    RequestFinished(Result<Attempt, Error>),
+    RequestFinished(Result<Attempt<BlockingLock>, Error>),
     /// This process is waiting for a lock, and the store has reported who holds it.
     HolderFound(Inspection),
     /// Why the store cannot be reached, or why a renewal failed. `None` when the store works again.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 use rustix::system::uname;
-use tenure::blocking::{Locks, connect_config, connect_lazily};
+use tenure::blocking::{BlockingLocks, connect_config, connect_lazily};
 use tenure::{Config, Observer};
 
 use crate::args::StoreArgs;
@@ -96,7 +96,7 @@ impl SelectedStore {
         &self,
         label: Option<&str>,
         observer: Arc<dyn Observer>,
-    ) -> Result<Locks, ExitError> {
+    ) -> Result<BlockingLocks, ExitError> {
         let mut config = self.config.clone().observe(observer);
         if let Some(label) = label {
             config = config.label(label_with_host_and_pid(label));
@@ -105,7 +105,7 @@ impl SelectedStore {
     }
 
     /// Connects to the store, and waits until the connection works or has failed.
-    pub(crate) fn connect(&self) -> Result<Locks, ExitError> {
+    pub(crate) fn connect(&self) -> Result<BlockingLocks, ExitError> {
         Ok(connect_config(&self.config)?)
     }
 

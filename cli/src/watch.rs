@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
-use tenure::blocking::Locks;
+use tenure::blocking::BlockingLocks;
 use tenure::{Error, Inspection, Listed};
 
 use crate::args::{StoreArgs, parse_duration};
@@ -88,7 +88,7 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<u8, ExitError> {
 }
 
 /// Polls the store until the main thread drops the receiver of the channel.
-fn poll(locks: &Locks, prefix: &[u8], pause: Duration, sender: &Sender<WatchEvent>) {
+fn poll(locks: &BlockingLocks, prefix: &[u8], pause: Duration, sender: &Sender<WatchEvent>) {
     while sender
         .send(WatchEvent::PollResult(locks.list_up_to(MAX_NAMES, prefix)))
         .is_ok()

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn s17_caller_reads_only_while_exactly_one_request_is_in_flight() {
+    fn rule_s17_caller_reads_only_while_exactly_one_request_is_in_flight() {
         for in_flight_count in [Some(2), Some(0), None] {
             let mut reader_selector = SocketReaderSelector::default();
             let permit = acquire_read_permit(&mut reader_selector);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn s17_driver_pauses_reading_only_while_one_request_is_in_flight() {
+    fn rule_s17_driver_pauses_reading_only_while_one_request_is_in_flight() {
         let mut reader_selector = SocketReaderSelector::default();
         assert!(!reader_selector.pause_reading(Some(0), false));
         acquire_read_permit(&mut reader_selector);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn s17_slow_caller_loses_its_read_permit_when_the_driver_reads_its_reply() {
+    fn rule_s17_slow_caller_loses_its_read_permit_when_the_driver_reads_its_reply() {
         let mut reader_selector = SocketReaderSelector::default();
         let slow_permit = acquire_read_permit(&mut reader_selector);
         assert!(reader_selector.pause_reading(Some(1), false));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn s17_driver_pauses_reading_only_briefly_between_requests() {
+    fn rule_s17_driver_pauses_reading_only_briefly_between_requests() {
         let mut reader_selector = SocketReaderSelector::default();
         let permit = acquire_read_permit(&mut reader_selector);
         assert!(!reader_selector.may_keep_reading(permit, Some(0)));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn s9_driver_keeps_reading_while_a_waiter_needs_notifications() {
+    fn rule_s9_driver_keeps_reading_while_a_waiter_needs_notifications() {
         let mut reader_selector = SocketReaderSelector::default();
         let permit = acquire_read_permit(&mut reader_selector);
         // The driver can pause while a caller reads from the socket, because that caller also reads the server's notifications.

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_large_clock_step_is_reported_once_with_its_size() {
+    fn rule_s12_large_clock_step_is_reported_once_with_its_size() {
         for (set_to, forwards) in [(3 * HOUR_US, true), (HOUR_US, false)] {
             let mut clock_comparison = ClockComparison::default();
             assert_eq!(
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_drift_and_slow_readings_are_not_reported_as_clock_steps() {
+    fn rule_s12_drift_and_slow_readings_are_not_reported_as_clock_steps() {
         let mut clock_comparison = ClockComparison::default();
         for second in 0..10_000 {
             // The store's clock gains half a millisecond per second, so it gains five seconds during this loop.

@@ -22,7 +22,7 @@
 //!
 //!     fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply<'static>, StoreError>> {
 //!         let execute = |command: &Command<'_>| match command.action {
-//!             Action::Release { .. } => Reply::Released { was_held: true, force_release_note: None },
+//!             Action::Release { .. } => Reply::Released { was_held: true, force_release_marker: None },
 //!             _ => Reply::Granted { fence: None },
 //!         };
 //!         commands.iter().map(execute).map(Ok).collect()

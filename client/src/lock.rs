@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn s18_forked_process_reports_the_loss_even_if_a_mutex_was_locked_at_the_fork() {
+    fn rule_s18_forked_process_reports_the_loss_even_if_a_mutex_was_locked_at_the_fork() {
         let lock_state = Arc::new(LockState::new(b"a".as_slice().into()));
         let mut wait = WaitLost {
             lock_state: Arc::clone(&lock_state),

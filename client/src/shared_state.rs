@@ -436,7 +436,7 @@ impl<M: Machine> ClientState<M> {
 
     fn timing(&mut self, config: &LeaseConfig) -> Result<Timing, ConfigError> {
         match &self.cached_timing {
-            Some((known, timing)) if known == config => Ok(*timing),
+            Some((cached_config, timing)) if cached_config == config => Ok(*timing),
             _ => {
                 let timing = config.build()?;
                 self.cached_timing = Some((*config, timing));

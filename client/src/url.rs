@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn s10_database_password_with_a_question_mark_is_not_shown() {
+    fn rule_s10_database_password_with_a_question_mark_is_not_shown() {
         let error = Url::parse("postgres://me:s3cret?s3cret@db/app")
             .err()
             .unwrap()

@@ -43,7 +43,7 @@ fn caller_with_the_read_permit_receives_its_reply() {
 
 /// Requests that are sent in one write share a system call for their secrets. No unused secret is kept for a later write.
 #[test]
-fn s5_every_request_has_a_new_secret() {
+fn rule_s5_every_request_has_a_new_secret() {
     let mut client = TestClient::start();
     let (mut requests, mut secrets) = (Vec::new(), HashSet::new());
     for batch_len in 1..=20 {
@@ -74,7 +74,7 @@ fn s5_every_request_has_a_new_secret() {
 /// The request waits for a lock that this process already holds, so it has sent no command. The next reply on the connection belongs to
 /// another request.
 #[test]
-fn s17_a_request_that_sent_nothing_does_not_wait_on_the_connection() {
+fn rule_s17_a_request_that_sent_nothing_does_not_wait_on_the_connection() {
     let mut client = TestClient::start();
     let _lock = client.lock("a");
     let permit = client.acquire_read_permit();
@@ -90,7 +90,7 @@ fn s17_a_request_that_sent_nothing_does_not_wait_on_the_connection() {
 
 /// The reply to a renewal arrives in time, but no thread reads it until the time at which the client would report the lock as lost.
 #[test]
-fn s2_received_renewal_is_processed_before_the_lock_is_declared_lost() {
+fn rule_s2_received_renewal_is_processed_before_the_lock_is_declared_lost() {
     let mut client = TestClient::start();
     let lock = client.lock("a");
     let permit = client.acquire_read_permit();
@@ -109,7 +109,7 @@ fn s2_received_renewal_is_processed_before_the_lock_is_declared_lost() {
 /// The driver has paused reading, because the only command in flight belongs to the caller with the read permit. Then this caller returns
 /// the permit.
 #[test]
-fn s17_driver_resumes_reading_at_once_when_a_permit_is_returned() {
+fn rule_s17_driver_resumes_reading_at_once_when_a_permit_is_returned() {
     struct WakeFlag(AtomicBool);
     impl Wake for WakeFlag {
         fn wake(self: Arc<Self>) {
@@ -134,7 +134,7 @@ fn s17_driver_resumes_reading_at_once_when_a_permit_is_returned() {
 
 /// A waker is allowed to use the client immediately, even from another thread. So the client must unlock its mutex before it calls wakers.
 #[test]
-fn s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
+fn rule_s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
     struct ClientProbe {
         blocking_reader: BlockingReader,
         client_was_available: AtomicBool,
@@ -171,7 +171,7 @@ fn s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
 
 #[test]
 #[cfg(unix)]
-fn s18_forked_process_sends_nothing_and_holds_no_lock() {
+fn rule_s18_forked_process_sends_nothing_and_holds_no_lock() {
     // Without a pending request, a caller would write to the socket itself. With one, it would leave the write to the driver.
     fork_and_check(false);
     fork_and_check(true);
@@ -242,7 +242,7 @@ fn check_forked_process(parent_id: u32, mut client: TestClient, (lock, second_lo
 /// A blocking method acquires the read permit before it checks whether its process was forked. So acquiring the permit must not wait for
 /// the client's mutex, which could stay locked forever in a forked process.
 #[test]
-fn s18_request_for_a_read_permit_never_blocks() {
+fn rule_s18_request_for_a_read_permit_never_blocks() {
     let client = TestClient::start();
     // From now on, a thread that writes to the connection blocks, and keeps the client's mutex locked.
     let wire = lock_wire(&client.wire);

@@ -119,10 +119,10 @@ impl StoreState {
                     self.token_by_key.remove(key);
                 }
                 self.log.push(format!("clear {}", key.escape_ascii()));
-                let force_release_note = None;
+                let force_release_marker = None;
                 return Reply::Released {
                     was_held,
-                    force_release_note,
+                    force_release_marker,
                 };
             }
             Action::Read { .. } => panic!("unexpected command"),
@@ -302,7 +302,7 @@ async fn queued_commands_are_executed_in_batches() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn s5_request_replaces_its_own_token_after_an_unconfirmed_commit() -> Result<(), Error> {
+async fn rule_s5_request_replaces_its_own_token_after_an_unconfirmed_commit() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store.connect().await?;
     store.fail_next(StoreFault::Io, true);
@@ -347,7 +347,7 @@ async fn failed_store_is_reopened_without_losing_locks() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn s10_permanent_error_ends_the_wait_and_states_the_cause() -> Result<(), Error> {
+async fn rule_s10_permanent_error_ends_the_wait_and_states_the_cause() -> Result<(), Error> {
     for (fault, is_denied) in [(StoreFault::Denied, true), (StoreFault::Unusable, false)] {
         let store = TestStore::default();
         let locks = store.connect().await?;
@@ -364,7 +364,8 @@ async fn s10_permanent_error_ends_the_wait_and_states_the_cause() -> Result<(), 
 }
 
 #[tokio::test]
-async fn s9_store_notification_makes_waiters_for_that_key_retry_at_once() -> Result<(), Error> {
+async fn rule_s9_store_notification_makes_waiters_for_that_key_retry_at_once() -> Result<(), Error>
+{
     let store = TestStore::default();
     for key in ["lock:a", "lock:b"] {
         let foreign_entry = (key.as_bytes().into(), b"theirs".as_slice().into());
@@ -420,8 +421,8 @@ async fn store_is_reopened_after_a_panic_and_waiting_requests_continue() -> Resu
 }
 
 #[tokio::test]
-async fn s11_sqlite_url_without_the_sqlite_feature_names_the_missing_feature() -> Result<(), Error>
-{
+async fn rule_s11_sqlite_url_without_the_sqlite_feature_names_the_missing_feature()
+-> Result<(), Error> {
     let config = Config::from_url("sqlite:locks.db")?;
     let refused = tenure_client::runtime::connect_with(TokioRuntime::new(), &config);
     let text = refused.unwrap_err().to_string();
@@ -430,7 +431,7 @@ async fn s11_sqlite_url_without_the_sqlite_feature_names_the_missing_feature() -
 }
 
 #[tokio::test]
-async fn s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> Result<(), Error> {
+async fn rule_s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store
         .connect_with(Config::in_memory().connect_timeout(Duration::from_secs(300)))
@@ -449,7 +450,7 @@ async fn s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> Result
 }
 
 #[tokio::test]
-async fn s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<(), Error> {
+async fn rule_s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store.connect().await?;
     // On a busy machine, the wait can end before the attempt has started.

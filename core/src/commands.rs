@@ -77,7 +77,7 @@ pub enum CommandForm {
     /// `ZRANK key token`. Checks whether the request still holds a shared lock.
     CheckSharedHolder,
     /// `GET` of the helper key that records a forced release. Sent after the lock was lost, to find out who released it.
-    ReadForceReleaseNote(KeyLoss),
+    ReadForceReleaseMarker(KeyLoss),
 }
 
 /// What the client knows about the features of the server. Valid for one connection.
@@ -290,14 +290,14 @@ impl CommandForm {
     /// already known. For such a command, this method returns the outcome without the details. For any other command, it returns `None`.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
-            CommandForm::ReadForceReleaseNote(KeyLoss::Gone) if kind == OpKind::Release => {
+            CommandForm::ReadForceReleaseMarker(KeyLoss::Gone) if kind == OpKind::Release => {
                 return Some(Reply::Released {
                     was_held: false,
-                    force_release_note: None,
+                    force_release_marker: None,
                 });
             }
-            CommandForm::ReadForceReleaseNote(KeyLoss::Gone) => KeyHolder::Nobody,
-            CommandForm::ReadForceReleaseNote(KeyLoss::Replaced) => KeyHolder::KnownToken(None),
+            CommandForm::ReadForceReleaseMarker(KeyLoss::Gone) => KeyHolder::Nobody,
+            CommandForm::ReadForceReleaseMarker(KeyLoss::Replaced) => KeyHolder::KnownToken(None),
             _ if self.reads_ttl() => KeyHolder::KnownToken(None),
             _ => return None,
         };
@@ -312,7 +312,7 @@ fn refused_reply(holder: KeyHolder<'static>) -> ParsedReply {
 fn released_reply(was_held: bool) -> ParsedReply {
     ParsedReply::Reply(Reply::Released {
         was_held,
-        force_release_note: None,
+        force_release_marker: None,
     })
 }
 

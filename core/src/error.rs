@@ -160,7 +160,7 @@ pub enum StoreFault {
 #[non_exhaustive]
 pub enum UnsuitableServer {
     /// When its memory is full, the server deletes keys, including the keys of locks.
-    Evicts,
+    MayEvictKeys,
     /// The client cannot read the server's eviction policy, for example because the user lacks the permission. The client refuses such a
     /// server only if [`refuse_server_that_may_evict_keys`](crate::redis::RedisConfig::refuse_server_that_may_evict_keys) is set.
     EvictionUnknown,
@@ -292,7 +292,7 @@ impl fmt::Display for ConnectionFault {
             }
             ConnectionFault::Handshake(error) => return error.fmt(f),
             ConnectionFault::Store(fault) => return fault.fmt(f),
-            ConnectionFault::UnsuitableServer(UnsuitableServer::Evicts) => {
+            ConnectionFault::UnsuitableServer(UnsuitableServer::MayEvictKeys) => {
                 "the server deletes locks when its memory is full; set its maxmemory-policy to noeviction, or maxmemory to 0"
             }
             ConnectionFault::UnsuitableServer(UnsuitableServer::Cluster) => {

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s14_new_fence_is_greater_than_every_earlier_one() {
+    fn rule_s14_new_fence_is_greater_than_every_earlier_one() {
         let now = 1_796_000_000_000_000;
         for counter in [None, Some(0), Some(now - 1), Some(now), Some(now + DAY)] {
             for floor in [0, 1, now - 1, now, now + 5, now + DAY] {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn s14_fence_counter_is_kept_as_long_as_it_is_needed() {
+    fn rule_s14_fence_counter_is_kept_as_long_as_it_is_needed() {
         let now = 1_796_000_000_000_123;
         let fence = new_fence(now, None, 0).unwrap();
         let deleted_at = counter_expiry_ms(fence) * 1_000;
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn s14_fence_more_than_a_day_ahead_is_refused() {
+    fn rule_s14_fence_more_than_a_day_ahead_is_refused() {
         let now = 1_796_000_000_000_000;
         assert_eq!(new_fence(now, None, now + DAY), Ok(now + DAY + 1));
         assert_eq!(

@@ -213,7 +213,7 @@ mod tests {
     /// A `try_acquire` arrives after the holder's lease has ended, but before the waiter's next attempt. The waiter must still get the lock
     /// first.
     #[test]
-    fn s19_try_acquire_does_not_overtake_waiters() {
+    fn rule_s19_try_acquire_does_not_overtake_waiters() {
         let (mut process, mut now) = (Process::new(), Tick::ZERO);
         let lease = Duration::from_millis(100);
         let holder = process.request_fair_lock(now, "a", lease, Wait::Now);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn s6_cancelling_a_waiter_releases_the_lock_that_was_reserved_for_it() {
+    fn rule_s6_cancelling_a_waiter_releases_the_lock_that_was_reserved_for_it() {
         let (mut process, now) = (Process::new(), Tick::ZERO);
         let lease = Duration::from_secs(10);
         let holder = process.request_fair_lock(now, "a", lease, Wait::Now);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn s7_shared_lock_survives_a_lost_reply_to_a_token_rotation() {
+    fn rule_s7_shared_lock_survives_a_lost_reply_to_a_token_rotation() {
         let (mut process, now) = (Process::new(), Tick::ZERO);
         let options = Options {
             sharing: Sharing::limited(2),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn s20_request_is_not_queued_again_while_its_grant_is_in_flight() {
+    fn rule_s20_request_is_not_queued_again_while_its_grant_is_in_flight() {
         let (mut process, now) = (Process::new(), Tick::ZERO);
         let lease = Duration::from_secs(10);
         let limited = Options {

@@ -210,10 +210,10 @@ pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
 /// all holders of a shared lock were removed, the store records this value instead.
 pub const ALL_HOLDERS: &[u8] = b"*";
 
-/// Returns the label of the client that removed `token` by force. `note` is the store's record of a forced release, in the form
-/// `LABEL.TOKEN`. Returns `None` if the note contains a different token.
-pub fn force_released_by<'a>(note: &'a [u8], token: &[u8]) -> Option<&'a str> {
-    let label = note.strip_suffix(token)?.strip_suffix(b".")?;
+/// Returns the label of the client that removed `token` by force. `marker` is the store's record of a forced release, in the form
+/// `LABEL.TOKEN`. Returns `None` if the marker contains a different token.
+pub fn force_released_by<'a>(marker: &'a [u8], token: &[u8]) -> Option<&'a str> {
+    let label = marker.strip_suffix(token)?.strip_suffix(b".")?;
     let label = core::str::from_utf8(label).ok()?;
     is_valid_label(label).then_some(label)
 }

@@ -20,7 +20,7 @@ use crate::time::micros;
 
 /// The store remembers who released a lock by force. It keeps this information for the rest of the lease, but for at least one minute and
 /// at most 30 days. These are the two limits, in microseconds.
-const FORCE_RELEASE_NOTE_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
+const FORCE_RELEASE_MARKER_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
 
 /// One command grants a shared lock to at most this many waiters.
 const MAX_GRANTS_PER_COMMAND: usize = 100;
@@ -40,8 +40,8 @@ pub struct Record {
     pub queue: Vec<QueueEntry>,
     /// The last fence that was created.
     pub fence: Option<u64>,
-    /// A note that records who released the lock by force. The second value is the time at which the note expires.
-    pub force_release_note: Option<(Bytes, u64)>,
+    /// A marker that records who released the lock by force. The second value is the time at which the marker expires.
+    pub force_release_marker: Option<(Bytes, u64)>,
 }
 
 /// A holder of the lock.
@@ -152,12 +152,12 @@ impl Record {
             &first.token
         };
         let remaining = latest_lease_end.unwrap_or(now).saturating_sub(now);
-        let note = [released_by.as_bytes(), b".", removed_token].concat();
-        self.force_release_note = Some((
-            note.into(),
+        let marker = [released_by.as_bytes(), b".", removed_token].concat();
+        self.force_release_marker = Some((
+            marker.into(),
             now + remaining.clamp(
-                FORCE_RELEASE_NOTE_TTL_RANGE_US.0,
-                FORCE_RELEASE_NOTE_TTL_RANGE_US.1,
+                FORCE_RELEASE_MARKER_TTL_RANGE_US.0,
+                FORCE_RELEASE_MARKER_TTL_RANGE_US.1,
             ),
         ));
         Some(first.token.clone())
@@ -195,7 +195,7 @@ impl Record {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
             && self.fence.is_none_or(|fence| fence < now)
-            && self.unexpired_force_release_note(now).is_none()
+            && self.force_release_marker_at(now).is_none()
     }
 
     fn grant(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply<'static> {
@@ -370,7 +370,7 @@ impl Record {
         }
         Reply::Released {
             was_held,
-            force_release_note: self.unexpired_force_release_note(now),
+            force_release_marker: self.force_release_marker_at(now),
         }
     }
 
@@ -440,7 +440,7 @@ impl Record {
             // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten
             // the client's token.
             true => KeyState {
-                force_release_note: self.unexpired_force_release_note(now),
+                force_release_marker: self.force_release_marker_at(now),
                 ..KeyState::new(KeyHolder::Nobody)
             },
             false => self.state(now, None),
@@ -468,17 +468,17 @@ impl Record {
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));
         KeyState {
             remaining: remaining.map(Duration::from_micros),
-            force_release_note: self.unexpired_force_release_note(now),
+            force_release_marker: self.force_release_marker_at(now),
             ..KeyState::new(holder)
         }
     }
 
-    fn unexpired_force_release_note(&self, now: u64) -> Option<Cow<'static, [u8]>> {
-        let note = self
-            .force_release_note
+    fn force_release_marker_at(&self, now: u64) -> Option<Cow<'static, [u8]>> {
+        let marker = self
+            .force_release_marker
             .as_ref()
             .filter(|(_, until)| *until > now);
-        note.map(|(note, _)| Cow::Owned(note.to_vec()))
+        marker.map(|(marker, _)| Cow::Owned(marker.to_vec()))
     }
 
     fn next_fence(&mut self, now: u64, floor: Option<u64>) -> Result<Option<u64>, FenceFault> {

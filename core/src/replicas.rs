@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s11_invalid_replica_settings_are_refused() {
+    fn rule_s11_invalid_replica_settings_are_refused() {
         let lease = Duration::from_secs(2);
         let check = |count, within_ms| {
             let replicas = Replicas {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn s16_only_permanent_errors_are_parsed_as_replica_faults() {
+    fn rule_s16_only_permanent_errors_are_parsed_as_replica_faults() {
         for (text, fault) in [
             (
                 &b"NOPERM User default has no permissions to run the 'wait' command"[..],

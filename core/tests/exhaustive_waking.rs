@@ -633,7 +633,7 @@ const SEARCH_LIMITS: &[SearchLimits] = &[
 ];
 
 #[test]
-fn s9_no_interleaving_leaves_a_waiter_waiting_for_a_free_lock() {
+fn rule_s9_no_interleaving_leaves_a_waiter_waiting_for_a_free_lock() {
     for limits in SEARCH_LIMITS {
         if let Some((problem, steps)) = search(*limits) {
             panic!("{}: {problem}, after {steps:#?}", limits.name);
@@ -645,7 +645,7 @@ fn s9_no_interleaving_leaves_a_waiter_waiting_for_a_free_lock() {
 /// --ignored --nocapture`.
 #[test]
 #[ignore = "minutes, in a release build"]
-fn s9_no_interleaving_leaves_a_waiter_waiting_for_a_free_lock_in_a_deeper_search() {
+fn rule_s9_no_interleaving_leaves_a_waiter_waiting_for_a_free_lock_in_a_deeper_search() {
     for limits in SEARCH_LIMITS {
         let deeper_limits = SearchLimits {
             depth: limits.depth + 4,

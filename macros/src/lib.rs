@@ -38,7 +38,7 @@ mod template;
 /// different processes. Calls with different `id`s run at the same time.
 ///
 /// `async` functions use a `tenure::Locks`. So do functions that return `impl Future` or a boxed future, such as methods under
-/// `#[async_trait]`. Other functions use a `tenure::blocking::Locks`, with the feature `blocking`.
+/// `#[async_trait]`. Other functions use a `tenure::blocking::BlockingLocks`, with the feature `blocking`.
 ///
 /// The lock is not re-entrant: a function that calls itself with the same name waits for itself, without limit by default.
 ///
@@ -82,11 +82,11 @@ mod template;
 /// another holder:
 ///
 /// ```
-/// use tenure::blocking::Locks;
+/// use tenure::blocking::BlockingLocks;
 /// use tenure::{Error, locked};
 ///
 /// #[locked("ledger", locks = locks, held = held)]
-/// fn sum(locks: &Locks, entries: &[u64]) -> Result<u64, Error> {
+/// fn sum(locks: &BlockingLocks, entries: &[u64]) -> Result<u64, Error> {
 ///     let mut sum = 0;
 ///     for entry in entries {
 ///         held.check()?;

@@ -1,10 +1,10 @@
 //! Tests of `#[locked]` on functions that are not `async`.
 
-use tenure::blocking::Locks;
+use tenure::blocking::BlockingLocks;
 use tenure::{Error, locked};
 
 struct Ledger {
-    locks: Locks,
+    locks: BlockingLocks,
     entries: Vec<u64>,
 }
 
@@ -36,7 +36,7 @@ fn methods_run_under_the_lock() {
 }
 
 #[locked("count", locks = locks, wait = "0s", busy = None)]
-fn count(locks: &Locks, to: u32) -> Option<impl Iterator<Item = u32>> {
+fn count(locks: &BlockingLocks, to: u32) -> Option<impl Iterator<Item = u32>> {
     (to > 0).then_some(0..to)
 }
 
@@ -49,7 +49,7 @@ fn function_without_an_error_type_returns_the_busy_value() {
 }
 
 #[locked("lost", locks = locks)]
-fn lost(locks: &Locks, own_error: bool) -> Result<(), Error> {
+fn lost(locks: &BlockingLocks, own_error: bool) -> Result<(), Error> {
     locks.force_release("lost")?;
     match own_error {
         true => Err(Error::QueueFull),
@@ -58,7 +58,7 @@ fn lost(locks: &Locks, own_error: bool) -> Result<(), Error> {
 }
 
 #[locked("lost", locks = locks, busy = "busy")]
-fn lost_with_busy(locks: &Locks) -> &'static str {
+fn lost_with_busy(locks: &BlockingLocks) -> &'static str {
     locks.force_release("lost").unwrap();
     "finished"
 }

@@ -153,7 +153,10 @@ async fn write(
 }
 
 #[locked("row:{tx.id}", locks = locks)]
-fn write_on_a_thread(locks: &tenure::blocking::Locks, tx: Transaction) -> Result<u32, Error> {
+fn write_on_a_thread(
+    locks: &tenure::blocking::BlockingLocks,
+    tx: Transaction,
+) -> Result<u32, Error> {
     Ok(tx.id)
 }
 

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn s18_forked_process_does_not_read_from_the_connection() {
+    fn rule_s18_forked_process_does_not_read_from_the_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("redis://{}/", listener.local_addr().unwrap());
         let serving = thread::spawn(move || {

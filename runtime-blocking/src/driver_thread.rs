@@ -406,7 +406,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s17_driver_that_paused_reading_checks_again_soon() {
+    fn rule_s17_driver_that_paused_reading_checks_again_soon() {
         let (driver_thread, _poller) = DriverThread::new().unwrap();
         assert_eq!(driver_thread.timeout(false), None);
         assert_eq!(driver_thread.timeout(true), Some(CALLER_CHECK_EVERY));

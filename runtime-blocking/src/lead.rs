@@ -1,18 +1,18 @@
-//! Leader election: `Request::lead`.
+//! Leader election: `BlockingRequest::lead`.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Wait};
 
-use crate::lock::{Held, Lock};
-use crate::locks::Request;
+use crate::lock::{BlockingHeld, BlockingLock};
+use crate::locks::BlockingRequest;
 use crate::parker;
 
 /// How often a waiting thread calls `stop`.
 const CHECK_STOP_EVERY: Duration = Duration::from_millis(100);
 
-impl Request {
+impl BlockingRequest {
     /// Runs `work` on this thread whenever this process is the leader. One process does the work, and the others wait to take over.
     ///
     /// The leader is the process that holds the lock. This method waits for the lock without a limit, runs `work`, and releases the lock
@@ -25,7 +25,7 @@ impl Request {
     /// `work` read the same flag, finish, and return. The process remains the leader until then.
     ///
     /// The [`fence`](tenure_client::Held::fence) of the lock is the number of the leader's term. It is higher than that of all earlier
-    /// terms. Any process can find out who the leader is with [`Locks::inspect`](crate::Locks::inspect).
+    /// terms. Any process can find out who the leader is with [`BlockingLocks::inspect`](crate::BlockingLocks::inspect).
     ///
     /// ```
     /// use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,7 +53,7 @@ impl Request {
     pub fn lead<T>(
         self,
         stop: impl Fn() -> bool,
-        mut work: impl FnMut(Held) -> T,
+        mut work: impl FnMut(BlockingHeld) -> T,
     ) -> Result<Option<T>, Error> {
         let (request, client) = self.fenced().wait(Wait::Forever).into_parts();
         client.check_may_wait()?;
@@ -67,7 +67,7 @@ impl Request {
                     parker::wait_until(acquiring.as_mut(), Instant::now() + CHECK_STOP_EVERY);
                 match acquired {
                     None => {}
-                    Some(Ok(lock)) => break Lock::new(lock, client.clone()),
+                    Some(Ok(lock)) => break BlockingLock::new(lock, client.clone()),
                     // A request gives up after several outages, even if it has no time limit. Make a new one.
                     Some(Err(Error::Unavailable(_))) => continue 'campaign,
                     Some(Err(error)) => return Err(error),

@@ -26,8 +26,8 @@
 //! # Threads
 //!
 //! Each client has one background thread, `tenure-driver`. It connects, renews locks, keeps the time and reconnects. It ends when the last
-//! handle is dropped, or after [`Locks::close`]. A second thread, `tenure-resolve`, exists while a host name is resolved, because the
-//! system may take long for that.
+//! handle is dropped, or after [`BlockingLocks::close`]. A second thread, `tenure-resolve`, exists while a host name is resolved, because
+//! the system may take long for that.
 //!
 //! Any number of threads can share a client and its connection. On Unix, a thread whose request is the only one in flight reads the reply
 //! itself. Otherwise the driver's thread reads it.
@@ -58,16 +58,16 @@ mod socket;
 mod wake_flag;
 
 pub use driver_thread::{BlockingRuntime, BlockingTimer};
-pub use lock::{Held, Lock};
-pub use lock_set::{LockSet, RequestAll};
-pub use locks::{Attempt, Locks, Request};
+pub use lock::{BlockingHeld, BlockingLock};
+pub use lock_set::{BlockingLockSet, BlockingRequestAll};
+pub use locks::{BlockingLocks, BlockingRequest};
 pub use socket::BlockingStream;
 #[cfg(feature = "tls")]
 pub use tenure_client::Tls;
 pub use tenure_client::{
-    Cause, Config, ConfigError, Error, Event, Failure, Holder, Inspection, Listed, LockOptions,
-    Lost, Observer, OwnerToken, Reason, Released, Removed, Risk, RunError, StoreInfo, Wait,
-    Warning,
+    Attempt, Cause, Config, ConfigError, Error, Event, Failure, Holder, Inspection, Listed,
+    LockOptions, Lost, Observer, OwnerToken, Reason, Released, Removed, Risk, RunError, StoreInfo,
+    Wait, Warning,
 };
 
 /// Connects to the server that `url` names.
@@ -88,7 +88,7 @@ pub use tenure_client::{
 /// locks.close();
 /// # Ok(()) }
 /// ```
-pub fn connect(url: &str) -> Result<Locks, Error> {
+pub fn connect(url: &str) -> Result<BlockingLocks, Error> {
     connect_config(&Config::from_url(url)?)
 }
 
@@ -105,7 +105,7 @@ pub fn connect(url: &str) -> Result<Locks, Error> {
 /// let locks = tenure_blocking::connect_config(&config)?;
 /// # Ok(()) }
 /// ```
-pub fn connect_config(config: &Config) -> Result<Locks, Error> {
+pub fn connect_config(config: &Config) -> Result<BlockingLocks, Error> {
     let locks = connect_lazily(config)?;
     locks.ready()?;
     Ok(locks)
@@ -113,7 +113,7 @@ pub fn connect_config(config: &Config) -> Result<Locks, Error> {
 
 /// Creates a client without waiting for the server. Use it in programs that must start even if the server is down.
 ///
-/// Requests wait for the server as long as their options allow. [`Locks::ready`] reports whether it has been reached.
+/// Requests wait for the server as long as their options allow. [`BlockingLocks::ready`] reports whether it has been reached.
 ///
 /// # Errors
 /// [`Error::Misconfigured`] if a setting is invalid, or if the system cannot start a thread.
@@ -129,7 +129,7 @@ pub fn connect_config(config: &Config) -> Result<Locks, Error> {
 /// assert!(matches!(request.acquire(), Err(Error::Unavailable(_))));
 /// # Ok(()) }
 /// ```
-pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
+pub fn connect_lazily(config: &Config) -> Result<BlockingLocks, Error> {
     open_with(config, tenure_client::runtime::connect_with)
 }
 
@@ -154,8 +154,8 @@ pub fn open_with(
         BlockingRuntime,
         &Config,
     ) -> Result<(tenure_client::Locks, tenure_client::runtime::Driver), Error>,
-) -> Result<Locks, Error> {
-    Locks::start(config, open)
+) -> Result<BlockingLocks, Error> {
+    BlockingLocks::start(config, open)
 }
 
 /// Creates locks in the memory of this process, for tests and for programs that have no server yet. Each call creates a separate store,
@@ -173,7 +173,7 @@ pub fn open_with(
 /// # Ok(()) }
 /// ```
 #[track_caller]
-pub fn memory() -> Locks {
+pub fn memory() -> BlockingLocks {
     match memory_config(&Config::in_memory()) {
         Ok(locks) => locks,
         // The default settings are always valid.
@@ -194,6 +194,6 @@ pub fn memory() -> Locks {
 /// # drop(lock);
 /// # Ok(()) }
 /// ```
-pub fn memory_config(config: &Config) -> Result<Locks, Error> {
+pub fn memory_config(config: &Config) -> Result<BlockingLocks, Error> {
     open_with(config, tenure_client::runtime::memory_with)
 }

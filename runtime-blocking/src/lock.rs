@@ -16,14 +16,14 @@ use crate::parker;
 ///
 /// Dropping the guard releases the lock, also during a panic. The command is sent at once if the socket accepts it, and by the driver
 /// otherwise. The drop does not wait for the reply, unless the guard is the last handle of its client. Then it may block, as described at
-/// [`Locks`](crate::Locks).
+/// [`BlockingLocks`](crate::BlockingLocks).
 ///
 /// If the store is a file or a database, the thread that drops the guard executes the release. This takes at most the reply timeout.
 ///
-/// Rust does not drop statics. If the `Locks` are in a static, [close](crate::Locks::close) them before the process ends, so that all
-/// releases reach the server.
+/// Rust does not drop statics. If the `BlockingLocks` are in a static, [close](crate::BlockingLocks::close) them before the process ends,
+/// so that all releases reach the server.
 ///
-/// The guard dereferences to [`Held`], a read-only view that can be cloned and sent to other threads.
+/// The guard dereferences to [`BlockingHeld`], a read-only view that can be cloned and sent to other threads.
 ///
 /// ```
 /// use std::time::Duration;
@@ -44,17 +44,17 @@ use crate::parker;
 /// ```
 #[derive(Debug)]
 #[must_use = "the lock is released at once; to hold it, write `let lock = ..` or `let _lock = ..`, not `let _ = ..`"]
-pub struct Lock {
+pub struct BlockingLock {
     guard: tenure_client::Lock,
-    held: Held,
+    held: BlockingHeld,
     /// Dropped after the guard, so that the callbacks still run if the drop of the guard detects a loss.
     watches: Callbacks,
 }
 
-impl Lock {
-    pub(crate) fn new(guard: tenure_client::Lock, client: Arc<SharedClient>) -> Lock {
-        Lock {
-            held: Held {
+impl BlockingLock {
+    pub(crate) fn new(guard: tenure_client::Lock, client: Arc<SharedClient>) -> BlockingLock {
+        BlockingLock {
+            held: BlockingHeld {
                 inner: guard.held(),
                 client,
             },
@@ -69,16 +69,16 @@ impl Lock {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), tenure_blocking::Error> {
     /// let lock = tenure_tokio::memory().acquire("a").await?;
-    /// let lock = tenure_blocking::Lock::from_async(lock);
+    /// let lock = tenure_blocking::BlockingLock::from_async(lock);
     /// let released = tokio::task::spawn_blocking(move || lock.release()).await.unwrap()?;
     /// assert!(released.confirmed);
     /// # Ok(()) }
     /// ```
-    pub fn from_async(lock: tenure_client::Lock) -> Lock {
-        Lock::new(lock, SharedClient::driven_elsewhere())
+    pub fn from_async(lock: tenure_client::Lock) -> BlockingLock {
+        BlockingLock::new(lock, SharedClient::driven_elsewhere())
     }
 
-    /// Returns the same lock with an asynchronous API. Discards the callbacks of [`on_lost`](Lock::on_lost).
+    /// Returns the same lock with an asynchronous API. Discards the callbacks of [`on_lost`](BlockingLock::on_lost).
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -93,7 +93,7 @@ impl Lock {
     }
 
     /// Returns a read-only view that can be cloned and sent to other threads.
-    pub fn held(&self) -> Held {
+    pub fn held(&self) -> BlockingHeld {
         self.held.clone()
     }
 
@@ -105,7 +105,7 @@ impl Lock {
     /// - [`Error::Misconfigured`]: this is a callback on the driver's thread, which cannot wait. The lock is released, but the reply is not
     ///   known.
     pub fn release(self) -> Result<Released, Error> {
-        let Lock { guard, held, .. } = self;
+        let BlockingLock { guard, held, .. } = self;
         held.client.check_may_wait()?;
         held.client.wait_for(guard.release())
     }
@@ -118,9 +118,9 @@ impl Lock {
         self.guard.release_unused();
     }
 
-    /// Releases after work: see [`Request::run`](crate::Request::run).
+    /// Releases after work: see [`BlockingRequest::run`](crate::BlockingRequest::run).
     pub(crate) fn finish<T>(self, result: T) -> Result<T, RunError<T>> {
-        let Lock { guard, held, .. } = self;
+        let BlockingLock { guard, held, .. } = self;
         held.client.wait_for(guard.finish(result))
     }
 
@@ -135,8 +135,8 @@ impl Lock {
     /// The callback runs on the driver's thread. Keep it short, because no lock is renewed in the meantime. It may use the client, but a
     /// method that would wait returns an error instead. If it panics, nothing else is affected.
     ///
-    /// If the lock comes from [`from_async`](Lock::from_async), the callback runs on whichever thread detects the loss. In a forked process
-    /// the lock counts as lost, and the callback runs at once.
+    /// If the lock comes from [`from_async`](BlockingLock::from_async), the callback runs on whichever thread detects the loss. In a forked
+    /// process the lock counts as lost, and the callback runs at once.
     ///
     /// ```
     /// use std::sync::Arc;
@@ -161,10 +161,10 @@ impl Lock {
     }
 }
 
-impl Deref for Lock {
-    type Target = Held;
+impl Deref for BlockingLock {
+    type Target = BlockingHeld;
 
-    fn deref(&self) -> &Held {
+    fn deref(&self) -> &BlockingHeld {
         &self.held
     }
 }
@@ -182,12 +182,12 @@ impl Deref for Lock {
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
-pub struct Held {
+pub struct BlockingHeld {
     inner: tenure_client::Held,
     client: Arc<SharedClient>,
 }
 
-impl Held {
+impl BlockingHeld {
     /// Waits until the lock is lost, but at most for `limit`. Returns `None` if it was not lost in this time. A released lock does not
     /// count as lost.
     ///
@@ -227,7 +227,7 @@ impl Held {
     /// Returns the same view with an asynchronous API.
     ///
     /// With a file or a database, `renew_now` of this view can still block the calling thread. To prevent that, call
-    /// [`Locks::into_async`](crate::Locks::into_async) on the client first.
+    /// [`BlockingLocks::into_async`](crate::BlockingLocks::into_async) on the client first.
     pub fn into_async(self) -> tenure_client::Held {
         self.inner
     }
@@ -245,7 +245,7 @@ pub(crate) fn wait_for_loss<F: Future>(lost: F, limit: Duration) -> Option<F::Ou
     }
 }
 
-impl Deref for Held {
+impl Deref for BlockingHeld {
     type Target = tenure_client::Held;
 
     fn deref(&self) -> &tenure_client::Held {

@@ -8,11 +8,11 @@ use tenure_client::{Error, Held, LockOptions, Lost, Wait};
 
 use crate::client::SharedClient;
 use crate::lock::wait_for_loss;
-use crate::locks::Locks;
+use crate::locks::BlockingLocks;
 
-impl Locks {
+impl BlockingLocks {
     /// Acquires the locks with all these names, or none of them. Waits as long as the default options allow. See
-    /// [`lock_all`](Locks::lock_all).
+    /// [`lock_all`](BlockingLocks::lock_all).
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -24,40 +24,40 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Same as [`RequestAll::acquire`].
+    /// Same as [`BlockingRequestAll::acquire`].
     pub fn acquire_all(
         &self,
         names: impl IntoIterator<Item: AsRef<[u8]>>,
-    ) -> Result<LockSet, Error> {
+    ) -> Result<BlockingLockSet, Error> {
         self.lock_all(names).acquire()
     }
 
     /// Creates a request for the locks with all these names. Duplicate names count once. Set its options, then call
-    /// [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire).
+    /// [`acquire`](BlockingRequestAll::acquire) or [`try_acquire`](BlockingRequestAll::try_acquire).
     ///
     /// Requests whose names overlap cannot deadlock, because all of them acquire the locks in the same order.
-    pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> RequestAll {
+    pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> BlockingRequestAll {
         let (inner, client) = self.parts();
-        RequestAll {
+        BlockingRequestAll {
             inner: inner.lock_all(names),
             client: Arc::clone(client),
         }
     }
 }
 
-/// A request for several locks, created by [`Locks::lock_all`].
+/// A request for several locks, created by [`BlockingLocks::lock_all`].
 #[derive(Clone, Debug)]
 #[must_use = "a request does nothing without a verb: acquire or try_acquire"]
-pub struct RequestAll {
+pub struct BlockingRequestAll {
     inner: tenure_client::RequestAll,
     client: Arc<SharedClient>,
 }
 
-impl RequestAll {
+impl BlockingRequestAll {
     tenure_client::request_options!(inner);
 
     /// Replaces the options of this request.
-    pub fn options(mut self, options: LockOptions) -> RequestAll {
+    pub fn options(mut self, options: LockOptions) -> BlockingRequestAll {
         self.inner = self.inner.options(options);
         self
     }
@@ -66,23 +66,23 @@ impl RequestAll {
     /// [`tenure_client::RequestAll::acquire`].
     ///
     /// # Errors
-    /// Same as [`Request::acquire`](crate::Request::acquire). After an error, none of the locks is held.
-    pub fn acquire(self) -> Result<LockSet, Error> {
-        let RequestAll { inner, client } = self;
+    /// Same as [`BlockingRequest::acquire`](crate::BlockingRequest::acquire). After an error, none of the locks is held.
+    pub fn acquire(self) -> Result<BlockingLockSet, Error> {
+        let BlockingRequestAll { inner, client } = self;
         client.check_may_wait()?;
         let inner = client.wait_for(inner.acquire())?;
-        Ok(LockSet { inner, client })
+        Ok(BlockingLockSet { inner, client })
     }
 
     /// Makes one attempt for each lock, all at the same time. If any lock is taken, none of them is held afterwards.
     ///
     /// # Errors
-    /// Same as [`Request::try_acquire`](crate::Request::try_acquire).
-    pub fn try_acquire(self) -> Result<tenure_client::Attempt<LockSet>, Error> {
-        let RequestAll { inner, client } = self;
+    /// Same as [`BlockingRequest::try_acquire`](crate::BlockingRequest::try_acquire).
+    pub fn try_acquire(self) -> Result<tenure_client::Attempt<BlockingLockSet>, Error> {
+        let BlockingRequestAll { inner, client } = self;
         client.check_may_wait()?;
         let attempt = client.wait_for(inner.try_acquire())?;
-        Ok(attempt.map(|inner| LockSet { inner, client }))
+        Ok(attempt.map(|inner| BlockingLockSet { inner, client }))
     }
 }
 
@@ -92,12 +92,12 @@ impl RequestAll {
 /// [`tenure_client::LockSet`], whose methods `is_held`, `check` and `get` never wait.
 #[derive(Debug)]
 #[must_use = "the locks are released at once; to hold them, write `let locks = ..` or `let _locks = ..`, not `let _ = ..`"]
-pub struct LockSet {
+pub struct BlockingLockSet {
     inner: tenure_client::LockSet,
     client: Arc<SharedClient>,
 }
 
-impl LockSet {
+impl BlockingLockSet {
     /// Waits until one of the locks is lost, but at most for `limit`. Returns that lock and the cause, or `None` if no lock was lost in
     /// this time. In a callback on the driver's thread, this method does not wait.
     pub fn lost_timeout(&self, limit: Duration) -> Option<(Held, Lost)> {
@@ -107,14 +107,15 @@ impl LockSet {
     /// Releases all locks, and waits for the replies.
     ///
     /// # Errors
-    /// Same as [`Lock::release`](crate::Lock::release), for the first lock that was lost. The other locks are released anyway.
+    /// Same as [`BlockingLock::release`](crate::BlockingLock::release), for the first lock that was lost. The other locks are released
+    /// anyway.
     pub fn release(self) -> Result<(), Error> {
         self.client.check_may_wait()?;
         self.client.wait_for(self.inner.release())
     }
 }
 
-impl Deref for LockSet {
+impl Deref for BlockingLockSet {
     type Target = tenure_client::LockSet;
 
     fn deref(&self) -> &tenure_client::LockSet {

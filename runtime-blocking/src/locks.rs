@@ -5,19 +5,20 @@ use std::time::Duration;
 
 use tenure_client::runtime::Driver;
 use tenure_client::{
-    Config, Error, Inspection, Listed, LockOptions, OwnerToken, Removed, RunError, StoreInfo, Wait,
+    Attempt, Config, Error, Inspection, Listed, LockOptions, OwnerToken, Removed, RunError,
+    StoreInfo, Wait,
 };
 
 use crate::client::SharedClient;
 use crate::driver_thread::BlockingRuntime;
-use crate::lock::{Held, Lock};
+use crate::lock::{BlockingHeld, BlockingLock};
 use crate::parker;
 
 /// Creates locks. It is cheap to clone, and any number of threads can share it.
 ///
-/// Each clone, each [`Lock`] and each [`Held`] is a handle of the client. Dropping the last handle blocks until the server has confirmed
-/// the releases in progress, because the process may end right afterwards. It gives up after 1 s without a reply, and after 5 s in any
-/// case. If another thread keeps a handle until the process exits, call [`close`](Locks::close) to wait for the releases.
+/// Each clone, each [`BlockingLock`] and each [`BlockingHeld`] is a handle of the client. Dropping the last handle blocks until the server
+/// has confirmed the releases in progress, because the process may end right afterwards. It gives up after 1 s without a reply, and after 5
+/// s in any case. If another thread keeps a handle until the process exits, call [`close`](BlockingLocks::close) to wait for the releases.
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -30,18 +31,18 @@ use crate::parker;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-pub struct Locks {
+pub struct BlockingLocks {
     inner: tenure_client::Locks,
     client: Arc<SharedClient>,
 }
 
-impl Locks {
+impl BlockingLocks {
     pub(crate) fn start(
         config: &Config,
         open: impl FnOnce(BlockingRuntime, &Config) -> Result<(tenure_client::Locks, Driver), Error>,
-    ) -> Result<Locks, Error> {
+    ) -> Result<BlockingLocks, Error> {
         let (inner, client) = SharedClient::start(config, open)?;
-        Ok(Locks { inner, client })
+        Ok(BlockingLocks { inner, client })
     }
 
     /// Wraps asynchronous locks for code that blocks. The runtime that created them still drives them, so do not block a thread that this
@@ -50,14 +51,14 @@ impl Locks {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), tenure_blocking::Error> {
     /// let locks = tenure_tokio::memory();
-    /// let blocking = tenure_blocking::Locks::from_async(locks.clone());
+    /// let blocking = tenure_blocking::BlockingLocks::from_async(locks.clone());
     /// let held = tokio::task::spawn_blocking(move || blocking.acquire("a")).await.unwrap()?;
     /// assert!(locks.try_acquire("a").await?.acquired().is_none());
     /// # drop(held);
     /// # Ok(()) }
     /// ```
-    pub fn from_async(locks: tenure_client::Locks) -> Locks {
-        Locks {
+    pub fn from_async(locks: tenure_client::Locks) -> BlockingLocks {
+        BlockingLocks {
             inner: locks,
             client: SharedClient::driven_elsewhere(),
         }
@@ -92,8 +93,8 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Same as [`Request::try_acquire`].
-    pub fn try_acquire(&self, name: impl AsRef<[u8]>) -> Result<Attempt, Error> {
+    /// Same as [`BlockingRequest::try_acquire`].
+    pub fn try_acquire(&self, name: impl AsRef<[u8]>) -> Result<Attempt<BlockingLock>, Error> {
         self.lock(name).try_acquire()
     }
 
@@ -102,15 +103,15 @@ impl Locks {
     /// Locks are not reentrant. If a thread holds a lock and acquires it again, it waits for itself.
     ///
     /// # Errors
-    /// Same as [`Request::acquire`].
-    pub fn acquire(&self, name: impl AsRef<[u8]>) -> Result<Lock, Error> {
+    /// Same as [`BlockingRequest::acquire`].
+    pub fn acquire(&self, name: impl AsRef<[u8]>) -> Result<BlockingLock, Error> {
         self.lock(name).acquire()
     }
 
     /// Creates a request for the lock with this name, which has 1 to 1,024 bytes. Set its options, then call a method such as
-    /// [`acquire`](Request::acquire).
-    pub fn lock(&self, name: impl AsRef<[u8]>) -> Request {
-        Request {
+    /// [`acquire`](BlockingRequest::acquire).
+    pub fn lock(&self, name: impl AsRef<[u8]>) -> BlockingRequest {
+        BlockingRequest {
             inner: self.inner.lock(name),
             client: Arc::clone(&self.client),
         }
@@ -156,7 +157,7 @@ impl Locks {
         self.client.wait_for(self.inner.list(start))
     }
 
-    /// Returns held locks like [`list`](Locks::list), but at most `limit` names.
+    /// Returns held locks like [`list`](BlockingLocks::list), but at most `limit` names.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -168,7 +169,7 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Same as [`list`](Locks::list).
+    /// Same as [`list`](BlockingLocks::list).
     pub fn list_up_to(&self, limit: usize, start: impl AsRef<[u8]>) -> Result<Listed, Error> {
         self.client.check_may_wait()?;
         self.client.wait_for(self.inner.list(start).limit(limit))
@@ -207,7 +208,7 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Same as [`force_release`](Locks::force_release).
+    /// Same as [`force_release`](BlockingLocks::force_release).
     pub fn release_by_token(
         &self,
         name: impl AsRef<[u8]>,
@@ -248,8 +249,8 @@ impl Locks {
     /// as lost, so that their work stops.
     ///
     /// Returns once the server has confirmed every release, or the lease has expired. This takes up to one lease, 30 s by default, if the
-    /// server does not answer or a guard is not dropped: see [`close_within`](Locks::close_within). In a callback on the driver's thread
-    /// and in a forked process, it does not wait.
+    /// server does not answer or a guard is not dropped: see [`close_within`](BlockingLocks::close_within). In a callback on the driver's
+    /// thread and in a forked process, it does not wait.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -266,7 +267,7 @@ impl Locks {
         }
     }
 
-    /// Closes this client like [`close`](Locks::close), but waits at most for `limit`.
+    /// Closes this client like [`close`](BlockingLocks::close), but waits at most for `limit`.
     ///
     /// Returns whether everything was released in time. If not, the server keeps the remaining locks until their leases expire. While the
     /// process lives, the client still tries to release them in the background. In a callback on the driver's thread and in a forked
@@ -287,11 +288,8 @@ impl Locks {
     }
 }
 
-/// The result of a single attempt.
-pub type Attempt = tenure_client::Attempt<Lock>;
-
-/// A request for one lock. Set its options, then call [`acquire`](Request::acquire), [`try_acquire`](Request::try_acquire),
-/// [`run`](Request::run) or [`lead`](Request::lead).
+/// A request for one lock. Set its options, then call [`acquire`](BlockingRequest::acquire), [`try_acquire`](BlockingRequest::try_acquire),
+/// [`run`](BlockingRequest::run) or [`lead`](BlockingRequest::lead).
 ///
 /// ```
 /// use std::time::Duration;
@@ -306,12 +304,12 @@ pub type Attempt = tenure_client::Attempt<Lock>;
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "a request does nothing without a verb: acquire, try_acquire or run"]
-pub struct Request {
+pub struct BlockingRequest {
     inner: tenure_client::Request,
     client: Arc<SharedClient>,
 }
 
-impl Request {
+impl BlockingRequest {
     tenure_client::request_options!(inner);
 
     pub(crate) fn into_parts(self) -> (tenure_client::Request, Arc<SharedClient>) {
@@ -319,7 +317,7 @@ impl Request {
     }
 
     /// Replaces the options of this request.
-    pub fn options(mut self, options: LockOptions) -> Request {
+    pub fn options(mut self, options: LockOptions) -> BlockingRequest {
         self.inner = self.inner.options(options);
         self
     }
@@ -331,23 +329,23 @@ impl Request {
     /// - [`Error::Unavailable`]: the server could not be used until the end of the wait.
     /// - [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`], [`Error::Forked`]: returned at once, because
     ///   waiting would not help.
-    pub fn acquire(self) -> Result<Lock, Error> {
-        let Request { inner, client } = self;
+    pub fn acquire(self) -> Result<BlockingLock, Error> {
+        let BlockingRequest { inner, client } = self;
         client.check_may_wait()?;
         let lock = client.wait_for(inner.acquire())?;
-        Ok(Lock::new(lock, client))
+        Ok(BlockingLock::new(lock, client))
     }
 
     /// Makes exactly one attempt, even if the options allow a wait. If the server does not answer, it fails after the connect timeout plus
     /// the reply timeout, 10 s by default.
     ///
     /// # Errors
-    /// Same as [`acquire`](Request::acquire), except `TimedOut`. If the lock is taken, the result is [`Attempt::Held`].
-    pub fn try_acquire(self) -> Result<Attempt, Error> {
-        let Request { inner, client } = self;
+    /// Same as [`acquire`](BlockingRequest::acquire), except `TimedOut`. If the lock is taken, the result is [`Attempt::Held`].
+    pub fn try_acquire(self) -> Result<Attempt<BlockingLock>, Error> {
+        let BlockingRequest { inner, client } = self;
         client.check_may_wait()?;
         let attempt = client.wait_for(inner.try_acquire())?;
-        Ok(attempt.map(|lock| Lock::new(lock, client)))
+        Ok(attempt.map(|lock| BlockingLock::new(lock, client)))
     }
 
     /// Acquires the lock, runs `work` on this thread, and releases the lock.
@@ -378,7 +376,7 @@ impl Request {
     /// # Errors
     /// [`RunError`] says whether the work never started, or finished after the lock was lost. In the second case it contains the result.
     /// `?` converts it to an [`Error`].
-    pub fn run<T>(self, work: impl FnOnce(Held) -> T) -> Result<T, RunError<T>> {
+    pub fn run<T>(self, work: impl FnOnce(BlockingHeld) -> T) -> Result<T, RunError<T>> {
         // If the work panics, the guard is dropped, which releases the lock.
         let lock = self.acquire().map_err(RunError::NotStarted)?;
         let result = work(lock.held());

@@ -8,7 +8,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{
-    Attempt, Cause, Config, Error, Held, Lock, LockOptions, Locks, Lost, Request, RunError, Wait,
+    Attempt, BlockingHeld, BlockingLock, BlockingLocks, BlockingRequest, Cause, Config, Error,
+    LockOptions, Lost, RunError, Wait,
 };
 
 const LEASE: Duration = Duration::from_secs(30);
@@ -17,7 +18,7 @@ const SHORT: Duration = Duration::from_millis(250);
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn acquire_short(locks: &Locks) -> Lock {
+fn acquire_short(locks: &BlockingLocks) -> BlockingLock {
     locks.lock("a").lease(SHORT).no_renew().acquire().unwrap()
 }
 
@@ -38,10 +39,10 @@ fn send_loss(sender: Sender<LossReport>) -> impl FnOnce(Lost) + Send + 'static {
 #[test]
 fn public_types_can_be_shared_between_threads() {
     fn shared<T: Send + Sync + 'static>() {}
-    shared::<Locks>();
-    shared::<Request>();
-    shared::<Lock>();
-    shared::<Held>();
+    shared::<BlockingLocks>();
+    shared::<BlockingRequest>();
+    shared::<BlockingLock>();
+    shared::<BlockingHeld>();
     shared::<Attempt>();
 }
 
@@ -182,7 +183,7 @@ fn panic_releases_the_lock_and_continues_unwinding() {
 
 #[test]
 fn lock_in_a_thread_local_is_released_when_the_thread_ends() {
-    struct ReleaseOnDrop(Option<Lock>);
+    struct ReleaseOnDrop(Option<BlockingLock>);
 
     impl Drop for ReleaseOnDrop {
         fn drop(&mut self) {
@@ -243,10 +244,10 @@ fn loss_callbacks_run_once_on_the_driver_thread() {
 fn loss_callback_of_a_released_lock_is_never_called() {
     let locks = tenure_blocking::memory();
     for end in [
-        |lock: Lock| lock.release().map(drop).unwrap(),
-        |lock: Lock| drop(lock),
-        |lock: Lock| lock.abandon(),
-        |lock: Lock| drop(lock.into_async()),
+        |lock: BlockingLock| lock.release().map(drop).unwrap(),
+        |lock: BlockingLock| drop(lock),
+        |lock: BlockingLock| lock.abandon(),
+        |lock: BlockingLock| drop(lock.into_async()),
     ] {
         let (sender, losses) = loss_channel();
         let lock = locks.lock("a").lease(SHORT).acquire().unwrap();
@@ -333,7 +334,7 @@ fn async_client_can_be_converted_to_blocking_and_back() {
         .build()
         .unwrap();
     let inner = runtime.block_on(async { tenure_tokio::memory() });
-    let locks = Locks::from_async(inner.clone());
+    let locks = BlockingLocks::from_async(inner.clone());
     locks.ready().unwrap();
     let lock = locks.lock("a").lease(SHORT).no_renew().acquire().unwrap();
     let (sender, losses) = loss_channel();
@@ -342,7 +343,7 @@ fn async_client_can_be_converted_to_blocking_and_back() {
     assert!(lock.lost_timeout(TIMEOUT).is_some());
     drop(lock);
     let lock = runtime.block_on(inner.acquire("b")).unwrap();
-    let lock = Lock::from_async(lock);
+    let lock = BlockingLock::from_async(lock);
     assert!(locks.try_acquire("b").unwrap().acquired().is_none());
     assert!(lock.release().unwrap().confirmed);
 

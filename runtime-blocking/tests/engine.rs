@@ -29,7 +29,7 @@ impl SlowStore {
             LAST_IS_RELEASED.fetch_or(command.key.ends_with(b"last"), Ordering::Relaxed);
             return Reply::Released {
                 was_held: true,
-                force_release_note: None,
+                force_release_marker: None,
             };
         }
         if command.key.ends_with(b"slow") {

@@ -13,10 +13,10 @@ use std::task::{Context, Poll, Waker};
 
 use fork::{Fork, fork, waitpid};
 use peer::Peer;
-use tenure_blocking::{Error, Lock, Locks};
+use tenure_blocking::{BlockingLock, BlockingLocks, Error};
 
 #[test]
-fn s18_forked_process_writes_nothing_to_the_connection() {
+fn rule_s18_forked_process_writes_nothing_to_the_connection() {
     let peer = Peer::start(|_, _, _| true);
     let locks = tenure_blocking::connect_config(&peer.config()).unwrap();
     let lock = locks.acquire("a").unwrap();
@@ -42,7 +42,7 @@ fn s18_forked_process_writes_nothing_to_the_connection() {
     );
 }
 
-fn check_forked_process(parent: u32, locks: &Locks, lock: Lock) {
+fn check_forked_process(parent: u32, locks: &BlockingLocks, lock: BlockingLock) {
     let forked = Error::Forked { process: parent };
     assert_eq!(locks.acquire("b").unwrap_err(), forked);
     assert!(!lock.is_held());

@@ -12,7 +12,7 @@ use fork::{Fork, fork, waitpid};
 use peer::{Peer, TIMEOUT};
 
 #[test]
-fn s18_process_forked_in_a_callback_does_not_run_the_driver() {
+fn rule_s18_process_forked_in_a_callback_does_not_run_the_driver() {
     let peer = Peer::start(|_, _, _| true);
     let locks = tenure_blocking::connect_config(&peer.config()).unwrap();
     // The server does not reply correctly to renewals, so the client loses the lock at the first one.

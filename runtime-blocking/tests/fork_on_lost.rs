@@ -13,7 +13,7 @@ use fork::{Fork, fork, waitpid};
 use peer::Peer;
 
 #[test]
-fn s18_loss_callback_set_in_a_forked_process_runs_at_once() {
+fn rule_s18_loss_callback_set_in_a_forked_process_runs_at_once() {
     let peer = Peer::start(|_, _, _| true);
     let locks = tenure_blocking::connect_config(&peer.config()).unwrap();
     let lock = locks.acquire("a").unwrap();

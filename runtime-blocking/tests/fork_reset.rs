@@ -15,7 +15,7 @@ use fork::{Fork, fork, waitpid};
 use peer::{Peer, TIMEOUT};
 
 #[test]
-fn s5d_abandoned_connection_is_reset_even_if_a_forked_process_shares_it() {
+fn rule_s5_abandoned_connection_is_reset_even_if_a_forked_process_shares_it() {
     let (sender, ended) = channel();
     let sender = Mutex::new(sender);
     let peer = Peer::start(move |connection, command, stream| {

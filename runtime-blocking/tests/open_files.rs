@@ -15,7 +15,7 @@ fn count_open_files() -> usize {
 }
 
 #[test]
-fn s6_closed_client_keeps_no_files_open() {
+fn rule_s6_closed_client_keeps_no_files_open() {
     let peer = Peer::start(|_, _, _| true);
     let before = count_open_files();
     let mut kept = Vec::new();

@@ -16,7 +16,7 @@ const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A thread that waits on a socket keeps it open. It must stop as soon as the client gives up the connection, not when its reply arrives.
 #[test]
-fn s5d_abandoned_connection_is_reset_even_if_a_thread_waits_on_it() {
+fn rule_s5_abandoned_connection_is_reset_even_if_a_thread_waits_on_it() {
     let (sender, ended) = channel();
     let sender = Mutex::new(sender);
     let is_reset = Arc::new(AtomicBool::new(false));
@@ -57,7 +57,7 @@ fn s5d_abandoned_connection_is_reset_even_if_a_thread_waits_on_it() {
 /// A thread may get the read permit for a request that the client answers without the server. It must then return the permit to other
 /// threads.
 #[test]
-fn s17_thread_that_needs_no_reply_returns_its_read_permit() {
+fn rule_s17_thread_that_needs_no_reply_returns_its_read_permit() {
     const PAIRS: u32 = 40;
     let peer = Peer::start(|_, _, _| true);
     let locks = tenure_blocking::connect_config(&peer.config()).unwrap();
@@ -78,7 +78,7 @@ fn s17_thread_that_needs_no_reply_returns_its_read_permit() {
 
 /// Between the requests of threads that read replies themselves, the driver soon checks the connection again.
 #[test]
-fn s17_driver_notices_that_an_idle_connection_was_closed() {
+fn rule_s17_driver_notices_that_an_idle_connection_was_closed() {
     // After this many requests, the driver has stopped waiting on the socket.
     const PAIRS: usize = 300;
     let (sender, greeted) = channel();

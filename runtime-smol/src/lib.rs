@@ -48,7 +48,7 @@ use tenure_client::runtime::{Driver, Endpoint, Runtime, Tick, Timer, connect_wit
 use tenure_client::system::{self, Clock};
 use tenure_client::{Config, Error, Locks};
 
-pub use over::{OverStream, SmolOver};
+pub use over::{SmolOver, SmolOverStream};
 pub use stream::SmolStream;
 
 /// Connects to the server that `url` names, and spawns the driver on smol's global executor.

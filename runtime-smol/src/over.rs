@@ -34,15 +34,15 @@ where
     F: Future<Output = io::Result<T>> + Send + 'static,
     T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    type Stream = OverStream<T>;
+    type Stream = SmolOverStream<T>;
     type Timer = SmolTimer;
 
     fn dial(
         &self,
         endpoint: &Endpoint,
-    ) -> impl Future<Output = io::Result<OverStream<T>>> + Send + 'static {
+    ) -> impl Future<Output = io::Result<SmolOverStream<T>>> + Send + 'static {
         let dial = (self.dial)(endpoint.clone());
-        async move { Ok(OverStream::new(dial.await?)) }
+        async move { Ok(SmolOverStream::new(dial.await?)) }
     }
 
     fn timer(&self) -> SmolTimer {
@@ -70,7 +70,7 @@ const MAX_BUFFERED: usize = 64 * 1024;
 /// Callers of the client write without a task that could be woken, and such a connection cannot report whether it accepts bytes. So this
 /// buffers the bytes that the connection does not accept, and the driver writes them later.
 #[derive(Debug)]
-pub struct OverStream<T> {
+pub struct SmolOverStream<T> {
     io: T,
     /// Bytes to write. Those before `written` are already written.
     buffer: Vec<u8>,
@@ -81,9 +81,9 @@ pub struct OverStream<T> {
     write_error: Option<io::Error>,
 }
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OverStream<T> {
-    fn new(io: T) -> OverStream<T> {
-        OverStream {
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> SmolOverStream<T> {
+    fn new(io: T) -> SmolOverStream<T> {
+        SmolOverStream {
             io,
             buffer: Vec::new(),
             written: 0,
@@ -113,7 +113,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OverStream<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Like [`poll_flush_buffer`](OverStream::poll_flush_buffer), but keeps an error for the next read.
+    /// Like [`poll_flush_buffer`](SmolOverStream::poll_flush_buffer), but keeps an error for the next read.
     fn poll_flush_keeping_error(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_flush_buffer(cx).map(|flushed| {
             if let Err(error) = flushed {
@@ -123,7 +123,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OverStream<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for OverStream<T> {
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for SmolOverStream<T> {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
         match Pin::new(&mut self.io).poll_read(cx, bytes) {
             Poll::Ready(read) => Poll::Ready(read),

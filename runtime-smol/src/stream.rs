@@ -15,10 +15,10 @@ use tenure_client::system;
 
 /// An open TCP or Unix socket.
 #[derive(Debug)]
-pub struct SmolStream(Socket);
+pub struct SmolStream(SmolSocket);
 
 #[derive(Debug)]
-enum Socket {
+enum SmolSocket {
     Tcp(Async<TcpStream>),
     #[cfg(unix)]
     Unix(Async<UnixStream>),
@@ -30,12 +30,12 @@ impl SmolStream {
             Endpoint::Tcp { host, port } => {
                 let stream = dial_any(resolve(host, port).await?).await?;
                 stream.get_ref().set_nodelay(true)?;
-                Ok(SmolStream(Socket::Tcp(stream)))
+                Ok(SmolStream(SmolSocket::Tcp(stream)))
             }
             #[cfg(unix)]
             Endpoint::Unix { path } => {
                 let stream = Async::<UnixStream>::connect(path).await?;
-                Ok(SmolStream(Socket::Unix(stream)))
+                Ok(SmolStream(SmolSocket::Unix(stream)))
             }
             _ => Err(io::Error::new(
                 ErrorKind::Unsupported,
@@ -48,9 +48,9 @@ impl SmolStream {
 impl SmolStream {
     fn socket(&self) -> SockRef<'_> {
         match &self.0 {
-            Socket::Tcp(stream) => SockRef::from(stream.get_ref()),
+            SmolSocket::Tcp(stream) => SockRef::from(stream.get_ref()),
             #[cfg(unix)]
-            Socket::Unix(stream) => SockRef::from(stream.get_ref()),
+            SmolSocket::Unix(stream) => SockRef::from(stream.get_ref()),
         }
     }
 }
@@ -64,9 +64,9 @@ impl Stream for SmolStream {
                 read => return Poll::Ready(read),
             }
             ready!(match &self.0 {
-                Socket::Tcp(stream) => stream.poll_readable(cx),
+                SmolSocket::Tcp(stream) => stream.poll_readable(cx),
                 #[cfg(unix)]
-                Socket::Unix(stream) => stream.poll_readable(cx),
+                SmolSocket::Unix(stream) => stream.poll_readable(cx),
             })?;
         }
     }
@@ -82,23 +82,23 @@ impl Stream for SmolStream {
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // The socket is non-blocking, so this needs neither a task nor the reactor.
         match &self.0 {
-            Socket::Tcp(stream) => stream.get_ref().write(bytes),
+            SmolSocket::Tcp(stream) => stream.get_ref().write(bytes),
             #[cfg(unix)]
-            Socket::Unix(stream) => stream.get_ref().write(bytes),
+            SmolSocket::Unix(stream) => stream.get_ref().write(bytes),
         }
     }
 
     fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.0 {
-            Socket::Tcp(stream) => stream.poll_writable(cx),
+            SmolSocket::Tcp(stream) => stream.poll_writable(cx),
             #[cfg(unix)]
-            Socket::Unix(stream) => stream.poll_writable(cx),
+            SmolSocket::Unix(stream) => stream.poll_writable(cx),
         }
     }
 
     fn abort(self) {
         // A Unix socket delivers bytes at once, so there are none left to discard.
-        if let Socket::Tcp(stream) = &self.0 {
+        if let SmolSocket::Tcp(stream) = &self.0 {
             system::reset_connection(stream.get_ref());
         }
     }

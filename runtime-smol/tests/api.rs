@@ -294,7 +294,7 @@ fn driver_keeps_running_while_the_last_handle_waits_in_its_drop() {
 }
 
 #[test]
-fn s5d_connection_without_replies_is_reset() {
+fn rule_s5_connection_without_replies_is_reset() {
     for executor in Executor::ALL {
         let server = ScriptedServer::start(&[]);
         let config = server.config().reply_timeout(SHORT);

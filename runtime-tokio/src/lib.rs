@@ -35,7 +35,7 @@ use tenure_client::system::{self, Clock, RunningClock};
 use tenure_client::{Config, Error, Locks};
 use tokio::time::Instant;
 
-pub use over::{OverStream, TokioOver, connect_over};
+pub use over::{TokioOver, TokioOverStream, connect_over};
 pub use stream::TokioStream;
 
 /// Connects to the server that `url` names, and spawns the driver on the current tokio runtime.

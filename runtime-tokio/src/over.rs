@@ -83,15 +83,15 @@ where
     F: Future<Output = io::Result<T>> + Send + 'static,
     T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    type Stream = OverStream<T>;
+    type Stream = TokioOverStream<T>;
     type Timer = TokioTimer;
 
     fn dial(
         &self,
         endpoint: &Endpoint,
-    ) -> impl Future<Output = io::Result<OverStream<T>>> + Send + 'static {
+    ) -> impl Future<Output = io::Result<TokioOverStream<T>>> + Send + 'static {
         let dial = (self.dial)(endpoint.clone());
-        async move { Ok(OverStream::new(dial.await?)) }
+        async move { Ok(TokioOverStream::new(dial.await?)) }
     }
 
     fn timer(&self) -> TokioTimer {
@@ -119,7 +119,7 @@ const MAX_BUFFERED: usize = 64 * 1024;
 /// Callers of the client write without a task that could be woken, and such a connection cannot report whether it accepts bytes. So this
 /// buffers the bytes that the connection does not accept, and the driver writes them later.
 #[derive(Debug)]
-pub struct OverStream<T> {
+pub struct TokioOverStream<T> {
     io: T,
     /// Bytes to write. Those before `written` are already written.
     buffer: Vec<u8>,
@@ -130,9 +130,9 @@ pub struct OverStream<T> {
     write_error: Option<io::Error>,
 }
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OverStream<T> {
-    fn new(io: T) -> OverStream<T> {
-        OverStream {
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TokioOverStream<T> {
+    fn new(io: T) -> TokioOverStream<T> {
+        TokioOverStream {
             io,
             buffer: Vec::new(),
             written: 0,
@@ -162,7 +162,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OverStream<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Like [`poll_flush_buffer`](OverStream::poll_flush_buffer), but keeps an error for the next read.
+    /// Like [`poll_flush_buffer`](TokioOverStream::poll_flush_buffer), but keeps an error for the next read.
     fn poll_flush_keeping_error(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_flush_buffer(cx).map(|flushed| {
             if let Err(error) = flushed {
@@ -172,7 +172,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OverStream<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for OverStream<T> {
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for TokioOverStream<T> {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut buf = ReadBuf::new(bytes);
         match Pin::new(&mut self.io).poll_read(cx, &mut buf) {

@@ -16,10 +16,10 @@ use tokio::time::timeout;
 
 /// An open TCP or Unix socket.
 #[derive(Debug)]
-pub struct TokioStream(Socket);
+pub struct TokioStream(TokioSocket);
 
 #[derive(Debug)]
-enum Socket {
+enum TokioSocket {
     Tcp(TcpStream),
     #[cfg(unix)]
     Unix(UnixStream),
@@ -32,12 +32,12 @@ impl TokioStream {
                 let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
                 let stream = dial_any(&addresses).await?;
                 stream.set_nodelay(true)?;
-                Ok(TokioStream(Socket::Tcp(stream)))
+                Ok(TokioStream(TokioSocket::Tcp(stream)))
             }
             #[cfg(unix)]
-            Endpoint::Unix { path } => {
-                Ok(TokioStream(Socket::Unix(UnixStream::connect(path).await?)))
-            }
+            Endpoint::Unix { path } => Ok(TokioStream(TokioSocket::Unix(
+                UnixStream::connect(path).await?,
+            ))),
             _ => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 "this kind of address is not supported here",
@@ -47,9 +47,9 @@ impl TokioStream {
 
     fn socket(&self) -> SockRef<'_> {
         match &self.0 {
-            Socket::Tcp(stream) => SockRef::from(stream),
+            TokioSocket::Tcp(stream) => SockRef::from(stream),
             #[cfg(unix)]
-            Socket::Unix(stream) => SockRef::from(stream),
+            TokioSocket::Unix(stream) => SockRef::from(stream),
         }
     }
 }
@@ -58,9 +58,9 @@ impl Stream for TokioStream {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut buf = ReadBuf::new(bytes);
         let read = match &mut self.0 {
-            Socket::Tcp(stream) => Pin::new(stream).poll_read(cx, &mut buf),
+            TokioSocket::Tcp(stream) => Pin::new(stream).poll_read(cx, &mut buf),
             #[cfg(unix)]
-            Socket::Unix(stream) => Pin::new(stream).poll_read(cx, &mut buf),
+            TokioSocket::Unix(stream) => Pin::new(stream).poll_read(cx, &mut buf),
         };
         read.map_ok(|()| buf.filled().len())
     }
@@ -80,9 +80,9 @@ impl Stream for TokioStream {
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = match &self.0 {
-            Socket::Tcp(stream) => stream.try_write(bytes),
+            TokioSocket::Tcp(stream) => stream.try_write(bytes),
             #[cfg(unix)]
-            Socket::Unix(stream) => stream.try_write(bytes),
+            TokioSocket::Unix(stream) => stream.try_write(bytes),
         };
         match written {
             // After the runtime has ended, tokio does not notice that the socket is writable again, so write to the socket directly.
@@ -95,15 +95,15 @@ impl Stream for TokioStream {
 
     fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.0 {
-            Socket::Tcp(stream) => stream.poll_write_ready(cx),
+            TokioSocket::Tcp(stream) => stream.poll_write_ready(cx),
             #[cfg(unix)]
-            Socket::Unix(stream) => stream.poll_write_ready(cx),
+            TokioSocket::Unix(stream) => stream.poll_write_ready(cx),
         }
     }
 
     fn abort(self) {
         // A Unix socket delivers bytes at once, so there are none left to discard.
-        if let Socket::Tcp(stream) = &self.0 {
+        if let TokioSocket::Tcp(stream) = &self.0 {
             system::reset_connection(stream);
         }
     }

@@ -660,7 +660,7 @@ fn pending_renewal_fails_as_soon_as_the_guard_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s4_lock_is_no_longer_held_after_the_first_poll_of_its_release() {
+async fn rule_s4_lock_is_no_longer_held_after_the_first_poll_of_its_release() {
     let locks = tenure_tokio::memory();
     let lock = locks.acquire("a").await.unwrap();
     let held = lock.held();
@@ -675,7 +675,7 @@ async fn s4_lock_is_no_longer_held_after_the_first_poll_of_its_release() {
 }
 
 #[tokio::test]
-async fn s5d_connection_without_replies_is_reset() {
+async fn rule_s5_connection_without_replies_is_reset() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     // This server sends a greeting and replies to nothing else.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

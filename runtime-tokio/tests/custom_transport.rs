@@ -180,7 +180,7 @@ where
 }
 
 #[tokio::test(start_paused = true)]
-async fn s6_transport_with_a_small_buffer_receives_all_data() {
+async fn rule_s6_transport_with_a_small_buffer_receives_all_data() {
     for capacity in [1, 64, 4096] {
         LocalSet::new()
             .run_until(use_many_locks(capacity, |io| io))

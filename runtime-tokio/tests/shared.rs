@@ -13,7 +13,7 @@ async fn try_acquire(request: Request) -> Option<Lock> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s20_readers_share_a_lock_and_writers_do_not() {
+async fn rule_s20_readers_share_a_lock_and_writers_do_not() {
     let locks = tenure_tokio::memory();
     let read = || locks.lock("a").shared();
     let one = read().acquire().await.unwrap();
@@ -59,7 +59,7 @@ async fn waiting_writer_is_not_starved_by_readers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s20_lowest_permit_limit_of_all_holders_applies() {
+async fn rule_s20_lowest_permit_limit_of_all_holders_applies() {
     let locks = tenure_tokio::memory();
     let with_limit = |count| locks.lock("a").limit(count);
     let three = with_limit(3).acquire().await.unwrap();
@@ -85,7 +85,7 @@ async fn s20_lowest_permit_limit_of_all_holders_applies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s20_number_of_holders_never_exceeds_the_permit_limit() {
+async fn rule_s20_number_of_holders_never_exceeds_the_permit_limit() {
     let locks = tenure_tokio::memory();
     let working = std::sync::Arc::new(AtomicU32::new(0));
     let workers = (0..20_u64).map(|worker| {
@@ -149,7 +149,7 @@ async fn force_release_ends_a_shared_lock_for_every_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s20_abandoned_permit_is_free_when_its_lease_ends() {
+async fn rule_s20_abandoned_permit_is_free_when_its_lease_ends() {
     let locks = tenure_tokio::memory();
     let permit = || locks.lock("a").limit(2);
     let _stays = permit().acquire().await.unwrap();

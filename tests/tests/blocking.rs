@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Cause, Config, Error, Lock, Locks};
+use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
 use tenure_tests::{
     Cut, Failure, Handshake, Model, Observed, Proxy, ReceivedCommand, Recorder, ScriptedReply,
     ScriptedServer, Server, ServerVersion, Side, eventually, key_of,
@@ -25,7 +25,7 @@ fn some_server() -> Result<Server, Failure> {
 }
 
 /// Returns the client and its recorded events.
-fn client_with_short_timeouts(url: &str) -> Result<(Locks, Arc<Recorder>), Failure> {
+fn client_with_short_timeouts(url: &str) -> Result<(BlockingLocks, Arc<Recorder>), Failure> {
     let events = Arc::new(Recorder::default());
     let config = Config::from_url(url)?
         .connect_timeout(TIMEOUT)
@@ -296,7 +296,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
 fn dropped_lock_is_free_immediately() -> Outcome {
     let server = some_server()?;
     let locks = tenure_blocking::connect(&server.url())?;
-    let time = |end: fn(Lock) -> Outcome| -> Result<Duration, Failure> {
+    let time = |end: fn(BlockingLock) -> Outcome| -> Result<Duration, Failure> {
         let start = Instant::now();
         for _ in 0..200 {
             end(locks.acquire("a")?)?;

@@ -14,7 +14,7 @@ use fork::{Fork, fork, waitpid};
 use libtest_mimic::{Arguments, Failed, Trial};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGUSR1;
-use tenure_blocking::{Cause, Config, Error, Lock, Locks};
+use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
 use tenure_tests::{
     Authority, Client, Failure, Monitor, Server, ServerVersion, eventually, key_of,
 };
@@ -115,7 +115,7 @@ fn open_files() -> io::Result<usize> {
     Ok(fs::read_dir("/proc/self/fd")?.count())
 }
 
-fn acquire_and_release(locks: &Locks, count: usize) -> Outcome {
+fn acquire_and_release(locks: &BlockingLocks, count: usize) -> Outcome {
     for _ in 0..count {
         assert!(locks.acquire("a")?.release()?.confirmed);
     }
@@ -178,7 +178,7 @@ fn client_leaks_no_resources() -> Outcome {
     assert!(eventually(LONG, || context_switches(DRIVER)
         .is_ok_and(|it| it.is_empty())));
     let before = open_files()?;
-    let ends: [fn(&Locks, Lock); 4] = [
+    let ends: [fn(&BlockingLocks, BlockingLock); 4] = [
         |locks, lock| {
             drop(lock);
             locks.close();
@@ -416,7 +416,13 @@ fn check_fork(server: &Server, url: &str) -> Outcome {
     Ok(())
 }
 
-fn in_the_child(parent: u32, url: &str, locks: &Locks, lock: Lock, spare: Lock) -> Outcome {
+fn in_the_child(
+    parent: u32,
+    url: &str,
+    locks: &BlockingLocks,
+    lock: BlockingLock,
+    spare: BlockingLock,
+) -> Outcome {
     let forked = Error::Forked { process: parent };
     assert_eq!(locks.acquire("b").unwrap_err(), forked);
     assert_eq!(locks.try_acquire("b").unwrap_err(), forked);

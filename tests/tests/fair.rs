@@ -92,7 +92,7 @@ fn wait_for_queue_length(client: &mut Client, count: i64) -> Outcome {
 
 /// The order also holds for a mix of fenced and unfenced requests, and for several requests of one process.
 #[test]
-fn s19_first_come_first_served() -> Outcome {
+fn rule_s19_first_come_first_served() -> Outcome {
     on_each_server(4, |_, clients, client| {
         let held = clients[0].wait(fair(&clients[0]).acquire())??;
         let mut waiters = Vec::new();
@@ -129,7 +129,7 @@ fn s19_first_come_first_served() -> Outcome {
 }
 
 #[test]
-fn s19_try_acquire_succeeds_only_if_nobody_waits() -> Outcome {
+fn rule_s19_try_acquire_succeeds_only_if_nobody_waits() -> Outcome {
     on_each_server(3, |_, clients, client| {
         let try_fair = |tenure: &TestClient| tenure.wait(fair(tenure).try_acquire());
         let held = clients[0].wait(fair(&clients[0]).acquire())??;
@@ -151,7 +151,7 @@ fn s19_try_acquire_succeeds_only_if_nobody_waits() -> Outcome {
 }
 
 #[test]
-fn s19_try_acquire_leaves_a_free_lock_to_the_first_waiter() -> Outcome {
+fn rule_s19_try_acquire_leaves_a_free_lock_to_the_first_waiter() -> Outcome {
     on_each_server(1, |server, clients, client| {
         let proxy = Proxy::start(server.addr())?;
         let slow = TestClient::start(&proxy.url(), without_polling)?;
@@ -170,7 +170,7 @@ fn s19_try_acquire_leaves_a_free_lock_to_the_first_waiter() -> Outcome {
 
 /// A waiter that times out or is dropped leaves the queue at once, even if the lock was just handed over to it.
 #[test]
-fn s19_waiter_that_gives_up_leaves_the_queue() -> Outcome {
+fn rule_s19_waiter_that_gives_up_leaves_the_queue() -> Outcome {
     on_each_server(3, |_, clients, client| {
         let held = clients[0].wait(fair(&clients[0]).acquire())??;
         let limited = fair(&clients[1]).wait(Duration::from_millis(300));
@@ -206,7 +206,7 @@ fn s19_waiter_that_gives_up_leaves_the_queue() -> Outcome {
 }
 
 #[test]
-fn s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() -> Outcome {
+fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() -> Outcome {
     let lease = Duration::from_secs(1);
     on_each_server(2, |server, clients, client| {
         let proxy = Proxy::start(server.addr())?;
@@ -231,7 +231,7 @@ fn s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() -> Outcome {
 }
 
 #[test]
-fn s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcome {
+fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcome {
     let lease = Duration::from_millis(300);
     on_each_server(4, |server, clients, client| {
         for fault in ["flush", "restart"] {
@@ -268,7 +268,7 @@ fn s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcome {
 }
 
 #[test]
-fn s19_lock_is_handed_over_while_the_server_is_out_of_memory() -> Outcome {
+fn rule_s19_lock_is_handed_over_while_the_server_is_out_of_memory() -> Outcome {
     on_each_server(2, |_, clients, client| {
         let held = clients[0].wait(fair(&clients[0]).acquire())??;
         let waiter = start_waiter(&clients[1], fair(&clients[1]))?;
@@ -285,7 +285,7 @@ fn s19_lock_is_handed_over_while_the_server_is_out_of_memory() -> Outcome {
 }
 
 #[test]
-fn s19_waiter_can_be_overtaken_only_if_another_program_deletes_the_key() -> Outcome {
+fn rule_s19_waiter_can_be_overtaken_only_if_another_program_deletes_the_key() -> Outcome {
     on_each_server(2, |_, clients, client| {
         let held = clients[0].wait(fair(&clients[0]).acquire())??;
         let waiter = start_waiter(&clients[1], fair(&clients[1]))?;
@@ -313,7 +313,7 @@ struct Turn {
 
 /// Runs 300 turns while connections are cut or stalled, and requests are cancelled. Undisturbed requests must be granted in order.
 #[test]
-fn s19_hundreds_of_turns_are_in_order() -> Outcome {
+fn rule_s19_hundreds_of_turns_are_in_order() -> Outcome {
     /// On a busy machine, requests that start within this time may arrive in any order.
     const TOLERANCE: Duration = Duration::from_millis(300);
     const TURNS: usize = 300;

@@ -62,7 +62,7 @@ fn failure_of(refused: Result<Lock, Error>) -> Result<ClientFailure, Failure> {
 }
 
 #[test]
-fn s14_each_holder_has_a_higher_fence_than_the_one_before() -> Outcome {
+fn rule_s14_each_holder_has_a_higher_fence_than_the_one_before() -> Outcome {
     on_each_server(|server, tenure, client| {
         let (before, mut last) = (server_time(client)?, 0);
         for round in 0..20 {
@@ -98,7 +98,7 @@ fn s14_each_holder_has_a_higher_fence_than_the_one_before() -> Outcome {
 }
 
 #[test]
-fn s14_fences_never_decrease_after_the_server_loses_data() -> Outcome {
+fn rule_s14_fences_never_decrease_after_the_server_loses_data() -> Outcome {
     on_each_server(|server, tenure, client| {
         let first = fence(tenure)?;
         // The counter expires or is deleted.
@@ -123,7 +123,7 @@ fn s14_fences_never_decrease_after_the_server_loses_data() -> Outcome {
 }
 
 #[test]
-fn s14_fence_above_is_respected_and_refused_if_far_in_the_future() -> Outcome {
+fn rule_s14_fence_above_is_respected_and_refused_if_far_in_the_future() -> Outcome {
     on_each_server(|_, tenure, client| {
         let floor = server_time(client)? + DAY - 60_000_000;
         let lock = try_above(tenure, floor)??;
@@ -173,7 +173,7 @@ fn s14_fence_above_is_respected_and_refused_if_far_in_the_future() -> Outcome {
 }
 
 #[test]
-fn s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
+fn rule_s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
     on_each_server(|server, tenure, client| {
         let other = TestClient::connect(&server.url(), "other")?;
         for (first, second) in [(false, true), (true, false), (true, true)] {
@@ -210,7 +210,7 @@ fn s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
 }
 
 #[test]
-fn s14_unanswered_attempt_gets_a_new_fence_that_renewals_keep() -> Outcome {
+fn rule_s14_unanswered_attempt_gets_a_new_fence_that_renewals_keep() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let proxy = Proxy::start(server.addr())?;
@@ -243,7 +243,7 @@ fn s14_unanswered_attempt_gets_a_new_fence_that_renewals_keep() -> Outcome {
 }
 
 #[test]
-fn s14_server_out_of_memory_grants_no_fenced_lock_and_keeps_no_key() -> Outcome {
+fn rule_s14_server_out_of_memory_grants_no_fenced_lock_and_keeps_no_key() -> Outcome {
     on_each_server(|_, tenure, client| {
         let before = fence(tenure)?;
         client.config_set("maxmemory", "1")?;

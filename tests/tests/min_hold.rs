@@ -37,7 +37,7 @@ fn has_min_hold_placeholder(client: &mut Client) -> Result<bool, Failure> {
 }
 
 #[test]
-fn s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends() -> Outcome {
+fn rule_s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends() -> Outcome {
     on_each_server(|server, tenure, client| {
         let other = TestClient::connect(&server.url(), "other")?;
         for released in [true, false] {
@@ -75,7 +75,7 @@ fn s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends() ->
 }
 
 #[test]
-fn s6_waiter_gets_a_released_lock_after_its_minimum_hold_time() -> Outcome {
+fn rule_s6_waiter_gets_a_released_lock_after_its_minimum_hold_time() -> Outcome {
     on_each_server(|server, tenure, _| {
         let other = TestClient::connect(&server.url(), "other")?;
         let period = Duration::from_millis(300);
@@ -95,7 +95,7 @@ fn s6_waiter_gets_a_released_lock_after_its_minimum_hold_time() -> Outcome {
 }
 
 #[test]
-fn s6_server_out_of_memory_keeps_the_token_for_the_minimum_hold_time() -> Outcome {
+fn rule_s6_server_out_of_memory_keeps_the_token_for_the_minimum_hold_time() -> Outcome {
     on_each_server(|_, tenure, client| {
         let lock = tenure.wait(hourly(tenure).acquire())??;
         client.config_set("maxmemory", "1")?;
@@ -126,7 +126,7 @@ fn fenced_write_is_refused_after_release_during_the_minimum_hold_time() -> Outco
 }
 
 #[test]
-fn s6_lock_released_after_its_minimum_hold_time_leaves_no_key() -> Outcome {
+fn rule_s6_lock_released_after_its_minimum_hold_time_leaves_no_key() -> Outcome {
     on_each_server(|_, tenure, client| {
         let short = tenure.locks().lock("a").lease(LEASE);
         let lock = tenure.wait(short.min_hold(Duration::from_millis(1)).acquire())??;

@@ -45,7 +45,7 @@ async fn connect(url: &str) -> Result<Locks, Failure> {
 
 /// Two clients take turns. Each release happens at a different point of the other client's request.
 #[test]
-fn s9_none_of_5000_hand_overs_is_missed() -> Outcome {
+fn rule_s9_none_of_5000_hand_overs_is_missed() -> Outcome {
     for kind in ServerVersion::selected() {
         let hand_overs = match kind {
             ServerVersion::Redis86 | ServerVersion::Valkey91 => 5_000,
@@ -80,7 +80,7 @@ fn s9_none_of_5000_hand_overs_is_missed() -> Outcome {
 
 /// A blocking client must not pause reading while a request waits for a notification.
 #[test]
-fn s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
+fn rule_s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let config = without_polling(&server.url())?;
@@ -103,7 +103,7 @@ fn s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
 }
 
 #[test]
-fn s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
+fn rule_s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
@@ -132,7 +132,7 @@ fn s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
 
 /// The connection of a waiter is killed. The lock becomes free either before or after the client reconnects.
 #[test]
-fn s9_no_notification_is_missed_during_a_reconnect() -> Outcome {
+fn rule_s9_no_notification_is_missed_during_a_reconnect() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
@@ -196,7 +196,7 @@ fn holder_learns_of_a_deleted_or_replaced_key_without_a_renewal() -> Outcome {
 }
 
 #[test]
-fn s9_client_without_the_right_to_notifications_polls_and_reports_it_once() -> Outcome {
+fn rule_s9_client_without_the_right_to_notifications_polls_and_reports_it_once() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
@@ -232,7 +232,7 @@ fn s9_client_without_the_right_to_notifications_polls_and_reports_it_once() -> O
 
 /// The lock is held and renewed for 10 s. The waiters use almost no commands and CPU time, and each one gets the lock afterwards.
 #[test]
-fn s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
+fn rule_s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
     const HELD: Duration = Duration::from_secs(10);
     let kind = ServerVersion::selected()[0];
     let server = Server::start(kind, &[])?;

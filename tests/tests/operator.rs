@@ -118,7 +118,7 @@ fn list_finds_all_locks_among_thousands_of_keys() -> Outcome {
 }
 
 #[test]
-fn s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
+fn rule_s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
     on_each_server(|server, client| {
         let (a, b) = (
             TestClient::connect(&server.url(), "a")?,
@@ -173,7 +173,7 @@ fn s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
 }
 
 #[test]
-fn s8_holder_learns_of_a_force_release_by_its_next_renewal() -> Outcome {
+fn rule_s8_holder_learns_of_a_force_release_by_its_next_renewal() -> Outcome {
     on_each_server(|server, _| {
         let a = TestClient::start(&server.url(), |config| config.label("a").polling_only())?;
         let lock = a.hold("n", Duration::from_secs(1))?;
@@ -199,7 +199,7 @@ fn force_release_works_while_the_server_is_out_of_memory() -> Outcome {
 }
 
 #[test]
-fn s5_unanswered_force_release_reports_an_unknown_outcome() -> Outcome {
+fn rule_s5_unanswered_force_release_reports_an_unknown_outcome() -> Outcome {
     on_each_server(|server, client| {
         let proxy = Proxy::start(server.addr())?;
         let holder = TestClient::connect(&server.url(), "holder")?;

@@ -12,7 +12,8 @@ use tenure_tests::{Failure, Server, ServerVersion, key_of};
 use tenure_tokio::TokioRuntime;
 
 #[tokio::test]
-async fn s2_reply_in_the_socket_is_read_even_if_tokio_has_not_noticed_it() -> Result<(), Failure> {
+async fn rule_s2_reply_in_the_socket_is_read_even_if_tokio_has_not_noticed_it()
+-> Result<(), Failure> {
     let server = Server::start(ServerVersion::selected()[0], &[])?;
     let paused_seconds = Arc::new(AtomicU64::new(0));
     let runtime = TokioRuntime::with_suspended({

@@ -73,7 +73,7 @@ fn token(client: &mut Client) -> Result<Option<Vec<u8>>, Failure> {
 }
 
 #[test]
-fn s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
+fn rule_s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let mut client = server.client()?;
         tenure.release(hold(tenure)?)?;
@@ -93,7 +93,7 @@ fn s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
 }
 
 #[test]
-fn s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
+fn rule_s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let mut client = server.client()?;
         replica.freeze()?;
@@ -114,7 +114,7 @@ fn s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
 }
 
 #[test]
-fn s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
+fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let lock = hold(tenure)?;
         replica.freeze()?;
@@ -134,7 +134,7 @@ fn s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
 }
 
 #[test]
-fn s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
+fn rule_s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let lock = hold(tenure)?;
         // The old primary keeps executing renewals, but its replica no longer receives them.
@@ -159,7 +159,7 @@ fn s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
 }
 
 #[test]
-fn s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcome {
+fn rule_s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcome {
     on_each_server(|server, replica, tenure| {
         replica.freeze()?;
         let waiting = tenure.spawn(tenure.locks().lock("a").options(options()).acquire());
@@ -183,7 +183,7 @@ fn s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcome {
 }
 
 #[test]
-fn s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome {
+fn rule_s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome {
     on_each_server(|server, replica, _| {
         let proxy = Proxy::start(server.addr())?;
         let url = format!("redis://{}/", proxy.addr());
@@ -216,7 +216,7 @@ fn s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome {
 }
 
 #[test]
-fn s16_on_disk_requires_an_append_only_file() -> Outcome {
+fn rule_s16_on_disk_requires_an_append_only_file() -> Outcome {
     for kind in ServerVersion::selected() {
         // A replica reports only once per second what it has written to disk.
         let options = || {
@@ -258,7 +258,7 @@ fn s16_on_disk_requires_an_append_only_file() -> Outcome {
 }
 
 #[test]
-fn s16_request_that_needs_replicas_fails_on_a_server_without_them() -> Outcome {
+fn rule_s16_request_that_needs_replicas_fails_on_a_server_without_them() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let tenure = TestClient::connect(&server.url(), "me")?;
@@ -285,7 +285,7 @@ fn s16_request_that_needs_replicas_fails_on_a_server_without_them() -> Outcome {
 }
 
 #[test]
-fn s16_only_requests_with_replicas_need_the_right_to_use_wait() -> Outcome {
+fn rule_s16_only_requests_with_replicas_need_the_right_to_use_wait() -> Outcome {
     on_each_server(|server, _, _| {
         let user = [
             "ACL", "SETUSER", "app", "reset", "on", ">p", "~lock:*", "+@all",
@@ -351,11 +351,14 @@ fn a_client_with_replicas_closes_both_connections() -> Outcome {
 }
 
 #[test]
-fn s16_replicated_lock_works_on_threads_and_on_smol() -> Outcome {
+fn rule_s16_replicated_lock_works_on_threads_and_on_smol() -> Outcome {
     on_each_server(|server, _, tenure| {
         let on_threads = tenure_blocking::connect(&server.url())?;
         let on_smol = smol::block_on(tenure_smol::connect(&server.url()))?;
-        for locks in [on_threads, tenure_blocking::Locks::from_async(on_smol)] {
+        for locks in [
+            on_threads,
+            tenure_blocking::BlockingLocks::from_async(on_smol),
+        ] {
             // Use another thread, so that the test fails if the request hangs.
             let request = locks.lock("a").options(options());
             let acquiring = std::thread::spawn(move || request.acquire());

@@ -142,7 +142,7 @@ impl Process {
 }
 
 #[test]
-fn a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
+fn assumption_a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
     on_each_server(|server, client| {
         for copied_after in 0..2 {
             let mut one = Process::new()?;
@@ -186,7 +186,7 @@ fn a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome {
 }
 
 #[test]
-fn a5_every_renewal_writes_a_new_token_and_release_deletes_the_last() -> Outcome {
+fn assumption_a5_every_renewal_writes_a_new_token_and_release_deletes_the_last() -> Outcome {
     on_each_server(|server, client| {
         let tenure = TestClient::connect(&server.url(), "me")?;
         for fenced in [false, true] {
@@ -209,7 +209,7 @@ fn a5_every_renewal_writes_a_new_token_and_release_deletes_the_last() -> Outcome
 }
 
 #[test]
-fn a5_lock_survives_an_unanswered_token_rotation() -> Outcome {
+fn assumption_a5_lock_survives_an_unanswered_token_rotation() -> Outcome {
     on_each_server(|server, client| {
         let proxy = Proxy::start(server.addr())?;
         let tenure = TestClient::connect(&proxy.url(), "me")?;
@@ -245,7 +245,7 @@ fn a5_lock_survives_an_unanswered_token_rotation() -> Outcome {
 }
 
 #[test]
-fn s7_server_out_of_memory_renews_without_a_new_token() -> Outcome {
+fn rule_s7_server_out_of_memory_renews_without_a_new_token() -> Outcome {
     on_each_server(|server, client| {
         let tenure = TestClient::connect(&server.url(), "me")?;
         let lock = tenure.wait(
@@ -271,7 +271,7 @@ fn s7_server_out_of_memory_renews_without_a_new_token() -> Outcome {
 }
 
 #[test]
-fn s3_restored_old_token_counts_as_another_holder() -> Outcome {
+fn rule_s3_restored_old_token_counts_as_another_holder() -> Outcome {
     on_each_server(|server, client| {
         let tenure = TestClient::connect(&server.url(), "me")?;
         let lock = tenure.wait(

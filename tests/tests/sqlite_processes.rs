@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use fork::{Fork, fork, waitpid};
 use libtest_mimic::{Arguments, Failed, Trial};
-use tenure_blocking::{Config, Error, LockOptions, Locks};
+use tenure_blocking::{BlockingLocks, Config, Error, LockOptions};
 use tenure_tests::process::Folder;
 use tenure_tests::{Failure, eventually};
 use tokio::runtime::Builder;
@@ -72,7 +72,7 @@ fn config(dir: &Path) -> Config {
     Config::in_file(dir.join("locks.db")).defaults_for_locks(defaults)
 }
 
-fn connect(dir: &Path) -> Result<Locks, Error> {
+fn connect(dir: &Path) -> Result<BlockingLocks, Error> {
     let locks = tenure_blocking::open_with(&config(dir), tenure_sqlite::open)?;
     locks.ready()?;
     Ok(locks)

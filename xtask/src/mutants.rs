@@ -6,7 +6,7 @@
 //! ```text
 //! # rule: S1
 //! # breaks: validity is counted from the reply instead of the time at which the command was sent
-//! # test: tenure-core::lib::redis::tests::rules::s1_validity_starts_when_the_command_is_sent
+//! # test: tenure-core::lib::redis::tests::rules::rule_s1_validity_starts_when_the_command_is_sent
 //! ```
 //!
 //! The test is given by its package, its target (`lib`, or the file under `tests/`) and its path in the target. Patches are applied to a
@@ -368,13 +368,9 @@ fn read_all(place: &Path, text: &mut String) {
     }
 }
 
-/// Returns whether a test is named after a rule. For S5, these are `s5_..` and `s5a_..`, but not `s15_..`.
+/// Returns whether a test is named after a rule. For S5, the name begins with `rule_s5_`.
 fn is_named_after(name: &str, rule: &str) -> bool {
-    let Some(rest) = name.strip_prefix(&rule.to_lowercase()) else {
-        return false;
-    };
-    let part = rest.trim_start_matches(|c: char| c.is_ascii_lowercase());
-    rest.len() - part.len() <= 1 && part.starts_with('_')
+    name.starts_with(&format!("rule_{}_", rule.to_lowercase()))
 }
 
 // ---- building and running ----

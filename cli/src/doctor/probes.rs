@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure::blocking::{Lock, Locks, Request, connect_config};
+use tenure::blocking::{BlockingLock, BlockingLocks, BlockingRequest, connect_config};
 use tenure::{
     Config, ConfigError, ConnectionFault, Error, Failure, LockOptions, Reason, ServerInfo,
     ServerKind, StoreFault,
@@ -16,7 +16,7 @@ use super::{Check, message_and_advice};
 
 /// Tests lock operations on a store.
 pub(super) struct Probe<'a> {
-    locks: &'a Locks,
+    locks: &'a BlockingLocks,
     server: ServerInfo,
     /// The random name of the lock that the checks acquire.
     name: String,
@@ -35,7 +35,7 @@ const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<'a> Probe<'a> {
-    pub(super) fn new(locks: &'a Locks, server: ServerInfo) -> Probe<'a> {
+    pub(super) fn new(locks: &'a BlockingLocks, server: ServerInfo) -> Probe<'a> {
         let random = RandomState::new().build_hasher().finish();
         let name = format!("{NAME_PREFIX}:{random:016x}");
         Probe {
@@ -104,7 +104,7 @@ impl<'a> Probe<'a> {
     }
 
     /// Checks that a lock can be renewed and released.
-    fn check_renew_and_release(&self, lock: Lock) -> Vec<Check> {
+    fn check_renew_and_release(&self, lock: BlockingLock) -> Vec<Check> {
         let permissions = self.required_acl_permissions();
         let renew_check = match lock.renew_now() {
             Ok(()) => Check::ok("renew", "allowed"),
@@ -167,7 +167,7 @@ impl<'a> Probe<'a> {
         ]
     }
 
-    fn request(&self) -> Request {
+    fn request(&self) -> BlockingRequest {
         self.locks.lock(&self.name).lease(LEASE).wait(LEASE)
     }
 
@@ -262,7 +262,7 @@ fn is_unsupported(error: &Error) -> bool {
 }
 
 /// Releases a lock, and returns whether the server has confirmed the release.
-fn release(lock: Lock) -> Result<bool, Error> {
+fn release(lock: BlockingLock) -> Result<bool, Error> {
     lock.release().map(|released| released.confirmed)
 }
 

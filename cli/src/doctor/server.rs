@@ -3,7 +3,7 @@
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use tenure::blocking::{Locks, connect_config};
+use tenure::blocking::{BlockingLocks, connect_config};
 use tenure::runtime::Endpoint;
 use tenure::{Config, Error, Event, Observer, ServerInfo, ServerKind};
 
@@ -14,7 +14,7 @@ use crate::store::SelectedStore;
 /// A store that `tenure doctor` checks, and the connection to the store.
 pub(super) struct CheckedStore {
     config: Config,
-    locks: Locks,
+    locks: BlockingLocks,
     reports: Arc<ConnectionReports>,
     connect_time: Duration,
     is_tls: bool,

@@ -7,7 +7,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use tenure::blocking::Locks;
+use tenure::blocking::BlockingLocks;
 use tenure::{Holder, Inspection};
 
 use super::RunResult;
@@ -49,7 +49,7 @@ impl Refusal {
         &self,
         args: &RunArgs,
         name: &OsStr,
-        locks: &Locks,
+        locks: &BlockingLocks,
         messages: &Messages,
         event_log: &EventLog,
     ) -> Result<RunResult, ExitError> {
@@ -153,7 +153,7 @@ pub(super) fn report_nested_run(
 ///
 /// Returns `None` if the store reports an error or does not reply within [`INSPECT_TIMEOUT`]. The timeout is short, because `tenure` cannot
 /// react to signals while it waits here.
-fn ask_store_for_holder(name: &OsStr, locks: &Locks) -> Option<Option<Inspection>> {
+fn ask_store_for_holder(name: &OsStr, locks: &BlockingLocks) -> Option<Option<Inspection>> {
     let (sender, reply) = channel();
     let (name, locks) = (name.to_owned(), locks.clone());
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());

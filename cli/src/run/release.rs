@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::Sender;
 use std::thread;
 
-use tenure::blocking::Lock;
+use tenure::blocking::BlockingLock;
 
 use super::events::EventLog;
 use super::messages::Messages;
@@ -15,8 +15,12 @@ use crate::output::format_duration;
 use crate::text::escape_unprintable;
 
 /// Releases all locks at the same time, so that no release waits for the reply to another one. Sends each result as an event.
-pub(super) fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<RunEvent>) {
-    let release = |lock: Lock| {
+pub(super) fn release_all(
+    lock: BlockingLock,
+    extra_locks: Vec<BlockingLock>,
+    sender: &Sender<RunEvent>,
+) {
+    let release = |lock: BlockingLock| {
         let name = OsStr::from_bytes(lock.name()).to_owned();
         let _ = sender.send(RunEvent::Released(name, lock.release()));
     };
@@ -31,9 +35,11 @@ pub(super) fn release_all(lock: Lock, extra_locks: Vec<Lock>, sender: &Sender<Ru
 }
 
 /// Releases the locks at once, even with `--at-least`. Use this if the command was never started.
-pub(super) fn release_all_without_min_hold(lock: Lock, extra_locks: Vec<Lock>) {
+pub(super) fn release_all_without_min_hold(lock: BlockingLock, extra_locks: Vec<BlockingLock>) {
     lock.release_unused();
-    extra_locks.into_iter().for_each(Lock::release_unused);
+    extra_locks
+        .into_iter()
+        .for_each(BlockingLock::release_unused);
 }
 
 /// Prints a message for each release that failed, and writes one `released` event for all locks.

@@ -10,7 +10,7 @@ use signal_hook::consts::{
     SIGCHLD, SIGCONT, SIGINT, SIGKILL, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU,
 };
 use signal_hook::low_level;
-use tenure::blocking::{Lock, Locks};
+use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::{Cause, Error, Lost};
 
 use super::command::{self, ProcessChange};
@@ -37,10 +37,10 @@ pub(super) struct Supervisor<'a> {
     pub(super) event_log: &'a EventLog,
     pub(super) sender: &'a Sender<RunEvent>,
     pub(super) inbox: &'a Receiver<RunEvent>,
-    pub(super) locks: &'a Locks,
-    pub(super) lock: Lock,
+    pub(super) locks: &'a BlockingLocks,
+    pub(super) lock: BlockingLock,
     /// The additional locks that were requested with `--also`.
-    pub(super) extra_locks: Vec<Lock>,
+    pub(super) extra_locks: Vec<BlockingLock>,
 }
 
 /// How a command ended.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::Error;
-use tenure::blocking::{Attempt, Lock, Locks, Request};
+use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest};
 
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
@@ -23,7 +23,7 @@ use crate::text::escape_unprintable;
 /// How the wait for the locks ended.
 pub(super) enum WaitResult {
     /// All locks were acquired: the main lock, and the locks requested with `--also`.
-    Granted(Lock, Vec<Lock>),
+    Granted(BlockingLock, Vec<BlockingLock>),
     /// Another client holds the lock with this name.
     Refused(OsString, Refusal),
     Failed(Error),
@@ -48,7 +48,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Acquires all locks, one after the other. Every `tenure run` uses the same order, which prevents deadlocks.
 pub(super) fn acquire_all(
     args: &RunArgs,
-    locks: &Locks,
+    locks: &BlockingLocks,
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
     messages: &Messages,
@@ -85,11 +85,11 @@ pub(super) fn acquire_all(
 }
 
 /// Locks that were acquired for a command that has not started yet. Dropping this value releases them at once, even with `--at-least`.
-struct UnusedLocks(Vec<Lock>);
+struct UnusedLocks(Vec<BlockingLock>);
 
 impl Drop for UnusedLocks {
     fn drop(&mut self) {
-        self.0.drain(..).for_each(Lock::release_unused);
+        self.0.drain(..).for_each(BlockingLock::release_unused);
     }
 }
 
@@ -97,12 +97,12 @@ impl Drop for UnusedLocks {
 fn acquire_one(
     args: &RunArgs,
     name: &OsStr,
-    locks: &Locks,
-    request: Request,
+    locks: &BlockingLocks,
+    request: BlockingRequest,
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
     messages: &Messages,
-) -> Result<Result<Lock, WaitResult>, ExitError> {
+) -> Result<Result<BlockingLock, WaitResult>, ExitError> {
     send_request(args.wait_limit(), request, sender.clone())
         .map_err(|error| process_or_thread_error(&error))?;
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
@@ -193,7 +193,7 @@ fn acquire_one(
 /// Requests the lock on a separate thread, which sends the result as an event.
 fn send_request(
     wait_limit: WaitLimit,
-    request: Request,
+    request: BlockingRequest,
     sender: Sender<RunEvent>,
 ) -> std::io::Result<()> {
     let thread = thread::Builder::new().name("tenure-request".to_owned());
@@ -221,7 +221,7 @@ fn send_request(
 /// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the returned sender is dropped.
 fn start_polling_for_holder(
     name: &OsStr,
-    locks: &Locks,
+    locks: &BlockingLocks,
     sender: Sender<RunEvent>,
 ) -> Option<Sender<()>> {
     let (keep_running, stopped) = channel();

@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tenure::Config;
-use tenure::blocking::{Lock, Locks};
+use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure_tests::{Server, ServerVersion};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
@@ -90,13 +90,13 @@ pub(crate) fn server() -> Server {
 }
 
 /// Connects another client to the server. `tenure` shows the label as the holder.
-pub(crate) fn connect(server: &Server, label: &str) -> Locks {
+pub(crate) fn connect(server: &Server, label: &str) -> BlockingLocks {
     let config = Config::from_url(&server.url()).unwrap().label(label);
     tenure::blocking::connect_config(&config).unwrap()
 }
 
 /// Acquires a lock with a lease of one minute.
-pub(crate) fn acquire(locks: &Locks, name: impl AsRef<OsStr>) -> Lock {
+pub(crate) fn acquire(locks: &BlockingLocks, name: impl AsRef<OsStr>) -> BlockingLock {
     use std::os::unix::ffi::OsStrExt as _;
     let request = locks.lock(name.as_ref().as_bytes()).lease(MINUTE);
     request.try_acquire().unwrap().acquired().unwrap()

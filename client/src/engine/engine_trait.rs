@@ -56,10 +56,10 @@ pub trait Engine: Send + 'static {
     /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, the store removes a holder's token
     /// only if that token equals `expected_token`.
     ///
-    /// The store must also save a note with the text `{released_by}.{token}`. The note tells the former holder who released its lock. When
-    /// the former holder sends another command for this key, return the note in
-    /// [`KeyState::force_release_note`](tenure_core::store::KeyState::force_release_note). Keep the note for the remaining lease time or
-    /// for one minute, whichever is longer.
+    /// The store must also save a marker with the text `{released_by}.{token}`. The marker tells the former holder who released its lock.
+    /// When the former holder sends another command for this key, return the marker in
+    /// [`KeyState::force_release_marker`](tenure_core::store::KeyState::force_release_marker). Keep the marker for the remaining lease time
+    /// or for one minute, whichever is longer.
     ///
     /// # Errors
     /// Returns an error if the removal failed. If the error has [`maybe_executed`](StoreError::maybe_executed) set, the store may have

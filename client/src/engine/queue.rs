@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn s1_lease_starts_when_a_slow_store_operation_begins() {
+    fn rule_s1_lease_starts_when_a_slow_store_operation_begins() {
         let clock = Arc::new(AtomicU64::new(7));
         let clock_of_client = Arc::clone(&clock);
         let now = move || Tick::from_micros(clock_of_client.load(Ordering::Relaxed));

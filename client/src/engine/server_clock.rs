@@ -83,7 +83,7 @@ mod tests {
     const HOUR: i64 = 3_600_000_000;
 
     #[test]
-    fn s12_slow_replies_are_not_mistaken_for_a_clock_change() {
+    fn rule_s12_slow_replies_are_not_mistaken_for_a_clock_change() {
         // The three measurements have round-trip times of 50 ms, 1 ms and 1 s.
         let mut offset = ClockOffset::default().with_measurement((HOUR, HOUR + 50_000));
         let estimate = offset.estimate;

@@ -626,6 +626,6 @@ fn token_for_display(label: &str) -> Vec<u8> {
 fn released_reply(was_held: bool) -> Reply<'static> {
     Reply::Released {
         was_held,
-        force_release_note: None,
+        force_release_marker: None,
     }
 }

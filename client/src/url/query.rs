@@ -23,21 +23,21 @@ impl<'a> UrlQuery<'a> {
     /// If a password contains an unescaped `?`, the rest of the password looks like an unknown parameter. To keep the password secret, the
     /// error message normally gives only the position of an unknown parameter. It shows the parameter's name only if the parameter has the
     /// form `word=value` and `text` contains no `@`.
-    pub(super) fn parse(text: &'a str, known: &[&str]) -> Result<UrlQuery<'a>, Error> {
+    pub(super) fn parse(text: &'a str, allowed_lists: &[&str]) -> Result<UrlQuery<'a>, Error> {
         let mut query = UrlQuery(Vec::new());
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
         for (position, pair) in (1..).zip(pairs) {
             let name_and_value = pair.split_once('=');
             let (name, value) =
                 name_and_value.map_or((pair, None), |(name, value)| (name, Some(value)));
-            let mut known_names = known.iter().flat_map(|list| list.split(", "));
+            let mut known_names = allowed_lists.iter().flat_map(|list| list.split(", "));
             if !known_names.any(|known_name| known_name == name) {
                 let shown_name =
                     match is_short_plain_word(name) && value.is_some() && !text.contains('@') {
                         true => format!("`{name}`"),
                         false => position.to_string(),
                     };
-                let allowed_names = known.join(", and with rediss:// or valkeys:// ");
+                let allowed_names = allowed_lists.join(", and with rediss:// or valkeys:// ");
                 return Err(Error::invalid_input(format!(
                     "query parameter {shown_name} of the URL is not known; allowed are {allowed_names}"
                 )));
@@ -47,17 +47,17 @@ impl<'a> UrlQuery<'a> {
         Ok(query)
     }
 
-    /// Parses the parameters listed in `known`. Returns them, along with a query string that contains all other parameters.
+    /// Parses the parameters listed in `known_names`. Returns them, along with a query string that contains all other parameters.
     pub(super) fn parse_known_parameters(
         text: &'a str,
-        known: &str,
+        known_names: &str,
     ) -> Result<(UrlQuery<'a>, String), Error> {
         let (mut query, mut unknown) = (UrlQuery::default(), Vec::new());
         // Both Tenure and some database drivers have a `connect_timeout` parameter. A value with a unit (`5s`) is for Tenure. A plain
         // number (`5`) is for the driver.
         let is_seconds = |value: &str| value.bytes().all(|byte| byte.is_ascii_digit());
         let is_known = |name: &str, value: &str| {
-            known.split(", ").any(|known_name| known_name == name)
+            known_names.split(", ").any(|known_name| known_name == name)
                 && !(name == "connect_timeout" && is_seconds(value))
         };
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {

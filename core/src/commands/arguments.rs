@@ -56,7 +56,7 @@ impl Exchange {
                     _ => on_command(&[set, key, new, ifeq, old, px, ms]),
                 }
             }
-            (CommandForm::CheckForLoss | CommandForm::ReadForceReleaseNote(_), _) => {
+            (CommandForm::CheckForLoss | CommandForm::ReadForceReleaseMarker(_), _) => {
                 let force_release_key = tokens
                     .names
                     .helper_key_parts(command.key, FORCE_RELEASE_SUFFIX);

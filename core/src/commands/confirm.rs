@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn s16_confirmation_requires_enough_replicas() {
+    fn rule_s16_confirmation_requires_enough_replicas() {
         let unconfirmed =
             |confirmed_count| Some(Failure::Unconfirmed(Confirmed::new(confirmed_count, 2)));
         for n in [2, 3, i64::MAX] {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn s16_disk_confirmation_needs_both_the_primary_and_the_replicas() {
+    fn rule_s16_disk_confirmation_needs_both_the_primary_and_the_replicas() {
         let failure_for_encoded_reply =
             |bytes: &[u8]| confirmation_failure(true, crate::resp::read(bytes));
         assert_eq!(failure_for_encoded_reply(b"*2\r\n:1\r\n:2\r\n"), None);

@@ -365,11 +365,11 @@ impl Exchange {
             capabilities.scripts.handle_reply(Script::of(&op), error);
         }
         // This reply comes from the helper key that records a forced release, not from the lock's key.
-        if matches!(form, CommandForm::ReadForceReleaseNote(_))
+        if matches!(form, CommandForm::ReadForceReleaseMarker(_))
             || form == CommandForm::CheckForLoss && reply.remaining_replies == 1
         {
-            let force_release_note = value.as_bytes().unwrap_or_default();
-            leases.handle_reply_part(op.id, ReplyPart::ForceReleaseNote(force_release_note));
+            let force_release_marker = value.as_bytes().unwrap_or_default();
+            leases.handle_reply_part(op.id, ReplyPart::ForceReleaseMarker(force_release_marker));
             return form.fallback_reply(op.kind).map(ParsedReply::Reply);
         }
         if op.kind == OpKind::Release {
@@ -684,7 +684,8 @@ impl Exchange {
             ParsedReply::Reply(reply) => reply,
             ParsedReply::Resend(form) => return Some(form),
         };
-        let is_follow_up = form.reads_ttl() || matches!(form, CommandForm::ReadForceReleaseNote(_));
+        let is_follow_up =
+            form.reads_ttl() || matches!(form, CommandForm::ReadForceReleaseMarker(_));
         let mut is_free = false;
         if let store::Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
@@ -707,7 +708,7 @@ impl Exchange {
         if !is_follow_up && capabilities.can_read_keys {
             if let Some(loss) = self.key_loss(&reply, leases) {
                 leases.handle_key_loss(now, op.id, loss);
-                return Some(CommandForm::ReadForceReleaseNote(loss));
+                return Some(CommandForm::ReadForceReleaseMarker(loss));
             }
         }
         if let store::Reply::Granted { .. } = reply {

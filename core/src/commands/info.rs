@@ -28,7 +28,7 @@ pub enum InfoSection {
 ///
 /// let reply = b"# Memory\r\nmaxmemory:1048576\r\nmaxmemory_policy:allkeys-lru\r\n";
 /// let risk = InfoSection::Memory.risk(&Value::Bulk(reply)).expect("the reply has the setting").expect("the setting is a risk");
-/// assert!(matches!(&risk, Risk::Evicts { policy, .. } if &**policy == "allkeys-lru"));
+/// assert!(matches!(&risk, Risk::MayEvictKeys { policy, .. } if &**policy == "allkeys-lru"));
 /// assert!(risk.to_string().contains("noeviction"));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum Risk {
     /// When its memory is full, the server deletes keys with a TTL, including the keys of locks. A second client can then acquire a lock
     /// that is still held. The first holder notices the loss at its next renewal.
     #[non_exhaustive]
-    Evicts {
+    MayEvictKeys {
         /// The server's `maxmemory-policy`, with special characters escaped.
         policy: Box<str>,
     },
@@ -71,7 +71,7 @@ impl InfoSection {
                     field(b"maxmemory_policy")?,
                 );
                 let evicts = max_memory > 0 && policy != b"noeviction";
-                Some(evicts.then(|| Risk::Evicts {
+                Some(evicts.then(|| Risk::MayEvictKeys {
                     policy: escape(policy, 40).into(),
                 }))
             }
@@ -126,7 +126,7 @@ pub(super) fn handle_info_reply(
 impl fmt::Display for Risk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Risk::Evicts { policy } => write!(
+            Risk::MayEvictKeys { policy } => write!(
                 f,
                 "the server deletes locks when its memory is full (maxmemory-policy {policy}); set it to noeviction, or maxmemory to 0"
             ),
@@ -166,7 +166,7 @@ mod tests {
         let risk =
             |section_text: &str| InfoSection::Memory.risk(&Value::Bulk(section_text.as_bytes()));
         let evicts = risk("maxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n");
-        assert!(matches!(evicts, Some(Some(Risk::Evicts { .. }))));
+        assert!(matches!(evicts, Some(Some(Risk::MayEvictKeys { .. }))));
         assert_eq!(
             risk("maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n"),
             Some(None)
@@ -201,7 +201,7 @@ mod tests {
         };
         assert_eq!(
             risk,
-            Risk::Evicts {
+            Risk::MayEvictKeys {
                 policy: "%1B[31m".into()
             }
         );

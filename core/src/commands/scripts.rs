@@ -514,7 +514,7 @@ mod tests {
     /// If a script fails, the server does not undo its writes. An error after the first write could therefore leave the lock taken,
     /// although the client sees a failure.
     #[test]
-    fn s14_script_makes_all_checks_before_its_first_write() {
+    fn rule_s14_script_makes_all_checks_before_its_first_write() {
         for (script, counter) in [(&ACQUIRE_FENCED, "KEYS[2]"), (&ACQUIRE_FAIR, "KEYS[4]")] {
             let writes = positions(script, "redis.call('SET'");
             let reads = [
@@ -536,7 +536,7 @@ mod tests {
     /// early if the server's clock is set back. The script formats numbers as integers, because Lua would otherwise print large numbers in
     /// scientific notation.
     #[test]
-    fn s14_fence_counter_expires_when_the_fence_is_one_day_old() {
+    fn rule_s14_fence_counter_expires_when_the_fence_is_one_day_old() {
         let expected_write = "SET',KEYS[2],string.format('%.0f',n),'PXAT',string.format('%.0f',math.ceil(n/1000)+86400000)";
         assert!(ACQUIRE_FENCED.text.contains(expected_write));
     }

@@ -363,7 +363,9 @@ fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
     send_all(&mut connection);
     assert_eq!(connection.deadline().at(NOW), Some(NOW + ms(100)));
     assert!(!connection.is_reply_overdue(NOW + ms(99)));
-    assert!(connection.is_reply_overdue_checked_twice(NOW + ms(100)));
+    assert!(connection.is_reply_overdue(NOW + ms(100)));
+    // A second call has the same result.
+    assert!(connection.is_reply_overdue(NOW + ms(100)));
     // Answer requests 1 and 2. The deadline must then move from request 2 to request 3.
     feed(&mut connection, b"+1\r\n+2\r\n");
     while let Ok(Some(_)) = connection.poll() {}
@@ -375,17 +377,8 @@ fn overdue_reply_is_detected_when_requests_have_different_timeouts() {
     assert_eq!(connection.deadline(), Deadline::Never);
 }
 
-impl Connection<u32> {
-    /// Returns whether a reply is overdue. Also checks that a second call has the same result.
-    fn is_reply_overdue_checked_twice(&mut self, now: Tick) -> bool {
-        let is_reply_overdue = self.is_reply_overdue(now);
-        assert_eq!(is_reply_overdue, self.is_reply_overdue(now));
-        is_reply_overdue
-    }
-}
-
 #[test]
-fn s10_debug_output_does_not_contain_the_password() {
+fn rule_s10_debug_output_does_not_contain_the_password() {
     let mut connection: Connection<u32> =
         Connection::new(config(Some("u"), Some("hunter2"), 0, None));
     connection.open();

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn s1_information_from_other_requests_does_not_change_a_held_lock() {
+    fn rule_s1_information_from_other_requests_does_not_change_a_held_lock() {
         let mut lease = granted_lease(1);
         let valid_until = lease.valid_until();
         lease.inherit_last_known_status(None, None);

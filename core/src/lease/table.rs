@@ -38,7 +38,7 @@ pub enum State {
 }
 
 impl State {
-    /// Returns whether the lock is held in this state, provided that the lease is still valid.
+    /// Returns whether this is one of the states of a held lock. This method does not check whether the lock has expired.
     pub const fn is_held(self) -> bool {
         matches!(self, State::Held | State::Renewing | State::Checking)
     }

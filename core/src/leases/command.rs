@@ -101,7 +101,7 @@ impl LeaseTable {
             .is_some_and(|lease| lease.awaits_reply(op.seq))
     }
 
-    /// Returns whether the store should look for a force-release note if `op` does not find the holder's token. Such a note says which
+    /// Returns whether the store should look for a force-release marker if `op` does not find the holder's token. Such a marker says which
     /// client has released the lock by force.
     pub fn should_check_for_force_release(&self, op: &Op) -> bool {
         self.lease(op.id).is_some_and(|lease| match op.kind {
@@ -115,8 +115,8 @@ impl LeaseTable {
     pub fn handle_reply_part(&mut self, id: LeaseId, part: ReplyPart<'_>) {
         match part {
             ReplyPart::KeyHolder(token) => self.remember_holder(id, token),
-            ReplyPart::ForceReleaseNote(force_release_note) => {
-                self.record_force_release(id, force_release_note)
+            ReplyPart::ForceReleaseMarker(force_release_marker) => {
+                self.record_force_release(id, force_release_marker)
             }
             ReplyPart::ErrorText(text) => self.record_error_text(id, text),
         }
@@ -149,10 +149,10 @@ impl LeaseTable {
             },
             Reply::Released {
                 was_held,
-                force_release_note,
+                force_release_marker,
             } => {
-                if let Some(force_release_note) = force_release_note {
-                    self.record_force_release(id, &force_release_note);
+                if let Some(force_release_marker) = force_release_marker {
+                    self.record_force_release(id, &force_release_marker);
                 }
                 Outcome::Released { was_held }
             }
@@ -193,8 +193,8 @@ impl LeaseTable {
     /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Despite its name, `Reply::Refused` is also the reply to a successful
     /// read of the key. If such a read finds the holder's own token, the outcome is `StillHeld`.
     fn outcome_from_key_state(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
-        if let Some(force_release_note) = &key_state.force_release_note {
-            self.record_force_release(op.id, force_release_note);
+        if let Some(force_release_marker) = &key_state.force_release_marker {
+            self.record_force_release(op.id, force_release_marker);
         }
         // If the reply to an earlier renewal was lost, that renewal may have replaced the holder's token with a new one. The client cannot
         // check this for a shared lock, because the store does not report the tokens of such a lock. So assume that the store has the new
@@ -315,17 +315,17 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force. `force_release_note` comes from the store, and names that client and the holder
-    /// that it removed. If that holder is not the request `id`, this method does nothing.
-    fn record_force_release(&mut self, id: LeaseId, force_release_note: &[u8]) {
+    /// Remembers which client released this lock by force. `force_release_marker` comes from the store, and names that client and the
+    /// holder that it removed. If that holder is not the request `id`, this method does nothing.
+    fn record_force_release(&mut self, id: LeaseId, force_release_marker: &[u8]) {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;
         };
         let mut released_by = lease.own_token_attempts().find_map(|attempt| {
-            force_released_by(force_release_note, tokens.token(attempt).as_bytes()).map(Box::from)
+            force_released_by(force_release_marker, tokens.token(attempt).as_bytes()).map(Box::from)
         });
         if released_by.is_none() && self.slot(id).is_some_and(|slot| slot.sharing().is_shared()) {
-            released_by = force_released_by(force_release_note, ALL_HOLDERS).map(Box::from);
+            released_by = force_released_by(force_release_marker, ALL_HOLDERS).map(Box::from);
         }
         if released_by.is_some() {
             if let Some(last_seen) = self.last_seen(id) {

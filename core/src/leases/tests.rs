@@ -131,7 +131,7 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
 /// The store does not notify a process of its own changes. So when a request deletes its key, the lease table must wake the waiter in the
 /// same process.
 #[test]
-fn s9_cleanup_wakes_a_waiter_in_the_same_process() {
+fn rule_s9_cleanup_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();
     let cancelled_request = acquire(&mut leases, START, b"a", Wait::Now);
     leases.poll_op(START).unwrap();
@@ -153,7 +153,7 @@ fn s9_cleanup_wakes_a_waiter_in_the_same_process() {
 /// of changes. Another request in this process is waiting for the same lock. `LeaseTable` must wake that request, so that it subscribes to
 /// the key again.
 #[test]
-fn s9_abandoning_a_shared_lock_wakes_a_waiter_in_the_same_process() {
+fn rule_s9_abandoning_a_shared_lock_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();
     let shared = Options {
         sharing: Sharing::Unlimited,
@@ -212,7 +212,7 @@ fn shortest_reply_timeout_considers_only_held_locks() {
 }
 
 #[test]
-fn s10_debug_shows_no_secret() {
+fn rule_s10_debug_shows_no_secret() {
     let mut leases = leases();
     acquire(&mut leases, START, b"a", Wait::Forever);
     let debug_output = std::format!("{leases:?}");
@@ -293,7 +293,7 @@ fn pending_operations_and_events_are_due_immediately() {
 }
 
 #[test]
-fn s12_cleanup_does_not_end_early_if_the_clock_jumps_back() {
+fn rule_s12_cleanup_does_not_end_early_if_the_clock_jumps_back() {
     let mut leases = leases();
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
     grant_all(&mut leases, START);
@@ -340,7 +340,7 @@ fn waiter_stays_queued_if_a_local_try_acquire_gets_the_lock_first() {
 }
 
 #[test]
-fn s15_expired_lock_does_not_block_requests_of_the_same_process() {
+fn rule_s15_expired_lock_does_not_block_requests_of_the_same_process() {
     let mut leases = leases();
     acquire(&mut leases, START, b"a", Wait::Forever);
     grant_all(&mut leases, START);
@@ -357,7 +357,7 @@ fn s15_expired_lock_does_not_block_requests_of_the_same_process() {
 }
 
 #[test]
-fn s15_process_detects_at_once_that_it_was_granted_the_same_lock_twice() {
+fn rule_s15_process_detects_at_once_that_it_was_granted_the_same_lock_twice() {
     // Both attempts succeed, because the key was deleted between them.
     let mut leases = leases();
     let first = acquire(&mut leases, START, b"a", Wait::Forever);

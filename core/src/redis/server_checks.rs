@@ -100,10 +100,10 @@ fn reason_to_refuse(
     let text = reply.error();
     let error = text.map(ServerError::of);
     match risk {
-        Some(Some(Risk::Evicts { policy })) => {
+        Some(Some(Risk::MayEvictKeys { policy })) => {
             let setting = [b"maxmemory-policy ", policy.as_bytes()].concat();
             Some((
-                ConnectionFault::UnsuitableServer(UnsuitableServer::Evicts),
+                ConnectionFault::UnsuitableServer(UnsuitableServer::MayEvictKeys),
                 setting,
             ))
         }

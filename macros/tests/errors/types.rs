@@ -48,7 +48,7 @@ async fn busy_of_another_type(locks: &Locks) -> Option<u32> {
 }
 
 #[locked("a", locks = locks)]
-async fn async_with_blocking_locks(locks: &blocking::Locks) -> Result<(), Error> {
+async fn async_with_blocking_locks(locks: &blocking::BlockingLocks) -> Result<(), Error> {
     Ok(())
 }
 

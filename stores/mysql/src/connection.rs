@@ -41,7 +41,7 @@ type RowsResult = Result<Vec<Row>, StoreError>;
 type RunningStatement = Pin<Box<dyn Future<Output = (Option<Conn>, RowsResult)> + Send>>;
 
 /// A connection to the server, which is one session there.
-pub(crate) struct DatabaseConnection {
+pub(crate) struct MySqlConnection {
     /// `None` only while the connection is dropped.
     runtime: Option<Runtime>,
     session: SessionState,
@@ -56,9 +56,9 @@ enum SessionState {
     Closed,
 }
 
-impl DatabaseConnection {
+impl MySqlConnection {
     /// Connects within `timeout`.
-    pub(crate) fn open(server: &Opts, timeout: Duration) -> Result<DatabaseConnection, StoreError> {
+    pub(crate) fn open(server: &Opts, timeout: Duration) -> Result<MySqlConnection, StoreError> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -72,7 +72,7 @@ impl DatabaseConnection {
             Ok(Err(error)) => Err(error::of(&error)),
             Err(_) => Err(error::connect_timed_out(timeout)),
         };
-        let mut connection = DatabaseConnection {
+        let mut connection = MySqlConnection {
             runtime: Some(runtime),
             session: SessionState::Closed,
             used_at: Instant::now(),
@@ -153,7 +153,7 @@ impl DatabaseConnection {
     }
 }
 
-impl Drop for DatabaseConnection {
+impl Drop for MySqlConnection {
     fn drop(&mut self) {
         let Some(runtime) = self.runtime.take() else {
             return;
@@ -244,7 +244,7 @@ mod tests {
     fn error_in_any_statement_is_reported_and_rolls_back_the_transaction() {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
-            let mut connection = DatabaseConnection::open(&url, TIMEOUT).unwrap();
+            let mut connection = MySqlConnection::open(&url, TIMEOUT).unwrap();
             let mut query = |sql: &str| connection.query(TIMEOUT, sql.to_owned());
             query("create table kept (id int primary key)").unwrap();
             for wrong in ["select 1; select nothing", "do 1; select nothing; select 1"] {
@@ -261,7 +261,7 @@ mod tests {
     fn idle_time_is_limited_only_during_a_transaction() {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
-            let mut connection = DatabaseConnection::open(&url, TIMEOUT).unwrap();
+            let mut connection = MySqlConnection::open(&url, TIMEOUT).unwrap();
             for statement in ["select 1", "select nothing"] {
                 let _ = connection.query(TIMEOUT, format!("{BEGIN}{statement};commit"));
                 let rows = connection.query(TIMEOUT, "select @@wait_timeout".to_owned());

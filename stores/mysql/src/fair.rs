@@ -8,7 +8,7 @@ use tenure_core::config::Sharing;
 use tenure_core::store::Waiter;
 
 use crate::connection::BEGIN;
-use crate::table::{DAY, Hex, KeyRow, NOW, Table, clamp, columns, list, micros};
+use crate::table::{DAY, Hex, MySqlKeyRow, MySqlTable, NOW, clamp, columns, list, micros};
 
 /// A request to acquire a lock, with the values for its statements.
 pub(crate) struct AttemptParameters<'a> {
@@ -24,9 +24,9 @@ pub(crate) struct AttemptParameters<'a> {
 }
 
 /// The result of an attempt.
-pub(crate) struct AttemptOutcome {
+pub(crate) struct MySqlAttemptOutcome {
     /// The state of the key after the request.
-    pub(crate) state: KeyRow,
+    pub(crate) state: MySqlKeyRow,
     /// Whether it was the turn of the request. If no fencing token can be issued, the lock is not granted even then.
     pub(crate) is_turn: bool,
     pub(crate) is_granted: bool,
@@ -66,9 +66,9 @@ impl AttemptParameters<'_> {
 /// Acquires the lock if it is the turn of this request. Otherwise adds the request to the queue. If the message is executed twice, the
 /// request may already have the lock.
 pub(crate) fn acquire(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     request: &AttemptParameters<'_>,
-) -> Result<AttemptOutcome, StoreError> {
+) -> Result<MySqlAttemptOutcome, StoreError> {
     let (name, token, ttl) = (Hex(request.key), Hex(request.token), request.ttl_us);
     let waiting = request.waiting();
     let (fence, fence_ok) = match request.floor.map(clamp) {
@@ -107,7 +107,7 @@ pub(crate) fn acquire(
         columns = columns("@us"),
     );
     let (state, [is_full, is_turn, is_granted]) = table.flags(sql)?;
-    Ok(AttemptOutcome {
+    Ok(MySqlAttemptOutcome {
         state,
         is_turn,
         is_granted,
@@ -118,12 +118,12 @@ pub(crate) fn acquire(
 /// Hands the lock over to the first waiter if it has one of the tokens `own`. The request `leaving` leaves the queue, and `next` joins it.
 /// Returns the state of the key before the release.
 pub(crate) fn release(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     key: &[u8],
     own: &[Bytes],
     leaving: &[u8],
     next: Option<(&[u8], Waiter)>,
-) -> Result<KeyRow, StoreError> {
+) -> Result<MySqlKeyRow, StoreError> {
     let (name, leaving) = (Hex(key), Hex(leaving));
     let sql = format!(
         "{lock}

@@ -95,7 +95,7 @@ use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 use url::{Url, form_urlencoded};
 
-use session::LockSession;
+use session::MySqlSession;
 pub use session::lock_name;
 use store::MySql;
 pub use table::CREATE_TABLES;
@@ -126,7 +126,7 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
         true => open_with(
             runtime,
             config,
-            SessionLocks::new(LockSession::new(address(config)?)),
+            SessionLocks::new(MySqlSession::new(address(config)?)),
         ),
         false => open_with(runtime, config, engine(config)?),
     }

@@ -11,7 +11,7 @@ use tenure_client::engine::{Bytes, Owner, Session, StoreError};
 use tenure_client::system::Clock;
 use tenure_core::time::Tick;
 
-use crate::connection::DatabaseConnection;
+use crate::connection::MySqlConnection;
 use crate::error;
 use crate::table::{Hex, number, value};
 
@@ -79,19 +79,19 @@ impl Hash for SessionLockName {
 }
 
 /// A database session and its user-level locks.
-pub(crate) struct LockSession {
+pub(crate) struct MySqlSession {
     server: Opts,
     /// The connection, or the reason why there is none.
-    connection: Result<DatabaseConnection, StoreError>,
+    connection: Result<MySqlConnection, StoreError>,
     /// Whether the server ignores the case of a name. MySQL does, MariaDB does not.
     ignores_case: bool,
     idle_timeout: Option<Duration>,
     clock: Clock,
 }
 
-impl LockSession {
-    pub(crate) fn new(server: Opts) -> LockSession {
-        LockSession {
+impl MySqlSession {
+    pub(crate) fn new(server: Opts) -> MySqlSession {
+        MySqlSession {
             server,
             connection: Err(error::closed()),
             ignores_case: false,
@@ -133,7 +133,7 @@ impl LockSession {
     }
 }
 
-impl Session for LockSession {
+impl Session for MySqlSession {
     type Name = SessionLockName;
 
     /// The database driver does not report the end of the connection, so the engine checks often.
@@ -141,7 +141,7 @@ impl Session for LockSession {
 
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let until = Instant::now() + timeout;
-        let mut connection = DatabaseConnection::open(&self.server, timeout)?;
+        let mut connection = MySqlConnection::open(&self.server, timeout)?;
         let announced = connection.id();
         let left = until.saturating_duration_since(Instant::now());
         let mut greeting = connection.query(left, GREETING.to_owned())?;
@@ -165,10 +165,7 @@ impl Session for LockSession {
     }
 
     fn has_ended(&self) -> bool {
-        !self
-            .connection
-            .as_ref()
-            .is_ok_and(DatabaseConnection::is_open)
+        !self.connection.as_ref().is_ok_and(MySqlConnection::is_open)
     }
 
     fn name(&self, key: &[u8]) -> SessionLockName {
@@ -244,7 +241,7 @@ mod tests {
     fn lock_of_a_silent_session_is_free_after_its_idle_timeout() {
         on_both(|server| {
             let (lease, timeout) = (Duration::from_millis(1_500), Duration::from_secs(60));
-            let mut session = LockSession::new(crate::server(&server.url()).unwrap());
+            let mut session = MySqlSession::new(crate::server(&server.url()).unwrap());
             session.open(timeout).unwrap();
             session.set_idle_timeout(Some(lease));
             let locked_at = Instant::now();

@@ -13,10 +13,10 @@ use std::time::Duration;
 use tenure_client::engine::{Bytes, StoreError};
 use tenure_core::store::Waiter;
 
-use crate::fair::{AttemptOutcome, AttemptParameters, first, join, lock};
+use crate::fair::{AttemptParameters, MySqlAttemptOutcome, first, join, lock};
 use crate::table::{
-    DAY, Hex, KeyRow, NOW, Renewal, Table, begin_renewal, bytes, clamp, column, columns, list,
-    micros, ttl_by_token,
+    DAY, Hex, MySqlKeyRow, MySqlRenewal, MySqlTable, NOW, begin_renewal, bytes, clamp, column,
+    columns, list, micros, ttl_by_token,
 };
 
 /// Acquires a share of the lock if there is room and no earlier waiter, or if the request was already admitted. Otherwise the request can
@@ -25,10 +25,10 @@ use crate::table::{
 /// If this attempt already holds a share, the message was sent twice, and the share is kept. The first copy may be executed last, after the
 /// lock was granted for the second one.
 pub(crate) fn acquire(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     request: &AttemptParameters<'_>,
     earlier: &[Bytes],
-) -> Result<AttemptOutcome, StoreError> {
+) -> Result<MySqlAttemptOutcome, StoreError> {
     let (name, token, ttl) = (Hex(request.key), Hex(request.token), request.ttl_us);
     let most = request.sharing.max_holders();
     let waiting = request.waiting();
@@ -89,7 +89,7 @@ pub(crate) fn acquire(
     if is_awaited {
         let _ = admit(table, request.key);
     }
-    Ok(AttemptOutcome {
+    Ok(MySqlAttemptOutcome {
         state,
         is_turn,
         is_granted,
@@ -102,12 +102,12 @@ pub(crate) fn acquire(
 ///
 /// Returns the state of the lock, and whether the request held it.
 pub(crate) fn release(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     key: &[u8],
     (own, holder_token_count): (&[Bytes], usize),
     leaving: &[u8],
     next: Option<(&[u8], Waiter)>,
-) -> Result<(KeyRow, bool), StoreError> {
+) -> Result<(MySqlKeyRow, bool), StoreError> {
     let (name, leaving) = (Hex(key), Hex(leaving));
     let held = &own[..holder_token_count.min(own.len())];
     let [own, held] = [own, held].map(|tokens| list(tokens.iter().map(|token| &**token)));
@@ -169,7 +169,7 @@ fn is_awaited(key: &[u8]) -> String {
 
 /// Grants the lock to the next waiters that can share it, up to 100 at once. In rare cases a waiter already holds a share. It does not get
 /// a second one.
-pub(crate) fn admit(table: &mut Table<'_>, key: &[u8]) -> Result<(), StoreError> {
+pub(crate) fn admit(table: &mut MySqlTable<'_>, key: &[u8]) -> Result<(), StoreError> {
     let name = Hex(key);
     let admitted = format!(
         "tenure_queue where name = if(@last is null, null, {name}) and alive_us > @us and (came_us, token) <= (@last_came, @last)"
@@ -199,13 +199,13 @@ pub(crate) fn admit(table: &mut Table<'_>, key: &[u8]) -> Result<(), StoreError>
 
 /// Renews each of these shares. Returns the tokens of those that still exist.
 pub(crate) fn renew(
-    table: &mut Table<'_>,
-    places: &[Renewal],
+    table: &mut MySqlTable<'_>,
+    places: &[MySqlRenewal],
 ) -> Result<HashSet<Bytes>, StoreError> {
     let keys = || places.iter().map(|place| &*place.key);
     let (begin, names) = (begin_renewal(keys()), list(keys()));
     // With pairs, the server looks up each row directly, however many other holders a lock has.
-    let pair = |place: &Renewal| {
+    let pair = |place: &MySqlRenewal| {
         format!(
             "name = {} and token = {}",
             Hex(&place.key),
@@ -228,11 +228,11 @@ pub(crate) fn renew(
 
 /// Replaces the token `old` by `new`. Returns the state of the lock, and whether `new` holds a share.
 pub(crate) fn swap(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     key: &[u8],
     tokens: [&[u8]; 2],
     ttl: Duration,
-) -> Result<(KeyRow, bool), StoreError> {
+) -> Result<(MySqlKeyRow, bool), StoreError> {
     let change = begin_renewal([key].into_iter()) + &change(key, tokens, ttl);
     let (state, [has_place]) = table.flags(change + &place(key, tokens[1]) + ";commit")?;
     Ok((state, has_place))
@@ -240,10 +240,10 @@ pub(crate) fn swap(
 
 /// Returns the state of the lock, and whether this token holds a share.
 pub(crate) fn read(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     key: &[u8],
     token: &[u8],
-) -> Result<(KeyRow, bool), StoreError> {
+) -> Result<(MySqlKeyRow, bool), StoreError> {
     let (state, [has_place]) = table.flags(place(key, token))?;
     Ok((state, has_place))
 }
@@ -270,7 +270,7 @@ fn place(key: &[u8], token: &[u8]) -> String {
 
 /// Returns the keys and tokens of all holders of these shared locks.
 pub(crate) fn holders(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     keys: &[&[u8]],
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     let rows = table.query(format!(
@@ -303,7 +303,7 @@ pub(crate) fn finds_room(waiting: &str) -> String {
 
 /// Releases a shared lock by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
 pub(crate) fn force_release(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     key: &[u8],
     by: &[u8],
     expected_token: Option<&[u8]>,
@@ -339,7 +339,7 @@ pub(crate) fn force_release(
 mod tests {
     use super::*;
     use crate::common::{Server, on_both};
-    use crate::connection::DatabaseConnection;
+    use crate::connection::MySqlConnection;
     use tenure_client::engine::ServerClock;
     use tenure_core::config::Sharing;
 
@@ -354,10 +354,10 @@ mod tests {
         sharing: Sharing::Limited(2),
     };
 
-    fn with_table(server: &Server, test: impl Fn(&mut Table<'_>)) {
+    fn with_table(server: &Server, test: impl Fn(&mut MySqlTable<'_>)) {
         let url = crate::server(&server.url()).unwrap();
-        let mut table = Table {
-            connection: &mut DatabaseConnection::open(&url, TIMEOUT).unwrap(),
+        let mut table = MySqlTable {
+            connection: &mut MySqlConnection::open(&url, TIMEOUT).unwrap(),
             clock: &ServerClock::default(),
             timeout: TIMEOUT,
         };
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn s20_expired_waiter_gets_no_permit() {
+    fn rule_s20_expired_waiter_gets_no_permit() {
         on_both(|server| {
             with_table(server, |table| {
                 table.query(ONE_HOLDER.to_owned()).unwrap();
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn s20_repeated_attempt_keeps_its_permit() {
+    fn rule_s20_repeated_attempt_keeps_its_permit() {
         on_both(|server| {
             with_table(server, |table| {
                 table.query(ONE_HOLDER.to_owned()).unwrap();

@@ -14,11 +14,11 @@ use tenure_client::engine::{
 use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
-use crate::connection::{DatabaseConnection, MAX_ROW_WAIT};
+use crate::connection::{MAX_ROW_WAIT, MySqlConnection};
 use crate::error;
-use crate::fair::{self, AttemptOutcome};
+use crate::fair::{self, MySqlAttemptOutcome};
 use crate::shared;
-use crate::table::{KeyRow, Renewal, Table, micros};
+use crate::table::{MySqlKeyRow, MySqlRenewal, MySqlTable, micros};
 use crate::watch::WatchedKeys;
 
 /// The largest number of commands in one round trip.
@@ -39,7 +39,7 @@ const SHORT_ROW_WAIT: Duration = Duration::from_millis(20);
 pub(crate) struct MySql {
     server: Opts,
     /// The connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
-    connection: Result<DatabaseConnection, StoreError>,
+    connection: Result<MySqlConnection, StoreError>,
     clock: ServerClock,
     watch: WatchedKeys,
     /// How many calls remain until old rows are deleted again.
@@ -59,8 +59,8 @@ impl MySql {
         }
     }
 
-    fn table(&mut self, timeout: Duration) -> Result<Table<'_>, StoreError> {
-        Ok(Table {
+    fn table(&mut self, timeout: Duration) -> Result<MySqlTable<'_>, StoreError> {
+        Ok(MySqlTable {
             connection: open_connection(&mut self.connection)?,
             clock: &self.clock,
             timeout,
@@ -72,7 +72,7 @@ impl MySql {
         &mut self,
         timeout: Duration,
         is_repeatable: bool,
-        query: impl Fn(&mut Table<'_>) -> Result<T, StoreError>,
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let result = self.query_or_reconnect(timeout, is_repeatable, query);
         result.inspect_err(|error| self.handle_error(error))
@@ -93,14 +93,11 @@ impl MySql {
         &mut self,
         timeout: Duration,
         is_repeatable: bool,
-        query: impl Fn(&mut Table<'_>) -> Result<T, StoreError>,
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let until = Instant::now() + timeout;
         let left = || until.saturating_duration_since(Instant::now());
-        let is_idle = self
-            .connection
-            .as_ref()
-            .is_ok_and(DatabaseConnection::is_idle);
+        let is_idle = self.connection.as_ref().is_ok_and(MySqlConnection::is_idle);
         let mut table = self.table(timeout)?;
         if is_repeatable || !is_idle {
             let answer = query(&mut table);
@@ -137,7 +134,7 @@ impl MySql {
     /// Returns whether a command should fail at once, because its row is locked and another command has just waited in vain.
     fn should_skip(&mut self, command: &Command<'_>, timeout: Duration) -> bool {
         let connection = self.connection.as_ref().ok();
-        let blocked_at = connection.and_then(DatabaseConnection::blocked_at);
+        let blocked_at = connection.and_then(MySqlConnection::blocked_at);
         let was_blocked = blocked_at.is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
         // A holder depends on its renewals, and a read does not wait for the row.
         if !was_blocked || matches!(command.action, Action::Swap { .. } | Action::Read { .. }) {
@@ -198,11 +195,11 @@ impl MySql {
         commands: &[Command<'_>],
         timeout: Duration,
     ) -> Result<HashSet<Bytes>, StoreError> {
-        let renewals = |is_shared| -> Vec<Renewal> {
+        let renewals = |is_shared| -> Vec<MySqlRenewal> {
             let chosen = commands
                 .iter()
                 .filter(|command| command.sharing.is_shared() == is_shared);
-            let renewals = chosen.map(|command| Renewal {
+            let renewals = chosen.map(|command| MySqlRenewal {
                 key: command.key.into(),
                 token: new_token(command),
                 ttl: command.ttl,
@@ -305,8 +302,8 @@ impl MySql {
 
 /// Returns the connection, or why there is none. In that case, nothing was executed.
 fn open_connection(
-    connection: &mut Result<DatabaseConnection, StoreError>,
-) -> Result<&mut DatabaseConnection, StoreError> {
+    connection: &mut Result<MySqlConnection, StoreError>,
+) -> Result<&mut MySqlConnection, StoreError> {
     connection.as_mut().map_err(|error| StoreError {
         maybe_executed: false,
         ..error.clone()
@@ -317,7 +314,7 @@ impl Engine for MySql {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let started_at = Instant::now();
         self.connection = Err(error::closed());
-        self.connection = DatabaseConnection::open(&self.server, timeout);
+        self.connection = MySqlConnection::open(&self.server, timeout);
         let left = timeout.saturating_sub(started_at.elapsed());
         let prepared = self.table(left)?.prepare();
         if let Err(error) = &prepared {
@@ -412,7 +409,7 @@ impl Engine for MySql {
             self.keep_alive(timeout)?;
             return Ok((!changed.is_empty()).then_some(changed));
         }
-        let mut table = Table {
+        let mut table = MySqlTable {
             connection: open_connection(&mut self.connection)?,
             clock: &self.clock,
             timeout,
@@ -441,7 +438,7 @@ impl Engine for MySql {
 
 /// Executes a command. `None` if another client changed the lock at the same time, and the command must be repeated.
 fn try_to_execute(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     command: &Command<'_>,
 ) -> Result<Option<Reply<'static>>, StoreError> {
     let Command {
@@ -525,7 +522,7 @@ fn try_to_execute(
 }
 
 fn acquire_fair(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     command: &Command<'_>,
     attempt: u32,
     queue: QueueOptions,
@@ -549,17 +546,17 @@ fn acquire_fair(
         false => fair::acquire(table, &request)?,
     };
     Ok(match outcome {
-        AttemptOutcome {
+        MySqlAttemptOutcome {
             is_granted: true,
             state,
             ..
         } => Some(granted(&state, command.fence)),
-        AttemptOutcome {
+        MySqlAttemptOutcome {
             is_turn: true,
             state,
             ..
         } => fence_error(&state, command.fence),
-        AttemptOutcome { state, is_full, .. } => {
+        MySqlAttemptOutcome { state, is_full, .. } => {
             let found = key_state(state, |_| false);
             Some(match is_full {
                 true => Reply::QueueFull(found),
@@ -576,7 +573,7 @@ fn written(command: &Command<'_>, attempts: &[u32]) -> Vec<Bytes> {
 }
 
 fn release(
-    table: &mut Table<'_>,
+    table: &mut MySqlTable<'_>,
     command: &Command<'_>,
     own: &[Bytes],
     holder_token_count: usize,
@@ -626,7 +623,7 @@ fn release(
         .position(|token| Some(token) == state.token.as_ref());
     Ok(Reply::Released {
         was_held: was_held || at.is_some_and(|at| at < holder_token_count),
-        force_release_note: state.note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: state.note.map(|note| Cow::Owned(note.into())),
     })
 }
 
@@ -646,7 +643,7 @@ fn new_token(command: &Command<'_>) -> Bytes {
 }
 
 /// Returns the reply to an attempt to write `token`, depending on the state of the key. `None` if the key has become free.
-fn answer(state: KeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply<'static>> {
+fn answer(state: MySqlKeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply<'static>> {
     if state.token.as_deref() == Some(token) {
         return Some(granted(&state, floor));
     }
@@ -656,7 +653,7 @@ fn answer(state: KeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply<'stat
     }
 }
 
-fn granted(state: &KeyRow, floor: Option<u64>) -> Reply<'static> {
+fn granted(state: &MySqlKeyRow, floor: Option<u64>) -> Reply<'static> {
     Reply::Granted {
         fence: floor.map(|_| unsigned(state.fence)),
     }
@@ -666,7 +663,7 @@ fn granted(state: &KeyRow, floor: Option<u64>) -> Reply<'static> {
 const ENDLESS: i64 = i64::MAX;
 
 /// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
+fn key_state(state: MySqlKeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
     let (is_held, is_shared) = (state.is_held(), state.is_shared());
     let remaining = remaining(&state);
     let token = state.token.filter(|token| is_held || is_own(token));
@@ -678,13 +675,13 @@ fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static>
     KeyState {
         // For a shared lock, the end of the last lease does not say when another request can join.
         remaining: remaining.filter(|_| !is_shared && holder != KeyHolder::Nobody),
-        force_release_note: state.note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: state.note.map(|note| Cow::Owned(note.into())),
         ..KeyState::new(holder)
     }
 }
 
 /// Describes the lock for a request that no longer holds a share of it.
-fn key_state_for_other(state: KeyRow) -> KeyState<'static> {
+fn key_state_for_other(state: MySqlKeyRow) -> KeyState<'static> {
     let is_shared = state.is_shared();
     let mut found = key_state(state, |_| false);
     if is_shared {
@@ -694,13 +691,13 @@ fn key_state_for_other(state: KeyRow) -> KeyState<'static> {
 }
 
 /// Returns how long the last token remains valid. `None` if it never expires, or if there is none.
-fn remaining(state: &KeyRow) -> Option<Duration> {
+fn remaining(state: &MySqlKeyRow) -> Option<Duration> {
     let left = unsigned(state.until_us.saturating_sub(state.now_us));
     (state.token.is_some() && state.until_us != ENDLESS).then(|| Duration::from_micros(left))
 }
 
 /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &KeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
+fn fence_error(state: &MySqlKeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
     let counter = Some(unsigned(state.fence));
     fence::new_fence(unsigned(state.now_us), counter, floor?)
         .err()

@@ -16,7 +16,7 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ServerClock, StoreError};
 use tenure_core::names::ALL_HOLDERS;
 
-use crate::connection::{BEGIN, DatabaseConnection};
+use crate::connection::{BEGIN, MySqlConnection};
 use crate::error;
 
 /// The statements that create the tables of this store. [`open`](crate::open) executes them if the tables are missing. If the user of your
@@ -69,7 +69,7 @@ const FROM_TABLES: &str = "from information_schema.tables
 
 /// The state of a key, as its row describes it.
 #[derive(Debug, Default)]
-pub(crate) struct KeyRow {
+pub(crate) struct MySqlKeyRow {
     /// The token, even if its lease has ended. `None` after a release. A shared lock has the token `*` here, and the tokens of its holders
     /// in another table.
     pub(crate) token: Option<Bytes>,
@@ -81,11 +81,11 @@ pub(crate) struct KeyRow {
     pub(crate) now_us: i64,
 }
 
-impl KeyRow {
+impl MySqlKeyRow {
     /// Reads the columns that [`columns`] selects, starting at the column `first`.
-    pub(crate) fn of(row: &mut Row, first: usize) -> KeyRow {
+    pub(crate) fn of(row: &mut Row, first: usize) -> MySqlKeyRow {
         let full = |bytes: &Bytes| !bytes.is_empty();
-        KeyRow {
+        MySqlKeyRow {
             token: bytes(row, first).filter(full),
             until_us: number(row, first + 1),
             fence: number(row, first + 2),
@@ -105,19 +105,19 @@ impl KeyRow {
     }
 }
 
-/// Returns the columns of a [`KeyRow`], for a row `l` of `tenure_locks`. `now` is a column or variable that contains the time.
+/// Returns the columns of a [`MySqlKeyRow`], for a row `l` of `tenure_locks`. `now` is a column or variable that contains the time.
 pub(crate) fn columns(now: &str) -> String {
     format!("l.token, l.until_us, l.fence, if(l.note_until_us > {now}, l.note, null), {now}")
 }
 
 /// A connection on which statements are executed, with a timeout for each.
-pub(crate) struct Table<'a> {
-    pub(crate) connection: &'a mut DatabaseConnection,
+pub(crate) struct MySqlTable<'a> {
+    pub(crate) connection: &'a mut MySqlConnection,
     pub(crate) clock: &'a ServerClock,
     pub(crate) timeout: Duration,
 }
 
-impl Table<'_> {
+impl MySqlTable<'_> {
     /// Sets up the session, and creates the tables if they are missing.
     pub(crate) fn prepare(&mut self) -> Result<(), StoreError> {
         if !self.set_up_session()? {
@@ -180,7 +180,7 @@ impl Table<'_> {
         Ok(!rows.is_empty())
     }
 
-    pub(crate) fn read(&mut self, key: &[u8]) -> Result<KeyRow, StoreError> {
+    pub(crate) fn read(&mut self, key: &[u8]) -> Result<MySqlKeyRow, StoreError> {
         self.state(read(key))
     }
 
@@ -191,7 +191,7 @@ impl Table<'_> {
         token: &[u8],
         ttl: Duration,
         floor: Option<u64>,
-    ) -> Result<KeyRow, StoreError> {
+    ) -> Result<MySqlKeyRow, StoreError> {
         let (name, new, ttl) = (Hex(key), Hex(token), micros(ttl));
         // MySQL executes the assignments in order. The first one decides, and the others depend on its result. `greatest` keeps a
         // delayed copy of this statement from shortening the lease.
@@ -219,7 +219,7 @@ impl Table<'_> {
         [old, new]: [&[u8]; 2],
         ttl: Duration,
         floor: Option<u64>,
-    ) -> Result<KeyRow, StoreError> {
+    ) -> Result<MySqlKeyRow, StoreError> {
         let (name, old, new, ttl) = (Hex(key), Hex(old), Hex(new), micros(ttl));
         let (fence, fence_ok) = match floor.map(clamp) {
             None => Default::default(),
@@ -237,7 +237,7 @@ impl Table<'_> {
     }
 
     /// Renews each of these locks. Returns the tokens of those that are still held.
-    pub(crate) fn renew(&mut self, locks: &[Renewal]) -> Result<HashSet<Bytes>, StoreError> {
+    pub(crate) fn renew(&mut self, locks: &[MySqlRenewal]) -> Result<HashSet<Bytes>, StoreError> {
         let keys = || locks.iter().map(|lock| &*lock.key);
         let tokens = list(locks.iter().map(|lock| &*lock.token));
         let among = format!("name in ({}) and token in ({tokens})", list(keys()));
@@ -256,7 +256,7 @@ impl Table<'_> {
         key: &[u8],
         (tokens, holder_token_count): (&[Bytes], usize),
         keep: Option<(&[u8], Duration)>,
-    ) -> Result<KeyRow, StoreError> {
+    ) -> Result<MySqlKeyRow, StoreError> {
         let held = &tokens[..holder_token_count.min(tokens.len())];
         let set = match keep {
             Some((placeholder, rest)) if !held.is_empty() => {
@@ -306,14 +306,14 @@ impl Table<'_> {
         &mut self,
         keys: &[&[u8]],
         admits: &str,
-    ) -> Result<Vec<(Bytes, KeyRow, bool)>, StoreError> {
+    ) -> Result<Vec<(Bytes, MySqlKeyRow, bool)>, StoreError> {
         let (columns, keys) = (columns(NOW), list(keys.iter().copied()));
         let rows = self.query(format!(
             "select l.name, {admits}, {columns} from tenure_locks l where l.name in ({keys})"
         ))?;
         let read = |mut row| {
             let admits = number(&mut row, 1) != 0;
-            Some((bytes(&mut row, 0)?, KeyRow::of(&mut row, 2), admits))
+            Some((bytes(&mut row, 0)?, MySqlKeyRow::of(&mut row, 2), admits))
         };
         Ok(rows.into_iter().filter_map(read).collect())
     }
@@ -360,10 +360,10 @@ impl Table<'_> {
         self.query(sql).map(drop)
     }
 
-    /// Executes a message whose last row is a [`KeyRow`].
-    pub(crate) fn state(&mut self, sql: String) -> Result<KeyRow, StoreError> {
+    /// Executes a message whose last row is a [`MySqlKeyRow`].
+    pub(crate) fn state(&mut self, sql: String) -> Result<MySqlKeyRow, StoreError> {
         let mut rows = self.query(sql)?;
-        let state = rows.first_mut().map(|row| KeyRow::of(row, 0));
+        let state = rows.first_mut().map(|row| MySqlKeyRow::of(row, 0));
         let state = state.unwrap_or_default();
         self.clock.handle_reply(state.now_us);
         Ok(state)
@@ -373,10 +373,10 @@ impl Table<'_> {
     pub(crate) fn flags<const N: usize>(
         &mut self,
         sql: String,
-    ) -> Result<(KeyRow, [bool; N]), StoreError> {
+    ) -> Result<(MySqlKeyRow, [bool; N]), StoreError> {
         let mut rows = self.query(sql)?;
         let row = rows.first_mut().ok_or_else(error::closed)?;
-        let state = KeyRow::of(row, N);
+        let state = MySqlKeyRow::of(row, N);
         self.clock.handle_reply(state.now_us);
         Ok((state, array::from_fn(|at| number(row, at) != 0)))
     }
@@ -388,7 +388,7 @@ impl Table<'_> {
 }
 
 /// A lock that is to be renewed.
-pub(crate) struct Renewal {
+pub(crate) struct MySqlRenewal {
     pub(crate) key: Bytes,
     pub(crate) token: Bytes,
     pub(crate) ttl: Duration,
@@ -406,8 +406,8 @@ pub(crate) fn begin_renewal<'a>(keys: impl Iterator<Item = &'a [u8]>) -> String 
 }
 
 /// Returns an SQL expression for the TTL of a row in microseconds. The `token` of the row must belong to one of these renewals.
-pub(crate) fn ttl_by_token(renewals: &[Renewal]) -> String {
-    let mut renewals: Vec<&Renewal> = renewals.iter().collect();
+pub(crate) fn ttl_by_token(renewals: &[MySqlRenewal]) -> String {
+    let mut renewals: Vec<&MySqlRenewal> = renewals.iter().collect();
     renewals.sort_unstable_by_key(|renewal| renewal.ttl);
     let groups = renewals.chunk_by(|one, other| one.ttl == other.ttl);
     let cases = groups.map(|group| {
@@ -417,7 +417,7 @@ pub(crate) fn ttl_by_token(renewals: &[Renewal]) -> String {
     format!("case {}end", cases.collect::<String>())
 }
 
-/// Returns the statement that reads a [`KeyRow`]. It returns a row even if the key has none.
+/// Returns the statement that reads a [`MySqlKeyRow`]. It returns a row even if the key has none.
 fn read(key: &[u8]) -> String {
     let (columns, name) = (columns("c.us"), Hex(key));
     format!("select {columns} from (select {NOW} us) c left join tenure_locks l on l.name = {name}")
@@ -484,8 +484,8 @@ mod tests {
     fn sweep_deletes_rows_that_are_no_longer_needed() {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
-            let mut table = Table {
-                connection: &mut DatabaseConnection::open(&url, TIMEOUT).unwrap(),
+            let mut table = MySqlTable {
+                connection: &mut MySqlConnection::open(&url, TIMEOUT).unwrap(),
                 clock: &ServerClock::default(),
                 timeout: TIMEOUT,
             };
@@ -513,15 +513,15 @@ mod tests {
     fn failed_renewal_of_a_frozen_client_does_not_keep_its_rows_locked() {
         on_both(|server| {
             let url = crate::server(&server.url()).unwrap();
-            let mut table = Table {
-                connection: &mut DatabaseConnection::open(&url, TIMEOUT).unwrap(),
+            let mut table = MySqlTable {
+                connection: &mut MySqlConnection::open(&url, TIMEOUT).unwrap(),
                 clock: &ServerClock::default(),
                 timeout: TIMEOUT,
             };
             table.prepare().unwrap();
             let renewals = [b"a", b"b"].map(|key| {
                 table.acquire(key, b"me", TIMEOUT, None).unwrap();
-                Renewal {
+                MySqlRenewal {
                     key: key.as_slice().into(),
                     token: b"me".as_slice().into(),
                     ttl: TIMEOUT,

@@ -9,7 +9,7 @@ use tenure_core::config::Sharing;
 use tenure_core::store::{Action, AfterRelease, TokenFactory};
 
 use crate::shared;
-use crate::table::{KeyRow, list};
+use crate::table::{MySqlKeyRow, list};
 
 /// How much longer than its lease a key is checked, because the request may make its next attempt a little late.
 const EXTRA_TIME: Duration = Duration::from_secs(1);
@@ -141,9 +141,9 @@ impl WatchedKeys {
     }
 
     /// Compares the keys with their new states. Returns the keys of locks that were lost, or that can be acquired.
-    pub(crate) fn compare(&mut self, states: Vec<(Bytes, KeyRow, bool)>) -> Vec<Bytes> {
+    pub(crate) fn compare(&mut self, states: Vec<(Bytes, MySqlKeyRow, bool)>) -> Vec<Bytes> {
         let states = states.into_iter();
-        let states: BTreeMap<Bytes, (KeyRow, bool)> = states
+        let states: BTreeMap<Bytes, (MySqlKeyRow, bool)> = states
             .map(|(key, state, admits)| (key, (state, admits)))
             .collect();
         let mut changed = Vec::new();

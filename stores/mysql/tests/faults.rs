@@ -6,11 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{Server, on_both};
-use tenure_blocking::{Attempt, Config, Error, Locks, open_with};
+use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
 
 const LONG: Duration = Duration::from_secs(60);
 
-fn assert_can_lock(locks: &Locks) {
+fn assert_can_lock(locks: &BlockingLocks) {
     let lock = locks.lock("again").wait(LONG).acquire().unwrap();
     assert!(lock.release().unwrap().confirmed);
 }
@@ -97,7 +97,7 @@ fn requests_succeed_after_an_idle_connection_ends() {
 }
 
 /// Creates a user `app` with these rights on the tables.
-fn connect_as_new_user(server: &Server, rights: &str) -> Locks {
+fn connect_as_new_user(server: &Server, rights: &str) -> BlockingLocks {
     server.sql(&format!(
         "create user app; grant {rights} on tenure.* to app"
     ));
@@ -212,7 +212,7 @@ fn tables_without_row_locks_are_refused() {
 }
 
 #[test]
-fn s1_renewal_that_waited_for_its_row_does_not_shorten_the_lease() {
+fn rule_s1_renewal_that_waited_for_its_row_does_not_shorten_the_lease() {
     on_both(|server| {
         let held = server
             .connect()
@@ -237,7 +237,7 @@ fn s1_renewal_that_waited_for_its_row_does_not_shorten_the_lease() {
 }
 
 #[test]
-fn s6_attempt_does_not_keep_waiting_for_a_backup() {
+fn rule_s6_attempt_does_not_keep_waiting_for_a_backup() {
     on_both(|server| {
         let locks = server.connect();
         assert_can_lock(&locks);

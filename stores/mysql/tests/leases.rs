@@ -7,17 +7,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{Server, on_both};
-use tenure_blocking::{Attempt, Config, Error, Lock, Locks, open_with};
+use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, Config, Error, open_with};
 use xtask::servers::ServerVersion;
 
 const LONG: Duration = Duration::from_secs(60);
 
-fn held_by_another(locks: &Locks, name: &str) -> bool {
+fn held_by_another(locks: &BlockingLocks, name: &str) -> bool {
     matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
 }
 
 /// Connects a client whose waiters make another attempt only if the store reports a change, or if the lease of the holder ends.
-fn connect_without_retries(server: &Server) -> Locks {
+fn connect_without_retries(server: &Server) -> BlockingLocks {
     let config = Config::from_url(&server.url()).unwrap();
     let config = config.max_poll_interval(Duration::MAX);
     let locks = open_with(&config, tenure_mysql::open).unwrap();
@@ -36,7 +36,7 @@ fn second_client_waits_until_the_first_releases_the_lock() {
     on_both(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         for fair in [false, true] {
-            let request_on = |locks: &Locks| match fair {
+            let request_on = |locks: &BlockingLocks| match fair {
                 true => locks.lock("a").fenced().fair(),
                 false => locks.lock("a").fenced(),
             };
@@ -96,7 +96,7 @@ fn min_hold_keeps_a_released_lock_taken() {
 #[test]
 fn fair_lock_is_granted_in_order_and_a_full_queue_refuses_waiters() {
     on_both(|server| {
-        let request_on = |locks: &Locks| locks.lock("a").fair().max_waiters(2);
+        let request_on = |locks: &BlockingLocks| locks.lock("a").fair().max_waiters(2);
         let held = request_on(&server.connect()).acquire().unwrap();
         let (barrier, order) = (Barrier::new(3), std::sync::Mutex::new(Vec::new()));
         thread::scope(|scope| {
@@ -136,7 +136,7 @@ fn locks_can_be_listed_and_force_released() {
     on_both(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         let names = ["job:1", "job:2", "other"];
-        let mut held: Vec<Lock> = names.map(|name| ours.acquire(name).unwrap()).into();
+        let mut held: Vec<BlockingLock> = names.map(|name| ours.acquire(name).unwrap()).into();
         let listed = theirs.list("job:").unwrap();
         let listed: Vec<String> = listed
             .names
@@ -176,7 +176,7 @@ fn simultaneous_renewals_share_one_statement() {
             };
             request.acquire().unwrap()
         };
-        let held: Vec<Lock> = (0..40).map(acquire).collect();
+        let held: Vec<BlockingLock> = (0..40).map(acquire).collect();
         // The end of each lease, minus its length.
         let start = "until_us - 60000000 * (10 + convert(substring(name, 6), unsigned))";
         let first_start = format!("select min({start}) from tenure_locks");
@@ -243,7 +243,7 @@ fn abandoned_lock_is_free_when_its_lease_ends() {
         let (ours, theirs) = (server.connect(), server.connect());
         let lease = Duration::from_secs(2);
         for fair in [false, true] {
-            let request_on = |locks: &Locks| match fair {
+            let request_on = |locks: &BlockingLocks| match fair {
                 true => locks.lock("a").fair().lease(lease),
                 false => locks.lock("a").lease(lease),
             };

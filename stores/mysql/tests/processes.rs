@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use common::Server;
 use processes::{Race, compete};
-use tenure_blocking::{Config, Locks, open_with};
+use tenure_blocking::{BlockingLocks, Config, open_with};
 use xtask::servers::ServerVersion;
 
 #[test]
@@ -66,6 +66,6 @@ fn locks_stay_exclusive_while_connections_are_killed() {
     });
 }
 
-fn connect(url: &str) -> Locks {
+fn connect(url: &str) -> BlockingLocks {
     open_with(&Config::from_url(url).unwrap(), tenure_mysql::open).unwrap()
 }

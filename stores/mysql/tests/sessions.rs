@@ -12,18 +12,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{Server, on_both};
-use tenure_blocking::{Attempt, Cause, Locks};
+use tenure_blocking::{Attempt, BlockingLocks, Cause};
 use xtask::servers::ServerVersion;
 
 const LONG: Duration = Duration::from_secs(60);
 
-fn connect(server: &Server) -> Locks {
+fn connect(server: &Server) -> BlockingLocks {
     let locks = server.connect_by(&format!("{}&mode=session", server.url()));
     locks.ready().unwrap();
     locks
 }
 
-fn is_taken(locks: &Locks, name: &str) -> bool {
+fn is_taken(locks: &BlockingLocks, name: &str) -> bool {
     matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
 }
 
@@ -149,9 +149,9 @@ fn killed_acquire_statement_leaves_no_lock_behind() {
 }
 
 #[test]
-fn s14_racing_clients_never_hold_the_same_lock_at_once() {
+fn rule_s14_racing_clients_never_hold_the_same_lock_at_once() {
     on_both(|server| {
-        let clients: Vec<Locks> = (0..8).map(|_| connect(server)).collect();
+        let clients: Vec<BlockingLocks> = (0..8).map(|_| connect(server)).collect();
         for names in [1, 20] {
             let granted = witness::race(&clients, names, (1, |request| request), LONG / 30);
             println!("{granted} locks of {names} granted");

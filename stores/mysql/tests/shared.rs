@@ -7,14 +7,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{Server, on_both};
-use tenure_blocking::{Cause, Locks, Request};
+use tenure_blocking::{BlockingLocks, BlockingRequest, Cause};
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);
 /// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);
 
-fn reader(locks: &Locks) -> Request {
+fn reader(locks: &BlockingLocks) -> BlockingRequest {
     locks.lock("a").lease(LEASE).wait(LONG).shared()
 }
 
@@ -73,7 +73,7 @@ fn waiting_readers_get_the_lock_together() {
 }
 
 #[test]
-fn s20_number_of_permits_never_exceeds_the_limit() {
+fn rule_s20_number_of_permits_never_exceeds_the_limit() {
     const LIMIT: u32 = 3;
     on_both(|server| {
         let (holders, granted) = (AtomicU32::new(0), AtomicU32::new(0));
@@ -95,10 +95,10 @@ fn s20_number_of_permits_never_exceeds_the_limit() {
 }
 
 #[test]
-fn s20_abandoned_permit_is_free_when_its_lease_ends() {
+fn rule_s20_abandoned_permit_is_free_when_its_lease_ends() {
     on_both(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
-        let permit = |locks: &Locks| locks.lock("a").lease(LEASE).wait(LONG).limit(2);
+        let permit = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).wait(LONG).limit(2);
         let stays = permit(&ours).acquire().unwrap();
         let (began, short) = (Instant::now(), Duration::from_millis(500));
         permit(&theirs).lease(short).acquire().unwrap().abandon();

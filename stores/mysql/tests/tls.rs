@@ -6,7 +6,7 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 
 use common::Server;
-use tenure_blocking::{Config, Locks, open_with};
+use tenure_blocking::{BlockingLocks, Config, open_with};
 use xtask::servers::ServerVersion;
 
 #[test]
@@ -32,7 +32,7 @@ fn server_certificate_is_checked() {
             "create user app identified by 'secret' require ssl; grant all on tenure.* to app",
         );
         server.sql("create user plain identified by 'secret'; grant all on tenure.* to plain");
-        let connect_as = |user: &str, host: &str, parameters: &str| -> Locks {
+        let connect_as = |user: &str, host: &str, parameters: &str| -> BlockingLocks {
             let url = format!("mariadb://{user}:secret@{host}:{port}/tenure?{parameters}");
             open_with(&Config::from_url(&url).unwrap(), tenure_mysql::open).unwrap()
         };

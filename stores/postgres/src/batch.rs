@@ -9,7 +9,7 @@ use tenure_core::store::{Action, AfterRelease};
 
 use crate::shared;
 use crate::store::{Postgres, key_state, released, unsigned};
-use crate::table::{Acquired, Acquisition, Renewal, TokenToRelease};
+use crate::table::{Acquired, Acquisition, PostgresRenewal, TokenToRelease};
 
 /// The replies, with their keys. A command without a reply must be executed alone.
 type KeyedReplies = Result<Vec<(Bytes, Reply<'static>)>, StoreError>;
@@ -148,12 +148,12 @@ impl Postgres {
 
     /// Renews locks. Omits keys that have another token, or whose row is locked by another transaction.
     fn renew(&self, commands: &[&Command<'_>], timeout: Duration) -> KeyedReplies {
-        let renewals = commands.iter().map(|command| Renewal {
+        let renewals = commands.iter().map(|command| PostgresRenewal {
             key: command.key.to_vec(),
             token: new_token(command),
             ttl: command.ttl,
         });
-        let renewals: Vec<Renewal> = renewals.collect();
+        let renewals: Vec<PostgresRenewal> = renewals.collect();
         let renewed = self.table(timeout)?.renew(&renewals)?;
         Ok(renewed.into_iter().map(granted).collect())
     }

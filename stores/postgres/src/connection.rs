@@ -36,7 +36,7 @@ const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 pub(crate) type Param = (Box<dyn ToSql + Sync + Send>, Type);
 
 /// A connection to the server, which is one session there.
-pub(crate) struct DatabaseConnection {
+pub(crate) struct PostgresConnection {
     runtime: OwnRuntime,
     client: Arc<Client>,
     notifications: Receiver<Result<Bytes, StoreError>>,
@@ -60,13 +60,13 @@ pub(crate) struct Listener {
     pub(crate) change_notifier: ChangeNotifier,
 }
 
-impl DatabaseConnection {
+impl PostgresConnection {
     /// Connects within `timeout`.
     pub(crate) fn open(
         address: &mut Address,
         listener: Listener,
         timeout: Duration,
-    ) -> Result<DatabaseConnection, StoreError> {
+    ) -> Result<PostgresConnection, StoreError> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("tenure-postgres")
@@ -102,7 +102,7 @@ impl DatabaseConnection {
             address.server.load_balance_hosts(LoadBalanceHosts::Random);
         }
         let (client, process) = connected?.map_err(|error| error::of(&error))?;
-        Ok(DatabaseConnection {
+        Ok(PostgresConnection {
             runtime,
             client: Arc::new(client),
             notifications,

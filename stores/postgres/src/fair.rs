@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use tenure_client::engine::{Bytes, Command, QueueOptions, StoreError, TokenFactory, Waiter};
 
-use crate::connection::DatabaseConnection;
+use crate::connection::PostgresConnection;
 use crate::message::{LOCK, bytes, execute, hex, integer, list, number};
 use crate::shared;
-use crate::table::{KeyRow, is_shared, micros, now, signed};
+use crate::table::{PostgresKeyRow, is_shared, micros, now, signed};
 
 /// The result of an attempt.
-pub(crate) enum AttemptOutcome {
+pub(crate) enum PostgresAttemptOutcome {
     Granted {
         fence: i64,
     },
     /// It is the turn of the request, but no fencing token can be issued.
-    NoFence(KeyRow),
+    NoFence(PostgresKeyRow),
     Refused {
-        state: KeyRow,
+        state: PostgresKeyRow,
         is_full: bool,
     },
 }
@@ -78,12 +78,12 @@ const RELEASE: &str = concat!(
 
 /// Acquires the lock if it is the turn of this request. Otherwise adds the request to the queue.
 pub(crate) fn acquire(
-    connection: &DatabaseConnection,
+    connection: &PostgresConnection,
     timeout: Duration,
     command: &Command<'_>,
     attempt: u32,
     queue: QueueOptions,
-) -> Result<AttemptOutcome, StoreError> {
+) -> Result<PostgresAttemptOutcome, StoreError> {
     let (tokens, waiter) = (&command.tokens, queue.waiter.as_ref());
     let (token, waiting) = (tokens.token(attempt), tokens.waiter_token());
     let earlier = command
@@ -109,13 +109,13 @@ pub(crate) fn acquire(
     };
     let rows = execute(connection, timeout, statements, &values)?;
     let Some(row) = rows.last() else {
-        return Ok(AttemptOutcome::Refused {
-            state: KeyRow::default(),
+        return Ok(PostgresAttemptOutcome::Refused {
+            state: PostgresKeyRow::default(),
             is_full: false,
         });
     };
     let is = |column| row.get(column) == Some("t");
-    let state = KeyRow {
+    let state = PostgresKeyRow {
         token: hex(row.get(3)),
         until_us: integer(row.get(4)),
         fence: integer(row.get(5)),
@@ -123,9 +123,9 @@ pub(crate) fn acquire(
         now_us: integer(row.get(7)),
     };
     Ok(match (is(0), is(1)) {
-        (true, true) => AttemptOutcome::Granted { fence: state.fence },
-        (true, false) => AttemptOutcome::NoFence(state),
-        (false, _) => AttemptOutcome::Refused {
+        (true, true) => PostgresAttemptOutcome::Granted { fence: state.fence },
+        (true, false) => PostgresAttemptOutcome::NoFence(state),
+        (false, _) => PostgresAttemptOutcome::Refused {
             state,
             is_full: is(2),
         },
@@ -135,7 +135,7 @@ pub(crate) fn acquire(
 /// Releases the lock of these attempts, and leaves the queue. Then the first waiter gets the lock, or all waiters that can share it with
 /// the other holders. Returns which of the attempts held the lock, and the note of a forced release.
 pub(crate) fn release(
-    connection: &DatabaseConnection,
+    connection: &PostgresConnection,
     timeout: Duration,
     command: &Command<'_>,
     attempts: &[u32],

@@ -95,7 +95,7 @@ use tenure_client::engine::{Engine, SessionLocks, open_with};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 
-use session::LockSession;
+use session::PostgresSession;
 use store::Postgres;
 use url::Address;
 
@@ -119,7 +119,7 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
         true => open_with(
             runtime,
             config,
-            SessionLocks::new(LockSession::new(address(config)?)),
+            SessionLocks::new(PostgresSession::new(address(config)?)),
         ),
         false => open_with(runtime, config, engine(config)?),
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tenure_client::engine::{Bytes, StoreError};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
-use crate::connection::DatabaseConnection;
+use crate::connection::PostgresConnection;
 
 /// A placeholder in capitals, its SQL type, and the value that replaces it.
 pub(crate) type Parameter = (&'static str, &'static str, String);
@@ -19,7 +19,7 @@ pub(crate) const LOCK: &str = "insert into tenure_locks as l (key) values (KEY) 
 /// Executes statements, and returns all rows. Each statement uses some of the values. If the server can keep a statement under a name, it
 /// plans the statement only once.
 pub(crate) fn execute(
-    connection: &DatabaseConnection,
+    connection: &PostgresConnection,
     timeout: Duration,
     statements: &[&'static str],
     values: &[Parameter],

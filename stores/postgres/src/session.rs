@@ -12,7 +12,7 @@ use tenure_core::time::Tick;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::connection::{DatabaseConnection, Listener, Param};
+use crate::connection::{Listener, Param, PostgresConnection};
 use crate::error;
 use crate::url::Address;
 
@@ -64,22 +64,22 @@ pub fn lock_id(name: impl AsRef<[u8]>) -> i64 {
 }
 
 /// A database session and its advisory locks.
-pub(crate) struct LockSession {
+pub(crate) struct PostgresSession {
     address: Address,
     /// The connection, or the reason why there is none.
-    connection: Result<DatabaseConnection, StoreError>,
+    connection: Result<PostgresConnection, StoreError>,
     idle_timeout: Option<Duration>,
     change_notifier: ChangeNotifier,
     clock: Clock,
 }
 
-impl LockSession {
-    pub(crate) fn new(mut address: Address) -> LockSession {
+impl PostgresSession {
+    pub(crate) fn new(mut address: Address) -> PostgresSession {
         if address.server.get_application_name().is_none() {
             // This name is shown to clients that inspect a lock.
             address.server.application_name("tenure");
         }
-        LockSession {
+        PostgresSession {
             address,
             connection: Err(error::closed()),
             idle_timeout: None,
@@ -110,7 +110,7 @@ impl LockSession {
     }
 }
 
-impl Session for LockSession {
+impl Session for PostgresSession {
     type Name = i64;
 
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
@@ -119,7 +119,7 @@ impl Session for LockSession {
             awaited: Arc::default(),
             change_notifier: self.change_notifier.clone(),
         };
-        let mut connection = DatabaseConnection::open(&mut self.address, listener, timeout)?;
+        let mut connection = PostgresConnection::open(&mut self.address, listener, timeout)?;
         let left = until.saturating_duration_since(Instant::now());
         let rows = connection.query(left, GREETING, Vec::new())?;
         let greeting = rows.first().ok_or_else(error::closed)?;
@@ -148,7 +148,7 @@ impl Session for LockSession {
         !self
             .connection
             .as_ref()
-            .is_ok_and(DatabaseConnection::is_open)
+            .is_ok_and(PostgresConnection::is_open)
     }
 
     fn name(&self, key: &[u8]) -> i64 {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tenure_client::engine::{Action, Bytes, Command, StoreError};
 
-use crate::connection::DatabaseConnection;
+use crate::connection::PostgresConnection;
 use crate::message::{LOCK, bytes, execute, hex, list, numbers};
 use crate::table::{is_shared, micros, now, write_time};
 
@@ -177,7 +177,7 @@ const FORCE_RELEASE: &str = concat!(
 /// Renews shared locks, and replaces their tokens if necessary. Returns the keys of those that are still held. Each command must have a
 /// different key.
 pub(crate) fn renew(
-    connection: &DatabaseConnection,
+    connection: &PostgresConnection,
     timeout: Duration,
     commands: &[&Command<'_>],
 ) -> Result<Vec<Bytes>, StoreError> {
@@ -201,7 +201,7 @@ pub(crate) fn renew(
 
 /// Releases a key by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
 pub(crate) fn force_release(
-    connection: &DatabaseConnection,
+    connection: &PostgresConnection,
     timeout: Duration,
     key: &[u8],
     by: &str,

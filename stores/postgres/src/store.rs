@@ -14,12 +14,12 @@ use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
 use crate::batch;
-use crate::connection::{DatabaseConnection, Listener};
+use crate::connection::{Listener, PostgresConnection};
 use crate::error;
-use crate::fair::{self, AttemptOutcome};
+use crate::fair::{self, PostgresAttemptOutcome};
 use crate::message;
 use crate::shared;
-use crate::table::{KeyRow, Table};
+use crate::table::{PostgresKeyRow, PostgresTable};
 use crate::url::Address;
 
 /// The largest number of commands in one round trip.
@@ -40,7 +40,7 @@ const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
 pub(crate) struct Postgres {
     address: Address,
     /// The connection, or the reason why there is none.
-    connection: Result<DatabaseConnection, StoreError>,
+    connection: Result<PostgresConnection, StoreError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
     is_pooled: bool,
     /// Whether a statement has ever got no reply. The server may still be executing that statement.
@@ -72,9 +72,9 @@ impl Postgres {
         }
     }
 
-    pub(crate) fn table(&self, timeout: Duration) -> Result<Table<'_>, StoreError> {
+    pub(crate) fn table(&self, timeout: Duration) -> Result<PostgresTable<'_>, StoreError> {
         match &self.connection {
-            Ok(connection) => Ok(Table {
+            Ok(connection) => Ok(PostgresTable {
                 connection,
                 clock: &self.clock,
                 timeout,
@@ -87,11 +87,11 @@ impl Postgres {
     }
 
     /// Connects, creates the tables if they are missing, and subscribes to notifications.
-    fn connect(&mut self, timeout: Duration) -> Result<DatabaseConnection, StoreError> {
+    fn connect(&mut self, timeout: Duration) -> Result<PostgresConnection, StoreError> {
         let until = Instant::now() + timeout;
         let mut connection =
-            DatabaseConnection::open(&mut self.address, self.listener.clone(), timeout)?;
-        let table = Table {
+            PostgresConnection::open(&mut self.address, self.listener.clone(), timeout)?;
+        let table = PostgresTable {
             connection: &connection,
             clock: &self.clock,
             timeout: until.saturating_duration_since(Instant::now()),
@@ -128,7 +128,7 @@ impl Postgres {
     fn query<T>(
         &mut self,
         timeout: Duration,
-        query: impl FnOnce(Table<'_>) -> Result<T, StoreError>,
+        query: impl FnOnce(PostgresTable<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let result = query(self.table(timeout)?);
         result.inspect_err(|error| self.handle_error(error))
@@ -295,15 +295,19 @@ impl Postgres {
         awaited.add(command.key, Some(waiting.as_bytes()));
         Ok(
             match fair::acquire(table.connection, timeout, command, attempt, queue)? {
-                AttemptOutcome::Granted { fence } => {
+                PostgresAttemptOutcome::Granted { fence } => {
                     awaited.remove(command.key, Some(waiting.as_bytes()));
                     Some(Reply::Granted {
                         fence: command.fence.map(|_| unsigned(fence)),
                     })
                 }
-                AttemptOutcome::NoFence(state) => fence_error(&state, command.fence),
-                AttemptOutcome::Refused { .. } if self.subscribe_to_releases(timeout)? => None,
-                AttemptOutcome::Refused { state, is_full } => {
+                PostgresAttemptOutcome::NoFence(state) => fence_error(&state, command.fence),
+                PostgresAttemptOutcome::Refused { .. }
+                    if self.subscribe_to_releases(timeout)? =>
+                {
+                    None
+                }
+                PostgresAttemptOutcome::Refused { state, is_full } => {
                     let found = key_state(state, |_| false);
                     Some(match is_full {
                         true => Reply::QueueFull(found),
@@ -370,7 +374,7 @@ impl Engine for Postgres {
 
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         let states = self.query(timeout, |table| table.inspect(keys))?;
-        let info = |(state, tokens): (KeyRow, Vec<Bytes>)| KeyInfo {
+        let info = |(state, tokens): (PostgresKeyRow, Vec<Bytes>)| KeyInfo {
             remaining: state.remaining().filter(|_| !tokens.is_empty()),
             fence: (state.fence > 0).then(|| unsigned(state.fence)),
             tokens,
@@ -442,18 +446,21 @@ impl Engine for Postgres {
 pub(crate) fn released(was_held: bool, note: Option<Bytes>) -> Reply<'static> {
     Reply::Released {
         was_held,
-        force_release_note: note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: note.map(|note| Cow::Owned(note.into())),
     }
 }
 
 /// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-pub(crate) fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
+pub(crate) fn key_state(
+    state: PostgresKeyRow,
+    is_own: impl Fn(&[u8]) -> bool,
+) -> KeyState<'static> {
     let is_held = state.until_us > state.now_us;
     let (is_shared, remaining) = (state.is_shared(), state.remaining());
     let token = state.token.filter(|token| is_held || is_own(token));
     KeyState {
         remaining: remaining.filter(|_| token.is_some() && !is_shared),
-        force_release_note: state.note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: state.note.map(|note| Cow::Owned(note.into())),
         ..KeyState::new(match token {
             Some(_) if is_shared => KeyHolder::SharedHolders,
             Some(token) => KeyHolder::Token(Cow::Owned(token.into())),
@@ -463,7 +470,7 @@ pub(crate) fn key_state(state: KeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeySta
 }
 
 /// Describes the lock for a request whose token it does not have. If the request shares the lock, the other holders do not matter.
-fn key_state_for_other(mut state: KeyRow, command: &Command<'_>) -> KeyState<'static> {
+fn key_state_for_other(mut state: PostgresKeyRow, command: &Command<'_>) -> KeyState<'static> {
     if state.is_shared() && command.sharing.is_shared() {
         state.token = None;
     }
@@ -471,7 +478,7 @@ fn key_state_for_other(mut state: KeyRow, command: &Command<'_>) -> KeyState<'st
 }
 
 /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &KeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
+fn fence_error(state: &PostgresKeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
     let counter = Some(unsigned(state.fence));
     fence::new_fence(unsigned(state.now_us), counter, floor?)
         .err()

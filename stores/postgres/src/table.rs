@@ -13,7 +13,7 @@ use tenure_core::names::ALL_HOLDERS;
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
-use crate::connection::{DatabaseConnection, Param};
+use crate::connection::{Param, PostgresConnection};
 use crate::error;
 
 /// The statements that create the tables. Execute them if Tenure may not create tables in your database.
@@ -96,7 +96,7 @@ macro_rules! day {
     };
 }
 
-/// The columns of a row that `KeyRow` reads.
+/// The columns of a row that `PostgresKeyRow` reads.
 macro_rules! state {
     ($row:literal) => {
         concat!(
@@ -262,7 +262,7 @@ const SWEEP: &str = concat!(
 
 /// The state of a key, as its row describes it.
 #[derive(Debug, Default)]
-pub(crate) struct KeyRow {
+pub(crate) struct PostgresKeyRow {
     /// The token, even if its lease has ended.
     pub(crate) token: Option<Bytes>,
     pub(crate) until_us: i64,
@@ -273,12 +273,12 @@ pub(crate) struct KeyRow {
     pub(crate) now_us: i64,
 }
 
-impl KeyRow {
+impl PostgresKeyRow {
     /// Reads the columns, starting at the column `first`.
-    fn of(row: &Row, first: usize) -> KeyRow {
+    fn of(row: &Row, first: usize) -> PostgresKeyRow {
         let number = |column| row.get::<_, Option<i64>>(first + column).unwrap_or(0);
         let bytes = |column| row.get::<_, Option<&[u8]>>(first + column).map(Bytes::from);
-        KeyRow {
+        PostgresKeyRow {
             token: bytes(0),
             until_us: number(1),
             fence: number(2),
@@ -314,17 +314,17 @@ pub(crate) enum Acquired {
         fence: i64,
     },
     /// Another client holds the lock.
-    Refused(KeyRow),
+    Refused(PostgresKeyRow),
 }
 
 /// A connection on which statements are executed, with a timeout for each.
-pub(crate) struct Table<'a> {
-    pub(crate) connection: &'a DatabaseConnection,
+pub(crate) struct PostgresTable<'a> {
+    pub(crate) connection: &'a PostgresConnection,
     pub(crate) clock: &'a ServerClock,
     pub(crate) timeout: Duration,
 }
 
-impl Table<'_> {
+impl PostgresTable<'_> {
     pub(crate) fn greet(&self) -> Result<Greeting, StoreError> {
         let rows = self.query(GREETING, vec![])?;
         let row = rows.first().ok_or_else(error::closed)?;
@@ -381,7 +381,11 @@ impl Table<'_> {
     }
 
     /// Returns the state of a key. If the lock is shared, also checks whether `own` is one of the holders.
-    pub(crate) fn read(&self, key: &[u8], own: Option<&[u8]>) -> Result<KeyRow, StoreError> {
+    pub(crate) fn read(
+        &self,
+        key: &[u8],
+        own: Option<&[u8]>,
+    ) -> Result<PostgresKeyRow, StoreError> {
         let own: Param = (Box::new(own.map(<[u8]>::to_vec)), Type::BYTEA);
         let rows = self.query(READ, vec![bytes(key), own])?;
         Ok(rows
@@ -441,7 +445,7 @@ impl Table<'_> {
     }
 
     /// Renews each of these locks. Returns the keys of those that are still held.
-    pub(crate) fn renew(&self, locks: &[Renewal]) -> Result<Vec<Bytes>, StoreError> {
+    pub(crate) fn renew(&self, locks: &[PostgresRenewal]) -> Result<Vec<Bytes>, StoreError> {
         let params = vec![
             column(locks, Type::BYTEA_ARRAY, |lock| lock.key.clone()),
             column(locks, Type::BYTEA_ARRAY, |lock| lock.token.clone()),
@@ -474,13 +478,16 @@ impl Table<'_> {
     }
 
     /// Returns the state of each of these keys, and the tokens of all its holders.
-    pub(crate) fn inspect(&self, keys: &[Bytes]) -> Result<Vec<(KeyRow, Vec<Bytes>)>, StoreError> {
+    pub(crate) fn inspect(
+        &self,
+        keys: &[Bytes],
+    ) -> Result<Vec<(PostgresKeyRow, Vec<Bytes>)>, StoreError> {
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         let rows = self.query(INSPECT, vec![(Box::new(keys), Type::BYTEA_ARRAY)])?;
         let found = rows.iter().map(|row| {
             let tokens: Vec<&[u8]> = row.get(5);
             let tokens = tokens.into_iter().map(Bytes::from);
-            (KeyRow::of(row, 0), tokens.collect())
+            (PostgresKeyRow::of(row, 0), tokens.collect())
         });
         Ok(found.collect())
     }
@@ -521,8 +528,8 @@ impl Table<'_> {
         self.connection.start(SWEEP);
     }
 
-    fn state(&self, row: &Row, first: usize) -> KeyRow {
-        let state = KeyRow::of(row, first);
+    fn state(&self, row: &Row, first: usize) -> PostgresKeyRow {
+        let state = PostgresKeyRow::of(row, first);
         self.clock.handle_reply(state.now_us);
         state
     }
@@ -552,7 +559,7 @@ pub(crate) struct Acquisition {
 }
 
 /// A lock that is to be renewed.
-pub(crate) struct Renewal {
+pub(crate) struct PostgresRenewal {
     pub(crate) key: Vec<u8>,
     pub(crate) token: Vec<u8>,
     pub(crate) ttl: Duration,

@@ -7,14 +7,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{Database, LONG, Server, connect, wait_until};
-use tenure_blocking::{Cause, Config, Error, Locks, open_with};
+use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
 use tenure_client::engine::Engine as _;
 
 const LEASE: Duration = Duration::from_secs(6);
 
 const FAST_RECONNECT: &str = "max_reconnect_delay=200ms";
 
-fn spawn_waiter(locks: &Locks, name: &'static str) -> thread::JoinHandle<Result<bool, Error>> {
+fn spawn_waiter(
+    locks: &BlockingLocks,
+    name: &'static str,
+) -> thread::JoinHandle<Result<bool, Error>> {
     let locks = locks.clone();
     thread::spawn(move || {
         locks
@@ -33,7 +36,7 @@ fn assert_error(error: &Error, is_retryable: bool, expected: &str) {
 }
 
 #[test]
-fn s7_lock_survives_a_server_that_is_killed_and_restarted() {
+fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
     let mut server = Server::start(&[]);
     let database = server.database();
     let url = database.url();
@@ -61,7 +64,7 @@ fn s7_lock_survives_a_server_that_is_killed_and_restarted() {
 }
 
 #[test]
-fn s7_lock_survives_a_server_that_is_frozen_for_a_short_time() {
+fn rule_s7_lock_survives_a_server_that_is_frozen_for_a_short_time() {
     let server = Server::start(&[]);
     let database = server.database();
     let limited = "max_reconnect_delay=200ms&reply_timeout=300ms";
@@ -81,7 +84,7 @@ fn s7_lock_survives_a_server_that_is_frozen_for_a_short_time() {
 }
 
 #[test]
-fn s1_lock_is_lost_when_the_server_is_frozen_for_longer_than_the_lease() {
+fn rule_s1_lock_is_lost_when_the_server_is_frozen_for_longer_than_the_lease() {
     let server = Server::start(&[]);
     let database = server.database();
     let locks = database.connect();
@@ -103,7 +106,7 @@ fn s1_lock_is_lost_when_the_server_is_frozen_for_longer_than_the_lease() {
 }
 
 #[test]
-fn s7_client_reconnects_immediately_after_its_connections_are_cut() {
+fn rule_s7_client_reconnects_immediately_after_its_connections_are_cut() {
     let database = Server::shared().database();
     let locks = database.connect();
     let admin = database.session();
@@ -123,7 +126,7 @@ fn s7_client_reconnects_immediately_after_its_connections_are_cut() {
 }
 
 #[test]
-fn s5_attempt_interrupted_by_a_lost_connection_is_retried() {
+fn rule_s5_attempt_interrupted_by_a_lost_connection_is_retried() {
     let database = Server::shared().database();
     let (locks, admin, program) = (database.connect(), database.session(), database.session());
     drop(locks.acquire("a").unwrap());
@@ -141,7 +144,7 @@ fn s5_attempt_interrupted_by_a_lost_connection_is_retried() {
 }
 
 #[test]
-fn s10_row_locked_by_another_program_does_not_delay_other_locks() {
+fn rule_s10_row_locked_by_another_program_does_not_delay_other_locks() {
     let database = Server::shared().database();
     let (locks, program) = (database.connect(), database.session());
     drop(locks.acquire("a").unwrap());
@@ -171,7 +174,7 @@ fn s10_row_locked_by_another_program_does_not_delay_other_locks() {
 }
 
 #[test]
-fn s10_client_waits_until_a_read_only_server_accepts_writes() {
+fn rule_s10_client_waits_until_a_read_only_server_accepts_writes() {
     let server = Server::start(&["wal_level=replica"]);
     let database = server.database();
     let locks = database.connect_with(FAST_RECONNECT).unwrap();
@@ -213,7 +216,7 @@ fn s10_client_waits_until_a_read_only_server_accepts_writes() {
 }
 
 #[test]
-fn s10_error_for_missing_privileges_says_what_to_do() {
+fn rule_s10_error_for_missing_privileges_says_what_to_do() {
     let database = Server::shared().database();
     let admin = database.session();
     admin.run(
@@ -255,7 +258,7 @@ fn s10_error_for_missing_privileges_says_what_to_do() {
 }
 
 #[test]
-fn s10_error_for_a_wrong_address_says_what_to_check() {
+fn rule_s10_error_for_a_wrong_address_says_what_to_check() {
     let server = Server::shared();
     let misconfigured = |url: &str, expected: &str| {
         let error = connect(url, FAST_RECONNECT).unwrap_err();
@@ -293,7 +296,7 @@ fn locks_work_with_the_serializable_isolation_level() {
         "alter database {} set default_transaction_isolation = 'serializable'",
         database.name
     ));
-    let clients: Vec<Locks> = (0..6).map(|_| database.connect()).collect();
+    let clients: Vec<BlockingLocks> = (0..6).map(|_| database.connect()).collect();
     thread::scope(|scope| {
         for (at, locks) in clients.iter().enumerate() {
             scope.spawn(move || {
@@ -319,7 +322,7 @@ fn client_skips_a_host_that_never_replies() {
 }
 
 /// Connects a client whose waiters depend on notifications.
-fn connect_without_polling(database: &Database<'_>) -> Locks {
+fn connect_without_polling(database: &Database<'_>) -> BlockingLocks {
     let config = Config::from_url(&database.url()).unwrap();
     open_with(
         &config.max_poll_interval(Duration::MAX),
@@ -329,7 +332,7 @@ fn connect_without_polling(database: &Database<'_>) -> Locks {
 }
 
 /// Waits until the client has subscribed to releases and its next attempt was refused.
-fn wait_until_subscribed(server: &Server, locks: &Locks) {
+fn wait_until_subscribed(server: &Server, locks: &BlockingLocks) {
     wait_until("the client subscribes", || {
         server.log().contains("listen tenure_released")
     });
@@ -338,7 +341,7 @@ fn wait_until_subscribed(server: &Server, locks: &Locks) {
 }
 
 #[test]
-fn s9_client_that_loses_the_race_for_a_free_lock_subscribes_to_releases() {
+fn rule_s9_client_that_loses_the_race_for_a_free_lock_subscribes_to_releases() {
     let server = Server::start(&["log_statement=all"]);
     let database = server.database();
     let (locks, winner) = (connect_without_polling(&database), database.session());
@@ -356,7 +359,7 @@ fn s9_client_that_loses_the_race_for_a_free_lock_subscribes_to_releases() {
 }
 
 #[test]
-fn s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
+fn rule_s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
     let server = Server::start(&["log_statement=all"]);
     let database = server.database();
     let (ours, theirs) = (database.connect(), connect_without_polling(&database));

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{Database, LONG, Server, wait_until};
-use tenure_blocking::{Cause, Config, Error, Locks};
+use tenure_blocking::{BlockingLocks, Cause, Config, Error};
 use tenure_tokio::TokioRuntime;
 
 const LEASE: Duration = Duration::from_secs(30);
@@ -16,7 +16,7 @@ fn database() -> Database<'static> {
     Server::shared().database()
 }
 
-fn is_held(locks: &Locks, name: &str) -> bool {
+fn is_held(locks: &BlockingLocks, name: &str) -> bool {
     locks.try_acquire(name).unwrap().acquired().is_none()
 }
 
@@ -25,7 +25,7 @@ fn second_client_waits_until_the_first_releases_the_lock() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
     for fair in [false, true] {
-        let request_on = |locks: &Locks| match fair {
+        let request_on = |locks: &BlockingLocks| match fair {
             true => locks.lock("a").fenced().fair(),
             false => locks.lock("a").fenced(),
         };
@@ -54,7 +54,7 @@ fn second_client_waits_until_the_first_releases_the_lock() {
 }
 
 #[test]
-fn s14_fences_grow_across_clients_and_respect_fence_above() {
+fn rule_s14_fences_grow_across_clients_and_respect_fence_above() {
     let database = database();
     let clients = [database.connect(), database.connect()];
     let mut last = 0;
@@ -97,7 +97,7 @@ fn s14_fences_grow_across_clients_and_respect_fence_above() {
 }
 
 #[test]
-fn s6_lock_stays_taken_until_its_minimum_hold_time_ends() {
+fn rule_s6_lock_stays_taken_until_its_minimum_hold_time_ends() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
     let minimum = Duration::from_millis(700);
@@ -115,14 +115,14 @@ fn s6_lock_stays_taken_until_its_minimum_hold_time_ends() {
 }
 
 #[test]
-fn s19_full_queue_accepts_a_waiter_after_another_gives_up() {
+fn rule_s19_full_queue_accepts_a_waiter_after_another_gives_up() {
     let database = database();
-    let clients: Vec<Locks> = (0..4).map(|_| database.connect()).collect();
+    let clients: Vec<BlockingLocks> = (0..4).map(|_| database.connect()).collect();
     let admin = database.session();
     let waiting = || admin.number("select count(*) from tenure_queue");
     let held = clients[0].lock("a").fair().acquire().unwrap();
     let (sender, granted) = channel();
-    let wait = |client: &Locks, wait: Duration, number: u32| {
+    let wait = |client: &BlockingLocks, wait: Duration, number: u32| {
         let (request, sender) = (client.lock("a").max_waiters(2).wait(wait), sender.clone());
         thread::spawn(move || {
             let lock = request.acquire()?;
@@ -150,7 +150,7 @@ fn s19_full_queue_accepts_a_waiter_after_another_gives_up() {
 }
 
 #[test]
-fn s19_dead_waiter_does_not_block_the_queue() {
+fn rule_s19_dead_waiter_does_not_block_the_queue() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
     let admin = database.session();
@@ -228,7 +228,7 @@ fn clients_listen_for_releases_only_while_they_wait() {
 }
 
 #[test]
-fn s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
+fn rule_s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
     let mut delays = Vec::new();
@@ -322,7 +322,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
 }
 
 #[test]
-fn s13_names_of_any_bytes_and_length_do_not_collide() {
+fn rule_s13_names_of_any_bytes_and_length_do_not_collide() {
     let database = database();
     let locks = database.connect();
     let long = [0xff; 1_024];

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use common::witness::race;
 use common::{Database, LONG, Server, as_nobody, connect, wait_until};
-use tenure_blocking::{Cause, Error, Locks, Request};
+use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
 use tenure_postgres::transaction;
 use tokio_postgres::NoTls;
 
@@ -54,7 +54,7 @@ impl Pooler {
         pooler
     }
 
-    fn connect(&self) -> Locks {
+    fn connect(&self) -> BlockingLocks {
         connect(&self.url, "").unwrap()
     }
 }
@@ -70,17 +70,17 @@ impl Drop for Pooler {
 fn clients_with_and_without_a_pooler_exclude_each_other() {
     let database = Server::shared().database();
     let pooler = Pooler::start(&database);
-    let mut clients: Vec<Locks> = (0..6).map(|_| pooler.connect()).collect();
+    let mut clients: Vec<BlockingLocks> = (0..6).map(|_| pooler.connect()).collect();
     assert_eq!(
         clients[0].store_info().unwrap().fact("notifications"),
         Some("no")
     );
     clients.push(database.connect());
-    let in_order = |request: Request| request.fenced().fair();
-    let three = |request: Request| request.fenced().limit(3);
+    let in_order = |request: BlockingRequest| request.fenced().fair();
+    let three = |request: BlockingRequest| request.fenced().limit(3);
     for names in [1, 20] {
         for options in [
-            (1, Request::fenced as fn(_) -> _),
+            (1, BlockingRequest::fenced as fn(_) -> _),
             (1, in_order),
             (3, three),
         ] {
@@ -129,7 +129,7 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
     let (ours, theirs) = (pooler.connect(), pooler.connect());
     let mut delays = Vec::new();
     for round in 0..10 {
-        let request_on = |locks: &Locks| match round % 3 {
+        let request_on = |locks: &BlockingLocks| match round % 3 {
             0 => locks.lock("a"),
             1 => locks.lock("a").fair(),
             _ => locks.lock("a").limit(2),
@@ -164,7 +164,7 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
 }
 
 #[test]
-fn s10_wrong_password_or_database_is_a_permanent_error() {
+fn rule_s10_wrong_password_or_database_is_a_permanent_error() {
     let database = Server::shared().database();
     let users = database.server.folder().join("users.txt");
     fs::write(&users, "\"tenure\" \"right\"\n").unwrap();

@@ -11,7 +11,7 @@ use common::{Server, connect};
 use processes::{Race, compete};
 
 #[test]
-fn s14_locks_stay_exclusive_while_racing_processes_are_killed() {
+fn rule_s14_locks_stay_exclusive_while_racing_processes_are_killed() {
     if compete(|url| {
         let (url, parameters) = url.split_once('?').unwrap_or((url, ""));
         connect(url, parameters).unwrap()
@@ -24,7 +24,7 @@ fn s14_locks_stay_exclusive_while_racing_processes_are_killed() {
         thread::scope(|scope| {
             for names in [1, 1_000] {
                 let race = Race {
-                    test: "s14_locks_stay_exclusive_while_racing_processes_are_killed",
+                    test: "rule_s14_locks_stay_exclusive_while_racing_processes_are_killed",
                     urls: &urls,
                     names,
                     time: Duration::from_secs(10),

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use common::witness::race;
 use common::{Database, LONG, Server, Session, connect, signal, wait_until};
-use tenure_blocking::{Attempt, Cause, Config, Error, Locks};
+use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error};
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::Runtime;
 
@@ -35,11 +35,11 @@ const LEASE: Duration = Duration::from_secs(2);
 const LOCKED: &str = "from pg_locks where locktype = 'advisory'
     and database = (select oid from pg_database where datname = current_database())";
 
-fn open(database: &Database<'_>) -> Locks {
+fn open(database: &Database<'_>) -> BlockingLocks {
     database.connect_with("mode=session").unwrap()
 }
 
-fn is_taken(locks: &Locks, name: &str) -> bool {
+fn is_taken(locks: &BlockingLocks, name: &str) -> bool {
     matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
 }
 
@@ -66,9 +66,9 @@ fn session_lock_excludes_other_sessions() {
 }
 
 #[test]
-fn s14_racing_clients_never_hold_the_same_lock_at_once() {
+fn rule_s14_racing_clients_never_hold_the_same_lock_at_once() {
     let database = Server::shared().database();
-    let clients: Vec<Locks> = (0..8).map(|_| open(&database)).collect();
+    let clients: Vec<BlockingLocks> = (0..8).map(|_| open(&database)).collect();
     for names in [1, 100] {
         let granted = race(&clients, names, (1, |request| request), LONG / 10);
         println!("{granted} locks of {names} granted");

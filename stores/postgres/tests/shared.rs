@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use common::witness::race;
 use common::{LONG, Server, wait_until};
-use tenure_blocking::{Cause, Lock, Locks, Request};
+use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest, Cause};
 
 /// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);
 
-fn reader(locks: &Locks) -> Request {
+fn reader(locks: &BlockingLocks) -> BlockingRequest {
     locks.lock("a").lease(LEASE).shared()
 }
 
-fn spawn_waiter(request: Request) -> thread::JoinHandle<Lock> {
+fn spawn_waiter(request: BlockingRequest) -> thread::JoinHandle<BlockingLock> {
     thread::spawn(move || request.acquire().unwrap())
 }
 
@@ -47,21 +47,21 @@ fn writer_waits_for_all_readers_and_new_readers_wait_behind_it() {
 }
 
 #[test]
-fn s20_number_of_permits_never_exceeds_the_limit() {
+fn rule_s20_number_of_permits_never_exceeds_the_limit() {
     let database = Server::shared().database();
-    let clients: Vec<Locks> = (0..8).map(|_| database.connect()).collect();
+    let clients: Vec<BlockingLocks> = (0..8).map(|_| database.connect()).collect();
     for names in [1, 5] {
-        let three = |request: Request| request.fenced().limit(3);
+        let three = |request: BlockingRequest| request.fenced().limit(3);
         let granted = race(&clients, names, (3, three), Duration::from_secs(2));
         println!("{granted} permits for {names} names granted");
     }
 }
 
 #[test]
-fn s20_abandoned_permit_is_free_when_its_lease_ends() {
+fn rule_s20_abandoned_permit_is_free_when_its_lease_ends() {
     let database = Server::shared().database();
     let (ours, theirs) = (database.connect(), database.connect());
-    let permit = |locks: &Locks| locks.lock("a").lease(LEASE).limit(2);
+    let permit = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).limit(2);
     let stays = permit(&ours).acquire().unwrap();
     let (began, short) = (Instant::now(), Duration::from_secs(2));
     permit(&theirs).lease(short).acquire().unwrap().abandon();
@@ -99,9 +99,9 @@ fn force_release_ends_the_locks_of_all_shared_holders() {
 }
 
 #[test]
-fn s9_one_release_wakes_all_waiting_readers() {
+fn rule_s9_one_release_wakes_all_waiting_readers() {
     let database = Server::shared().database();
-    let clients: Vec<Locks> = (0..4).map(|_| database.connect()).collect();
+    let clients: Vec<BlockingLocks> = (0..4).map(|_| database.connect()).collect();
     let admin = database.session();
     let mut delays = Vec::new();
     for _ in 0..10 {
@@ -114,7 +114,8 @@ fn s9_one_release_wakes_all_waiting_readers() {
         });
         let released = Instant::now();
         writer.release().unwrap();
-        let readers: Vec<Lock> = readers.into_iter().map(|one| one.join().unwrap()).collect();
+        let readers: Vec<BlockingLock> =
+            readers.into_iter().map(|one| one.join().unwrap()).collect();
         delays.push(released.elapsed());
         assert!(readers.iter().all(|lock| lock.is_held()));
         readers.into_iter().for_each(|lock| drop(lock.release()));
@@ -133,7 +134,7 @@ fn shared_locks_of_one_client_are_renewed_together() {
     let database = Server::shared().database();
     let (locks, admin) = (database.connect(), database.session());
     let hold = |name: u32| locks.lock(format!("{name}")).shared().acquire().unwrap();
-    let held: Vec<Lock> = (0..200).map(hold).collect();
+    let held: Vec<BlockingLock> = (0..200).map(hold).collect();
     let until = || admin.number("select min(until_us) from tenure_holders");
     let (before, log) = (until(), database.server.log().len());
     // After a reconnect every lock is renewed at once.

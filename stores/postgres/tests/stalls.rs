@@ -17,7 +17,7 @@ const RESUME: &str = "select pg_advisory_unlock(1); select pg_advisory_lock(1)";
 const BLOCKED_COUNT: &str = "select count(*) from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
 
 #[test]
-fn s1_stalled_renewal_does_not_shorten_a_later_one() {
+fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
     let database = Server::shared().database();
     let locks = connect(&database.url(), "reply_timeout=1s").unwrap();
     let session = database.session();
@@ -34,7 +34,7 @@ fn s1_stalled_renewal_does_not_shorten_a_later_one() {
 }
 
 #[test]
-fn s6_cleanup_waits_for_a_grant_whose_commit_is_slow() {
+fn rule_s6_cleanup_waits_for_a_grant_whose_commit_is_slow() {
     let database = Server::shared().database();
     let (locks, session) = (database.connect(), database.session());
     session.run(STALL_ONCE);
@@ -49,7 +49,7 @@ fn s6_cleanup_waits_for_a_grant_whose_commit_is_slow() {
 }
 
 #[test]
-fn s6_attempt_does_not_keep_waiting_for_a_locked_table() {
+fn rule_s6_attempt_does_not_keep_waiting_for_a_locked_table() {
     let database = Server::shared().database();
     let (locks, migration, session) = (database.connect(), database.session(), database.session());
     migration.run("begin; lock tenure_locks");
@@ -62,7 +62,7 @@ fn s6_attempt_does_not_keep_waiting_for_a_locked_table() {
 }
 
 #[test]
-fn s7_many_locked_rows_do_not_cost_an_unrelated_lock() {
+fn rule_s7_many_locked_rows_do_not_cost_an_unrelated_lock() {
     let database = Server::shared().database();
     let (locks, session) = (database.connect(), database.session());
     let options = LockOptions::new().lease(Duration::from_secs(10));

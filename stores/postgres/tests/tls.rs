@@ -20,7 +20,7 @@ fn write(file: &Path, text: &str) {
 }
 
 #[test]
-fn s10_server_with_an_invalid_certificate_is_refused() {
+fn rule_s10_server_with_an_invalid_certificate_is_refused() {
     let folder = new_folder();
     let (certificate, key) = (folder.join("server.pem"), folder.join("server.key"));
     let pair = KeyPair::generate().unwrap();

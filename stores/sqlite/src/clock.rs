@@ -136,7 +136,7 @@ mod tests {
     use tenure_core::record::{HolderEntry, Record};
 
     use super::*;
-    use crate::table::Table;
+    use crate::table::SqliteTable;
 
     const SECOND: i64 = 1_000_000;
     const HOUR: i64 = 3_600 * SECOND;
@@ -146,7 +146,7 @@ mod tests {
     /// Creates a database in memory. If `ends` is set, it has a lock whose lease ends at this uptime.
     fn file(ends: Option<i64>) -> Connection {
         let conn = Connection::open_in_memory().unwrap();
-        Table::own().create(&conn).unwrap();
+        SqliteTable::own().create(&conn).unwrap();
         if let Some(ends) = ends {
             let place = HolderEntry {
                 token: b"tn1:p:0:me.s.1"[..].into(),
@@ -154,7 +154,9 @@ mod tests {
                 sharing: Sharing::Exclusive,
             };
             let hold = |record: &mut Record| record.holders.push(place);
-            Table::own().update(&conn, b"lock:a", None, hold).unwrap();
+            SqliteTable::own()
+                .update(&conn, b"lock:a", None, hold)
+                .unwrap();
         }
         conn
     }
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_clock_change_during_a_lock_is_detected_until_the_lease_ends() {
+    fn rule_s12_clock_change_during_a_lock_is_detected_until_the_lease_ends() {
         for set in [HOUR, -HOUR, SECOND, -SECOND] {
             let conn = file(Some(30 * SECOND));
             assert_eq!(open(&conn, SECOND, 0), None);
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_clock_change_without_a_lock_and_gradual_drift_are_ignored() {
+    fn rule_s12_clock_change_without_a_lock_and_gradual_drift_are_ignored() {
         let conn = file(Some(5 * SECOND));
         assert_eq!(open(&conn, SECOND, 0), None);
         assert_eq!(open(&conn, 10 * SECOND, HOUR), None);
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_clock_change_detection_starts_over_after_a_reboot() {
+    fn rule_s12_clock_change_detection_starts_over_after_a_reboot() {
         let conn = file(Some(2 * HOUR));
         assert_eq!(open(&conn, HOUR, 0), None);
         let uptime = Uptime {

@@ -13,7 +13,7 @@ use tenure_client::engine::StoreError;
 
 use crate::error;
 use crate::forks::Opened;
-use crate::table::{self, Table};
+use crate::table::{self, SqliteTable};
 
 /// The `application_id` by which SQLite files of Tenure are recognized: `tnr1`.
 const APPLICATION: i64 = 0x746e_7231;
@@ -77,7 +77,11 @@ impl Drop for OpenFile {
 }
 
 /// Opens the file. Creates the file and its tables if they are missing.
-pub(crate) fn open(path: &Path, table: &Table, timeout: Duration) -> Result<OpenFile, StoreError> {
+pub(crate) fn open(
+    path: &Path,
+    table: &SqliteTable,
+    timeout: Duration,
+) -> Result<OpenFile, StoreError> {
     let until = Instant::now() + timeout;
     loop {
         match try_open(path, table, timeout) {
@@ -90,7 +94,7 @@ pub(crate) fn open(path: &Path, table: &Table, timeout: Duration) -> Result<Open
     }
 }
 
-fn try_open(path: &Path, table: &Table, timeout: Duration) -> Result<OpenFile, StoreError> {
+fn try_open(path: &Path, table: &SqliteTable, timeout: Duration) -> Result<OpenFile, StoreError> {
     create(path)?;
     refuse_network(path)?;
     let identity = Identity::at(path).ok_or_else(|| {
@@ -134,7 +138,7 @@ impl From<rusqlite::Error> for SetupError {
     }
 }
 
-fn set_up(conn: &Connection, table: &Table, timeout: Duration) -> Result<(), SetupError> {
+fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(), SetupError> {
     let unusable = |text: &str| SetupError::Other(StoreError::new(StoreFault::Unusable, text));
     conn.set_prepared_statement_cache_capacity(STATEMENTS);
     // Without this setting, SQLite plans some statements again for each value, which takes ten times as long as executing them.

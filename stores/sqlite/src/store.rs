@@ -14,7 +14,7 @@ use crate::disk;
 use crate::error;
 use crate::facts::facts;
 use crate::file::{self, OpenFile};
-use crate::table::{self, Now, Table, one, run};
+use crate::table::{self, Now, SqliteTable, one, run};
 
 /// How many commands are executed between two deletions of old rows.
 const SWEEP_EVERY: u32 = 1_000;
@@ -25,7 +25,7 @@ pub(crate) type WallClock = Box<dyn Fn() -> u64 + Send>;
 /// The store in an SQLite file.
 pub(crate) struct Sqlite {
     path: PathBuf,
-    table: Table,
+    table: SqliteTable,
     wall: WallClock,
     /// Reads the uptime of the machine. Returns `None` if `wall` is not the clock of the system.
     uptime: fn() -> Option<Uptime>,
@@ -53,7 +53,7 @@ impl Sqlite {
         Sqlite {
             // Use an absolute path, because the process may change its working directory.
             path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
-            table: table.map_or_else(Table::own, Table::dotnet),
+            table: table.map_or_else(SqliteTable::own, SqliteTable::dotnet),
             wall,
             uptime,
             open: None,

@@ -39,7 +39,7 @@ pub(crate) const ENDLESS: i64 = i64::MAX;
 
 /// The table that contains the holder of each lock, and its statements.
 #[derive(Clone, Debug)]
-pub(crate) struct Table {
+pub(crate) struct SqliteTable {
     /// The name of the table, if it belongs to the .NET library.
     dotnet: Option<String>,
     create: String,
@@ -71,10 +71,10 @@ const HOLDER_AND_LAST: &str = "select * from (select value, until_ms, most from 
 const QUEUE: &str =
     "select value, came_us, alive_ms, lease_ms, most from tenure_queue where key = ?1";
 
-impl Table {
+impl SqliteTable {
     /// Returns the table `tenure_locks`.
-    pub(crate) fn own() -> Table {
-        Table {
+    pub(crate) fn own() -> SqliteTable {
+        SqliteTable {
             dotnet: None,
             create: "create table if not exists tenure_locks (
                 key blob primary key not null, value blob not null, until_ms integer not null) strict, without rowid"
@@ -90,9 +90,9 @@ impl Table {
     ///
     /// Times are rounded up, so that the other programs do not take a lock too early. In an older form of the table, rows have no time.
     /// They remain valid until they are deleted.
-    pub(crate) fn dotnet(name: &str) -> Table {
+    pub(crate) fn dotnet(name: &str) -> SqliteTable {
         let table = quoted(name);
-        Table {
+        SqliteTable {
             dotnet: Some(name.to_owned()),
             create: format!(
                 "create table if not exists {table} (resource_id text primary key, owner_id text not null,
@@ -181,7 +181,7 @@ impl Table {
         while let Some(row) = rows.next()? {
             match row.get_ref(0)?.as_str()? {
                 "fence" => record.fence = u64::try_from(row.get::<_, i64>(2)?).ok(),
-                "note" => record.force_release_note = Some((bytes(row, 1)?, time(row, 2)?)),
+                "note" => record.force_release_marker = Some((bytes(row, 1)?, time(row, 2)?)),
                 _ => {
                     let place = HolderEntry {
                         token: bytes(row, 1)?,
@@ -262,8 +262,8 @@ impl Table {
             let put = "insert or replace into tenure_fences (key, fence) values (?1, ?2)";
             run(conn, put, params![key, integer(fence)])?;
         }
-        if let Some((note, until)) = &after.force_release_note
-            && after.force_release_note != before.force_release_note
+        if let Some((note, until)) = &after.force_release_marker
+            && after.force_release_marker != before.force_release_marker
         {
             let put =
                 "insert or replace into tenure_forced (key, note, until_ms) values (?1, ?2, ?3)";
@@ -478,7 +478,7 @@ mod tests {
 
     #[test]
     fn a_renewal_loads_two_of_many_holders_and_changes_one() {
-        let (table, conn) = (Table::own(), Connection::open_in_memory().unwrap());
+        let (table, conn) = (SqliteTable::own(), Connection::open_in_memory().unwrap());
         table.create(&conn).unwrap();
         let names = Names::new("lock:", "me").unwrap();
         let secret = [7; 16];

@@ -86,7 +86,7 @@ fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Fixture) 
 }
 
 #[test]
-fn s12_clock_change_is_reported_and_the_lock_is_kept() {
+fn rule_s12_clock_change_is_reported_and_the_lock_is_kept() {
     for (by, expected) in [(HOUR, "forwards by"), (HOUR, "back by")] {
         simulate(|fixture| async move {
             let (locks, recorded, _) = fixture.client().await;
@@ -115,7 +115,7 @@ fn s12_clock_change_is_reported_and_the_lock_is_kept() {
 }
 
 #[test]
-fn s12_clock_change_without_a_lock_is_not_reported() {
+fn rule_s12_clock_change_without_a_lock_is_not_reported() {
     simulate(|fixture| async move {
         let (locks, recorded, _) = fixture.client().await;
         locks.acquire("a").await.unwrap().release().await.unwrap();
@@ -126,7 +126,7 @@ fn s12_clock_change_without_a_lock_is_not_reported() {
 }
 
 #[test]
-fn s12_lock_taken_over_early_is_reported_lost_at_the_next_renewal() {
+fn rule_s12_lock_taken_over_early_is_reported_lost_at_the_next_renewal() {
     simulate(|fixture| async move {
         let (locks, ..) = fixture.client().await;
         let (others, ..) = fixture.client().await;
@@ -142,7 +142,7 @@ fn s12_lock_taken_over_early_is_reported_lost_at_the_next_renewal() {
 }
 
 #[test]
-fn s14_fences_grow_even_if_the_clock_is_set_back() {
+fn rule_s14_fences_grow_even_if_the_clock_is_set_back() {
     simulate(|fixture| async move {
         let (locks, ..) = fixture.client().await;
         let mut last = None;
@@ -164,7 +164,7 @@ fn s14_fences_grow_even_if_the_clock_is_set_back() {
 }
 
 #[test]
-fn s6_lock_of_a_dead_process_is_free_when_its_lease_ends() {
+fn rule_s6_lock_of_a_dead_process_is_free_when_its_lease_ends() {
     simulate(|fixture| async move {
         let (locks, _, client) = fixture.client().await;
         let (others, ..) = fixture.client().await;
@@ -180,7 +180,7 @@ fn s6_lock_of_a_dead_process_is_free_when_its_lease_ends() {
 }
 
 #[test]
-fn s9_waiter_gets_a_lock_released_by_another_process_within_one_poll() {
+fn rule_s9_waiter_gets_a_lock_released_by_another_process_within_one_poll() {
     simulate(|fixture| async move {
         let (locks, ..) = fixture.client().await;
         let (others, ..) = fixture.client().await;
@@ -202,7 +202,7 @@ fn s9_waiter_gets_a_lock_released_by_another_process_within_one_poll() {
 }
 
 #[test]
-fn s19_fair_waiters_in_other_processes_get_their_turn_within_one_poll() {
+fn rule_s19_fair_waiters_in_other_processes_get_their_turn_within_one_poll() {
     simulate(|fixture| async move {
         let mut clients = Vec::new();
         for _ in 0..4 {
@@ -230,7 +230,7 @@ fn s19_fair_waiters_in_other_processes_get_their_turn_within_one_poll() {
 }
 
 #[test]
-fn s19_full_queue_refuses_a_waiter_from_another_process() {
+fn rule_s19_full_queue_refuses_a_waiter_from_another_process() {
     simulate(|fixture| async move {
         let mut clients = Vec::new();
         for _ in 0..3 {

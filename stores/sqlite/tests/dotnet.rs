@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, named_params};
 use tempfile::TempDir;
-use tenure_blocking::{Attempt, Config, Locks, open_with};
+use tenure_blocking::{Attempt, BlockingLocks, Config, open_with};
 
 const TABLE: &str = "__distributed_locks";
 const LEASE: Duration = Duration::from_secs(30);
@@ -91,7 +91,7 @@ impl Fixture {
         }
     }
 
-    fn tenure(&self) -> Locks {
+    fn tenure(&self) -> BlockingLocks {
         let config = Config::in_file(&self.path).share_table(TABLE);
         let locks = open_with(&config, tenure_sqlite::open).unwrap();
         locks.ready().unwrap();
@@ -109,7 +109,7 @@ impl Fixture {
     }
 }
 
-fn is_refused(locks: &Locks, name: &str) -> bool {
+fn is_refused(locks: &BlockingLocks, name: &str) -> bool {
     matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
 }
 
@@ -178,7 +178,7 @@ fn older_dotnet_table_is_upgraded_and_rows_without_expiry_are_kept() {
 
 /// The table stores whole seconds, so the expiry must be rounded up.
 #[test]
-fn s1_row_in_a_dotnet_table_expires_at_most_a_second_after_the_lease() {
+fn rule_s1_row_in_a_dotnet_table_expires_at_most_a_second_after_the_lease() {
     let fixture = Fixture::new();
     let dotnet = fixture.dotnet(CREATE);
     let tenure = fixture.tenure();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, OptionalExtension, params};
 use tempfile::TempDir;
-use tenure_blocking::{Config, Locks, Request, open_with};
+use tenure_blocking::{BlockingLocks, BlockingRequest, Config, open_with};
 
 /// The tables that the earlier version creates.
 const CREATE: &str = "pragma journal_mode = wal; pragma application_id = 0x746e7231; pragma user_version = 1;
@@ -78,7 +78,7 @@ struct Fixture {
 
 impl Fixture {
     /// A file that the earlier version has made.
-    fn new() -> (Fixture, EarlierVersion, Locks) {
+    fn new() -> (Fixture, EarlierVersion, BlockingLocks) {
         let folder = TempDir::new().unwrap();
         let path = folder.path().join("locks.db");
         let earlier = EarlierVersion::new(&path);
@@ -90,18 +90,18 @@ impl Fixture {
         (fixture, earlier, ours)
     }
 
-    fn ours(&self) -> Locks {
+    fn ours(&self) -> BlockingLocks {
         let locks = open_with(&Config::in_file(&self.path), tenure_sqlite::open).unwrap();
         locks.ready().unwrap();
         locks
     }
 }
 
-fn readers(locks: &Locks) -> Request {
+fn readers(locks: &BlockingLocks) -> BlockingRequest {
     locks.lock("a").shared()
 }
 
-fn is_free(request: Request) -> bool {
+fn is_free(request: BlockingRequest) -> bool {
     request.try_acquire().unwrap().acquired().is_some()
 }
 

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use tempfile::TempDir;
-use tenure_blocking::{Cause, Config, Error, Locks, open_with};
+use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
 
 const LEASE: Duration = Duration::from_secs(3);
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
 
-fn connect(path: &Path) -> Result<Locks, Error> {
+fn connect(path: &Path) -> Result<BlockingLocks, Error> {
     let locks = open_with(&Config::in_file(path), tenure_sqlite::open)?;
     locks.ready()?;
     Ok(locks)
@@ -26,7 +26,7 @@ fn folder() -> (TempDir, PathBuf) {
 }
 
 /// Closes the last client, and waits until SQLite has moved the write-ahead log into the file.
-fn close(locks: Locks, path: &Path) {
+fn close(locks: BlockingLocks, path: &Path) {
     locks.close();
     let wal = PathBuf::from(format!("{}-wal", path.display()));
     wait_until("the file is closed", || !wal.exists());
@@ -56,7 +56,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
-fn s10_error_for_an_unusable_path_says_what_to_do() {
+fn rule_s10_error_for_an_unusable_path_says_what_to_do() {
     let (folder, path) = folder();
     let path_of = |name: &str| folder.path().join(name);
     fs::write(
@@ -104,7 +104,7 @@ fn database_file_and_directory_are_private_to_their_owner() {
 }
 
 #[test]
-fn s10_try_acquire_reports_a_locked_file_as_unavailable() {
+fn rule_s10_try_acquire_reports_a_locked_file_as_unavailable() {
     let (_folder, path) = folder();
     let config = Config::in_file(&path).reply_timeout(Duration::from_millis(100));
     let locks = open_with(&config, tenure_sqlite::open).unwrap();
@@ -122,7 +122,7 @@ fn s10_try_acquire_reports_a_locked_file_as_unavailable() {
 }
 
 #[test]
-fn s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
+fn rule_s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
     let (_folder, path) = folder();
     let config = Config::in_file(&path).reply_timeout(Duration::from_millis(20));
     let locks = open_with(&config, tenure_sqlite::open).unwrap();
@@ -142,7 +142,7 @@ fn s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
 }
 
 #[test]
-fn s7_renewal_is_retried_while_the_file_is_locked() {
+fn rule_s7_renewal_is_retried_while_the_file_is_locked() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
     let lock = locks.lock("a").lease(LEASE).acquire().unwrap();
@@ -156,7 +156,7 @@ fn s7_renewal_is_retried_while_the_file_is_locked() {
 }
 
 #[test]
-fn s1_loss_is_reported_on_time_while_the_file_is_locked() {
+fn rule_s1_loss_is_reported_on_time_while_the_file_is_locked() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
     let began = Instant::now();
@@ -171,7 +171,7 @@ fn s1_loss_is_reported_on_time_while_the_file_is_locked() {
 }
 
 #[test]
-fn s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
+fn rule_s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
     let (_folder, path) = folder();
     let (locks, others) = (connect(&path).unwrap(), connect(&path).unwrap());
     let lock = locks.acquire("a").unwrap();
@@ -186,7 +186,7 @@ fn s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
 
 #[cfg(unix)]
 #[test]
-fn a3_deleting_the_file_ends_its_locks_and_a_new_file_is_created() {
+fn assumption_a3_deleting_the_file_ends_its_locks_and_a_new_file_is_created() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
     let lock = locks.lock("a").lease(LEASE).acquire().unwrap();
@@ -214,7 +214,7 @@ fn clients_can_create_the_file_at_the_same_time() {
 }
 
 #[test]
-fn s10_damaged_file_is_reported() {
+fn rule_s10_damaged_file_is_reported() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
     drop(locks.acquire("a").unwrap());
@@ -291,7 +291,7 @@ fn released_locks_leave_no_rows_except_the_last_fence() {
 }
 
 #[test]
-fn s9_wait_times_out_while_the_file_is_locked() {
+fn rule_s9_wait_times_out_while_the_file_is_locked() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
     let other = lock_file(&path);
@@ -308,7 +308,7 @@ fn s9_wait_times_out_while_the_file_is_locked() {
 
 #[cfg(unix)]
 #[test]
-fn s8_holder_notices_that_the_write_ahead_log_was_deleted() {
+fn rule_s8_holder_notices_that_the_write_ahead_log_was_deleted() {
     let (_folder, path) = folder();
     let locks = connect(&path).unwrap();
     let lock = locks.acquire("a").unwrap();

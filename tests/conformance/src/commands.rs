@@ -262,7 +262,7 @@ impl Reference {
                 record.queue.clear();
             }
             record
-                .force_release_note
+                .force_release_marker
                 .take_if(|(_, until)| *until <= now);
             let is_kept = |fence: &u64| fence::counter_expiry_ms(*fence) > now / 1_000;
             record.fence = record.fence.filter(is_kept);
@@ -282,7 +282,7 @@ fn agree(expected: &Response, actual: &Response, tolerance: Duration) -> bool {
     };
     let same_found = |one: &KeyState<'_>, other: &KeyState<'_>| {
         one.holder == other.holder
-            && one.force_release_note == other.force_release_note
+            && one.force_release_marker == other.force_release_marker
             && near(&one.remaining, &other.remaining)
     };
     let same_reply = |one: &Reply<'_>, other: &Reply<'_>| match (one, other) {

@@ -37,7 +37,7 @@ const SCENARIOS: &str = "
 ## Scenarios
 
 Each cell shows how many runtimes run the scenario. `-` means that the store lacks a feature that the scenario needs. Some scenario names
-begin with the number of the [safety rule](safety.md#rules) that they test, such as `s7`.
+begin with the [safety rule](safety.md#rules) that they test.
 
 ";
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{Attempt, Cause, Config, Error, Event, Locks, Observer, open_with};
+use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error, Event, Observer, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_tests::{Cut, Proxy, Side, eventually};
 use tokio::runtime::Builder;
@@ -26,15 +26,15 @@ fn on_each_database(test: impl Fn(Database, &InDatabase)) {
     }
 }
 
-fn connect(database: &InDatabase) -> Locks {
+fn connect(database: &InDatabase) -> BlockingLocks {
     connect_to(&database.url())
 }
 
-fn connect_to(url: &str) -> Locks {
+fn connect_to(url: &str) -> BlockingLocks {
     connect_with(url, |config| config)
 }
 
-fn connect_with(url: &str, configure: impl FnOnce(Config) -> Config) -> Locks {
+fn connect_with(url: &str, configure: impl FnOnce(Config) -> Config) -> BlockingLocks {
     let config = configure(Config::from_url(url).unwrap());
     let open = match url.starts_with("postgres") {
         true => tenure_postgres::open,
@@ -45,7 +45,7 @@ fn connect_with(url: &str, configure: impl FnOnce(Config) -> Config) -> Locks {
     locks
 }
 
-fn is_acquired(locks: &Locks, name: &str) -> bool {
+fn is_acquired(locks: &BlockingLocks, name: &str) -> bool {
     let attempt = locks.lock(name).lease(LONG).try_acquire();
     matches!(attempt.unwrap(), Attempt::Acquired(_))
 }
@@ -207,7 +207,7 @@ fn clients_can_create_the_tables_at_the_same_time() {
 }
 
 /// Connects through a proxy. The client does not check its locks in the background, so it sends only the commands of the test.
-fn connect_through_proxy(database: &InDatabase) -> (Proxy, Locks) {
+fn connect_through_proxy(database: &InDatabase) -> (Proxy, BlockingLocks) {
     let (proxy, url) = start_proxy(&database.url());
     let locks = connect_with(&url, |config| config.polling_only().reply_timeout(LONG));
     (proxy, locks)
@@ -247,7 +247,7 @@ fn acquire_renewal_and_release_take_one_round_trip_each() {
 /// If an idle connection turns out to be closed, the store repeats the attempt. Here the server executes the first copy and refuses the
 /// second.
 #[test]
-fn s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
+fn rule_s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
     let database = InDatabase::on_own_server(Database::MariaDb).unwrap();
     let (proxy, locks) = connect_through_proxy(&database);
     let taken = "select 1 from tenure_locks where until_us > (unix_timestamp() + 60) * 1000000";
@@ -266,10 +266,10 @@ fn s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
 }
 
 #[test]
-fn s7_lock_survives_if_a_connection_stops_replying() {
+fn rule_s7_lock_survives_if_a_connection_stops_replying() {
     on_each_database(|_, database| {
         let (url, lease) = (&database.url(), Duration::from_secs(10));
-        let survives = |name: &str, holders: u32, begin_outage: fn(&Proxy, &Locks)| {
+        let survives = |name: &str, holders: u32, begin_outage: fn(&Proxy, &BlockingLocks)| {
             let (proxy, url) = start_proxy(url);
             let locks = connect_with(&url, |config| {
                 config.connect_timeout(LONG).reply_timeout(LONG)
@@ -287,7 +287,7 @@ fn s7_lock_survives_if_a_connection_stops_replying() {
             proxy.black_hole(false);
             assert_eq!(held.lost_timeout(lease / 2), None, "{name}");
         };
-        let list = |_: &Proxy, locks: &Locks| {
+        let list = |_: &Proxy, locks: &BlockingLocks| {
             let locks = locks.clone();
             thread::spawn(move || locks.list(""));
         };
@@ -301,7 +301,7 @@ fn s7_lock_survives_if_a_connection_stops_replying() {
 }
 
 #[test]
-fn s10_locked_row_does_not_fail_the_other_renewals_of_its_batch() {
+fn rule_s10_locked_row_does_not_fail_the_other_renewals_of_its_batch() {
     on_each_database(|kind, database| {
         let locks = connect(database);
         let held = ["a", "b", "c"].map(|name| locks.lock(name).lease(10 * LONG).acquire().unwrap());
@@ -327,7 +327,7 @@ fn s10_locked_row_does_not_fail_the_other_renewals_of_its_batch() {
 }
 
 #[test]
-fn s12_first_lock_reports_no_clock_step() {
+fn rule_s12_first_lock_reports_no_clock_step() {
     struct SawClockStep(AtomicBool);
 
     impl Observer for SawClockStep {

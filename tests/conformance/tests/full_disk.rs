@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tenure_blocking::{Config, Error, Lock, Locks, open_with};
+use tenure_blocking::{BlockingLock, BlockingLocks, Config, Error, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 
 /// Long enough that a busy machine does not lose the lock.
@@ -25,10 +25,10 @@ fn locks_are_renewed_while_the_disk_is_full() {
         // Reserve most of the disk now. Otherwise the log could take all of it, and deleting this file later would free nothing.
         fs::write(disk.join("fill"), vec![1; 7 << 20]).unwrap();
         let locks = connect(disk);
-        let held: Vec<Lock> = (0..20).map(|n| acquire(&locks, n).unwrap()).collect();
+        let held: Vec<BlockingLock> = (0..20).map(|n| acquire(&locks, n).unwrap()).collect();
         // On a slow machine, the log of the renewals fills the disk before all readers have the lock.
         let request = || locks.lock("catalogue").shared().lease(LEASE).wait(LEASE);
-        let readers: Vec<Lock> = (0..100).map_while(|_| request().acquire().ok()).collect();
+        let readers: Vec<BlockingLock> = (0..100).map_while(|_| request().acquire().ok()).collect();
         fill(disk);
         assert_eq!(held[0].lost_timeout(2 * LEASE), None);
         assert!(readers.iter().all(|reader| reader.is_held()));
@@ -54,7 +54,7 @@ fn locks_are_renewed_while_the_disk_is_full() {
             assert!(lock.release().unwrap().confirmed);
         }
         fs::remove_file(disk.join("fill")).unwrap();
-        let held: Vec<Lock> = (0..100).map(|n| acquire(&locks, n).unwrap()).collect();
+        let held: Vec<BlockingLock> = (0..100).map(|n| acquire(&locks, n).unwrap()).collect();
         assert!(held.iter().all(|lock| lock.is_held()));
     });
 }
@@ -101,7 +101,7 @@ fn on_full_disk(kind: Database, disk: &Path) {
         Database::MariaDb | Database::MySql => open_with(&config, tenure_mysql::open),
     };
     let locks = locks.unwrap();
-    let held: Vec<Lock> = (0..20).map(|n| acquire(&locks, n).unwrap()).collect();
+    let held: Vec<BlockingLock> = (0..20).map(|n| acquire(&locks, n).unwrap()).collect();
     fill(disk);
     // Names that still fit into the table are granted.
     let mut more = Vec::new();
@@ -120,22 +120,22 @@ fn on_full_disk(kind: Database, disk: &Path) {
         assert!(lock.release().unwrap().confirmed);
     }
     fs::remove_file(disk.join("fill")).unwrap();
-    let held: Vec<Lock> = (0..100).map(|n| acquire(&locks, n).unwrap()).collect();
+    let held: Vec<BlockingLock> = (0..100).map(|n| acquire(&locks, n).unwrap()).collect();
     assert!(held.iter().all(|lock| lock.is_held()));
 }
 
-fn connect_to(disk: &Path) -> Result<Locks, Error> {
+fn connect_to(disk: &Path) -> Result<BlockingLocks, Error> {
     let config = Config::in_file(disk.join("locks.db"));
     let locks = open_with(&config, tenure_sqlite::open)?;
     locks.ready()?;
     Ok(locks)
 }
 
-fn connect(disk: &Path) -> Locks {
+fn connect(disk: &Path) -> BlockingLocks {
     connect_to(disk).unwrap()
 }
 
-fn acquire(locks: &Locks, number: usize) -> Result<Lock, Error> {
+fn acquire(locks: &BlockingLocks, number: usize) -> Result<BlockingLock, Error> {
     // Long names fill the pages of the file sooner.
     let name = format!("{number:0200}");
     let request = locks.lock(name).lease(LEASE);

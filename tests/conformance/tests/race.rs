@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use tempfile::TempDir;
-use tenure_blocking::{Config, Locks, open_with};
+use tenure_blocking::{BlockingLocks, Config, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::{Failure, Outcome, open};
 use tenure_core::rng::Rng;
@@ -71,11 +71,11 @@ fn main() -> ExitCode {
 }
 
 fn trial(store: &str, race: impl FnOnce() -> Outcome + Send + 'static) -> Trial {
-    let name = format!("s20_readers_writers_and_permits_never_conflict::{store}");
+    let name = format!("rule_s20_readers_writers_and_permits_never_conflict::{store}");
     Trial::test(name, || race().map_err(|why| Failed::from(why.to_string())))
 }
 
-fn connect(url: &str) -> Result<Locks, Failure> {
+fn connect(url: &str) -> Result<BlockingLocks, Failure> {
     let locks = open_with(&Config::from_url(url)?, open)?;
     locks.ready()?;
     Ok(locks)
@@ -106,7 +106,7 @@ fn race(url: &str) -> Outcome {
     Witness::open(&witness)?.print_summary()
 }
 
-fn contend(locks: &Locks, witness: &Path, seed: u64) -> Outcome {
+fn contend(locks: &BlockingLocks, witness: &Path, seed: u64) -> Outcome {
     let mut random = Rng::new(seed);
     let until = Instant::now() + RACE_TIME;
     let mut grants = 0;

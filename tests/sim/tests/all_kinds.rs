@@ -17,7 +17,7 @@ const CLIENTS: usize = 5;
 const ROUNDS: usize = 6;
 
 #[test]
-fn s20_all_kinds_of_locks_exclude_each_other_without_deadlocks() {
+fn rule_s20_all_kinds_of_locks_exclude_each_other_without_deadlocks() {
     for (seed, server_model) in (0..100).zip(ServerModel::ALL.into_iter().cycle()) {
         println!("seed {seed}");
         let mut sim = Sim::new(seed);

@@ -271,7 +271,7 @@ fn inspect_is_not_blocked_by_a_task_that_is_not_polled() {
 
 /// The future of a release is dropped after its first poll, and the process ends.
 #[test]
-fn s6_a_release_that_was_polled_once_is_sent_when_it_is_dropped() {
+fn rule_s6_a_release_that_was_polled_once_is_sent_when_it_is_dropped() {
     let mut sim = Sim::new(1);
     let world = sim.world();
     let server = world.server("db", ServerModel::Redis8);
@@ -313,7 +313,7 @@ impl tenure_client::Observer for NoNotifications {
 
 /// A lock is lost because of `max_hold`. Its guard is dropped a little later, while another request of the process waits.
 #[test]
-fn s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
+fn rule_s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
     let mut found = Vec::new();
     for seed in 0..200 {
         let mut sim = Sim::new(seed);
@@ -355,7 +355,7 @@ fn s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
 }
 
 #[test]
-fn s9_failed_tries_of_the_same_process_do_not_disable_notifications() {
+fn rule_s9_failed_tries_of_the_same_process_do_not_disable_notifications() {
     for fair in [true, false] {
         let mut sim = Sim::new(3);
         let world = sim.world();

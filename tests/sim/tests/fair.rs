@@ -196,7 +196,7 @@ fn grant_time(granted_at: &AtomicU64) -> Duration {
 }
 
 #[test]
-fn s19_lock_is_handed_over_in_order_of_arrival() {
+fn rule_s19_lock_is_handed_over_in_order_of_arrival() {
     simulate(5, |test| async move {
         let processes: [Process; 3] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
@@ -226,7 +226,7 @@ fn s19_lock_is_handed_over_in_order_of_arrival() {
 }
 
 #[test]
-fn s19_waiter_keeps_its_place_by_sending_heartbeats() {
+fn rule_s19_waiter_keeps_its_place_by_sending_heartbeats() {
     simulate(3, |test| async move {
         let processes: [Process; 4] = test.processes().await;
         let held = processes[0].acquire(ms(300)).await;
@@ -245,7 +245,7 @@ fn s19_waiter_keeps_its_place_by_sending_heartbeats() {
 }
 
 #[test]
-fn s19_try_acquire_does_not_overtake_waiters() {
+fn rule_s19_try_acquire_does_not_overtake_waiters() {
     simulate(5, |test| async move {
         let processes: [Process; 3] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
@@ -267,7 +267,7 @@ fn s19_try_acquire_does_not_overtake_waiters() {
 
 /// The attempt and the read that starts notifications arrive separately. The lock is released between them.
 #[test]
-fn s19_lock_handed_over_while_notifications_start_is_not_missed() {
+fn rule_s19_lock_handed_over_while_notifications_start_is_not_missed() {
     // One of these windows ends between the script and the `GET` that subscribes. The range is wide, so that the script can change.
     for window in (1_000..10_000).step_by(32) {
         simulate(1, move |test| async move {
@@ -286,7 +286,7 @@ fn s19_lock_handed_over_while_notifications_start_is_not_missed() {
 }
 
 #[test]
-fn s19_cancelled_waiter_does_not_delay_the_next_one() {
+fn rule_s19_cancelled_waiter_does_not_delay_the_next_one() {
     simulate(5, |test| async move {
         let processes: [Process; 3] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
@@ -310,7 +310,7 @@ fn s19_cancelled_waiter_does_not_delay_the_next_one() {
 }
 
 #[test]
-fn s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() {
+fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() {
     simulate(5, |test| async move {
         let processes: [Process; 6] = test.processes().await;
         let held = processes[0].acquire(ms(500)).await;
@@ -333,7 +333,7 @@ fn s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() {
 
 /// Runs 400 turns while processes die, pause, lose their connections and cancel requests. The checker reports any waiter that is overtaken.
 #[test]
-fn s19_nobody_is_overtaken_in_hundreds_of_turns() {
+fn rule_s19_nobody_is_overtaken_in_hundreds_of_turns() {
     simulate(2, |test| async move {
         const TURNS: u64 = 400;
         const HOLD_TIME: Duration = ms(4);
@@ -429,7 +429,7 @@ impl Process {
 }
 
 #[test]
-fn s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
+fn rule_s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
     simulate(3, |test| async move {
         let processes: [Process; 4] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
@@ -461,7 +461,7 @@ fn s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
 
 /// A request that is refused at once frees its slot in the table, and the next request reuses the slot.
 #[test]
-fn s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
+fn rule_s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
     simulate(1, |test| async move {
         let process = test.process().await;
         let held = process.acquire(LONG).await;

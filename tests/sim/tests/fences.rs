@@ -54,7 +54,7 @@ impl TestContext {
 }
 
 #[test]
-fn h4_fences_never_decrease_when_the_clock_is_set_back_an_hour() {
+fn fences_never_decrease_when_the_clock_is_set_back_an_hour() {
     simulate(|test| async move {
         let first = test.fence().await;
         test.server.step_clock(-HOUR);
@@ -72,7 +72,7 @@ fn h4_fences_never_decrease_when_the_clock_is_set_back_an_hour() {
 }
 
 #[test]
-fn s14_lost_counter_restarts_from_the_clock_and_may_need_fence_above() {
+fn rule_s14_lost_counter_restarts_from_the_clock_and_may_need_fence_above() {
     simulate(|test| async move {
         let mut last = test.fence().await;
         for with_data in [true, false] {
@@ -92,7 +92,7 @@ fn s14_lost_counter_restarts_from_the_clock_and_may_need_fence_above() {
 }
 
 #[test]
-fn s14_server_clock_two_days_behind_is_an_error_until_corrected() {
+fn rule_s14_server_clock_two_days_behind_is_an_error_until_corrected() {
     simulate(|test| async move {
         let first = test.fence().await;
         test.server.step_clock(-48 * HOUR);
@@ -112,7 +112,7 @@ fn s14_server_clock_two_days_behind_is_an_error_until_corrected() {
 }
 
 #[test]
-fn h5_a_script_that_fails_after_it_has_written_leaves_no_key() {
+fn a_script_that_fails_after_it_has_written_leaves_no_key() {
     simulate(|test| async move {
         let first = test.fence().await;
         test.server.fail_next_script();

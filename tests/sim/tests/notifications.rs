@@ -166,7 +166,7 @@ impl TestClient {
 }
 
 #[test]
-fn s9_release_at_any_moment_of_the_first_attempt_wakes_the_waiter() {
+fn rule_s9_release_at_any_moment_of_the_first_attempt_wakes_the_waiter() {
     for at in 0..40 {
         simulate(1, move |test| async move {
             let (holder, client) = (test.client().await, test.client().await);
@@ -186,7 +186,7 @@ fn s9_release_at_any_moment_of_the_first_attempt_wakes_the_waiter() {
 }
 
 #[test]
-fn s9_waiter_is_woken_by_release_drop_deletion_and_flush() {
+fn rule_s9_waiter_is_woken_by_release_drop_deletion_and_flush() {
     simulate(6, |test| async move {
         let (holder, client) = (test.client().await, test.client().await);
         for how in 0..4 {
@@ -210,7 +210,7 @@ fn s9_waiter_is_woken_by_release_drop_deletion_and_flush() {
 }
 
 #[test]
-fn s9_waiter_gets_the_lock_of_a_dead_holder_when_its_lease_ends() {
+fn rule_s9_waiter_gets_the_lock_of_a_dead_holder_when_its_lease_ends() {
     simulate(6, |test| async move {
         let (holder, client) = (test.client().await, test.client().await);
         let lock = holder.acquire_for("a", 400 * MS).await;
@@ -229,7 +229,7 @@ fn s9_waiter_gets_the_lock_of_a_dead_holder_when_its_lease_ends() {
 
 /// A renewal ends the subscription of its own connection, even if the lock is abandoned before the reply arrives.
 #[test]
-fn s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock() {
+fn rule_s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock() {
     simulate(6, |test| async move {
         let (operator, client) = (test.client().await, test.client().await);
         let request = client.locks.lock("a").lease(LONG_LEASE).shared();
@@ -255,7 +255,7 @@ fn s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock() {
 
 /// The server deletes an expired key when a command reads it, and does not notify the client that has sent this command.
 #[test]
-fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
+fn rule_s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
     for query in ["inspect", "force_release", "list", "cancelled inspect"] {
         simulate(6, move |test| async move {
             let (holder, client) = (test.client().await, test.client().await);
@@ -284,7 +284,7 @@ fn s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
 
 /// A refused attempt reads the type of the key next. If the key expires between the two commands, this read deletes it.
 #[test]
-fn s9_waiter_gets_a_shared_lock_that_expires_during_an_attempt_of_its_own_process() {
+fn rule_s9_waiter_gets_a_shared_lock_that_expires_during_an_attempt_of_its_own_process() {
     for step in 0..20 {
         simulate(2, move |test| async move {
             let (holder, client) = (test.client().await, test.client().await);
@@ -304,7 +304,7 @@ fn s9_waiter_gets_a_shared_lock_that_expires_during_an_attempt_of_its_own_proces
 }
 
 #[test]
-fn s9_waiter_is_woken_although_its_connection_was_cut() {
+fn rule_s9_waiter_is_woken_although_its_connection_was_cut() {
     simulate(6, |test| async move {
         let (holder, client) = (test.client().await, test.client().await);
         // The lock is released first while the connection is down, and then after the client has reconnected.
@@ -332,7 +332,7 @@ fn s9_waiter_is_woken_although_its_connection_was_cut() {
 }
 
 #[test]
-fn s9_missed_notification_is_found_by_polling_within_max_poll_interval() {
+fn rule_s9_missed_notification_is_found_by_polling_within_max_poll_interval() {
     simulate(2, |test| async move {
         let (holder, client) = (test.client().await, test.client_with(|config| config).await);
         let lock = holder.acquire("a").await;
@@ -361,7 +361,7 @@ fn s9_missed_notification_is_found_by_polling_within_max_poll_interval() {
 }
 
 #[test]
-fn s9_waiter_polls_while_the_server_refuses_notifications() {
+fn rule_s9_waiter_polls_while_the_server_refuses_notifications() {
     simulate(4, |test| async move {
         let holder = test.client().await;
         test.server.refuse_tracking(true);
@@ -395,7 +395,7 @@ fn s9_waiter_polls_while_the_server_refuses_notifications() {
 }
 
 #[test]
-fn s9_false_notifications_end_neither_a_wait_nor_a_lock() {
+fn rule_s9_false_notifications_end_neither_a_wait_nor_a_lock() {
     simulate(4, |test| async move {
         let (holder, client) = (test.client().await, test.client().await);
         let lock = holder.acquire("a").await;
@@ -415,7 +415,7 @@ fn s9_false_notifications_end_neither_a_wait_nor_a_lock() {
 }
 
 #[test]
-fn s9_client_polls_when_the_server_sends_too_many_false_notifications() {
+fn rule_s9_client_polls_when_the_server_sends_too_many_false_notifications() {
     simulate(4, |test| async move {
         let (holder, client) = (test.client().await, test.client().await);
         let lock = holder.acquire("a").await;
@@ -439,7 +439,7 @@ fn s9_client_polls_when_the_server_sends_too_many_false_notifications() {
 }
 
 #[test]
-fn s9_fair_waiter_also_reports_too_many_false_notifications() {
+fn rule_s9_fair_waiter_also_reports_too_many_false_notifications() {
     simulate(4, |test| async move {
         let (holder, client) = (test.client().await, test.client().await);
         let _lock = holder.acquire("a").await;
@@ -457,7 +457,7 @@ fn s9_fair_waiter_also_reports_too_many_false_notifications() {
 }
 
 #[test]
-fn s9_every_waiter_of_several_processes_gets_its_turn() {
+fn rule_s9_every_waiter_of_several_processes_gets_its_turn() {
     simulate(4, |test| async move {
         let holder = test.client().await;
         let lock = holder.acquire("a").await;
@@ -572,7 +572,7 @@ enum OtherCallers {
 }
 
 #[test]
-fn s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
+fn rule_s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
     for (others, late) in [
         (OtherCallers::Prompt, Duration::ZERO),
         (OtherCallers::Slow, 40 * MS),

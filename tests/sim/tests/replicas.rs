@@ -87,7 +87,7 @@ async fn refusal(locks: &Locks) -> Failure {
 }
 
 #[test]
-fn s16_confirmed_lock_survives_a_failover() {
+fn rule_s16_confirmed_lock_survives_a_failover() {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         for _ in 0..20 {
@@ -107,7 +107,7 @@ fn s16_confirmed_lock_survives_a_failover() {
 
 /// The primary has a new token that the replica never receives. After the failover, the key contains the previous token again.
 #[test]
-fn s16_lock_survives_a_failover_that_undoes_a_token_rotation() {
+fn rule_s16_lock_survives_a_failover_that_undoes_a_token_rotation() {
     for (options, is_shared) in [(options(), false), (options().shared(), true)] {
         simulate(|test| {
             let options = options.clone().rotate_token();
@@ -134,7 +134,7 @@ fn s16_lock_survives_a_failover_that_undoes_a_token_rotation() {
 }
 
 #[test]
-fn s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
+fn rule_s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
     for after in [ms(1), ms(2), ms(50)] {
         simulate(move |test| async move {
             let (client, locks) = test.client(&test.server).await;
@@ -155,7 +155,7 @@ fn s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
 
 /// The server has executed the renewal, which ends the subscription of its connection.
 #[test]
-fn s9_waiter_subscribes_again_after_an_unconfirmed_renewal_of_a_shared_lock() {
+fn rule_s9_waiter_subscribes_again_after_an_unconfirmed_renewal_of_a_shared_lock() {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         let request = locks.lock("n").options(options().lease(30 * LEASE));
@@ -174,7 +174,8 @@ fn s9_waiter_subscribes_again_after_an_unconfirmed_renewal_of_a_shared_lock() {
 }
 
 #[test]
-fn s14_shared_lock_that_a_failover_brings_back_keeps_its_fence_unless_a_higher_one_is_requested() {
+fn rule_s14_shared_lock_that_a_failover_brings_back_keeps_its_fence_unless_a_higher_one_is_requested()
+ {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         let request = locks.lock("n").fenced();
@@ -191,7 +192,7 @@ fn s14_shared_lock_that_a_failover_brings_back_keeps_its_fence_unless_a_higher_o
 }
 
 #[test]
-fn s16_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
+fn rule_s16_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         let lock = hold(&locks).await;
@@ -211,7 +212,7 @@ fn s16_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock() {
 }
 
 #[test]
-fn s16_write_of_a_dead_connection_is_confirmed_only_after_another_write() {
+fn rule_s16_write_of_a_dead_connection_is_confirmed_only_after_another_write() {
     simulate(|test| async move {
         let (client, locks) = test.client(&test.server).await;
         hold(&locks).await.release().await.unwrap();
@@ -235,7 +236,7 @@ fn s16_write_of_a_dead_connection_is_confirmed_only_after_another_write() {
 }
 
 #[test]
-fn s16_lock_missing_on_the_promoted_replica_was_never_granted() {
+fn rule_s16_lock_missing_on_the_promoted_replica_was_never_granted() {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         hold(&locks).await.release().await.unwrap();
@@ -261,7 +262,7 @@ fn s16_lock_missing_on_the_promoted_replica_was_never_granted() {
 }
 
 #[test]
-fn s16_lock_survives_a_replica_that_is_frozen_for_a_short_time() {
+fn rule_s16_lock_survives_a_replica_that_is_frozen_for_a_short_time() {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         let lock = hold(&locks).await;
@@ -277,7 +278,7 @@ fn s16_lock_survives_a_replica_that_is_frozen_for_a_short_time() {
 }
 
 #[test]
-fn s16_other_locks_do_not_wait_for_replicas() {
+fn rule_s16_other_locks_do_not_wait_for_replicas() {
     simulate(|test| async move {
         let (_, locks) = test.client(&test.server).await;
         test.server.freeze_replica(0);
@@ -304,7 +305,7 @@ fn acquire_fair(locks: &Locks) -> tenure_client::Acquire {
 }
 
 #[test]
-fn s16_unconfirmed_waiter_keeps_its_turn_until_it_gives_up() {
+fn rule_s16_unconfirmed_waiter_keeps_its_turn_until_it_gives_up() {
     simulate(|test| async move {
         let mut waiting = Vec::new();
         let (_, first) = test.client(&test.server).await;

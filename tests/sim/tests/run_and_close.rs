@@ -11,7 +11,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(30);
 
 #[test]
-fn s1_work_stops_if_the_process_was_paused_for_longer_than_the_lease() {
+fn rule_s1_work_stops_if_the_process_was_paused_for_longer_than_the_lease() {
     for seed in 0..30 {
         let mut sim = Sim::new(seed);
         let world = sim.world();

@@ -165,7 +165,7 @@ impl Process {
 }
 
 #[test]
-fn c1_lease_starts_when_the_client_takes_over_its_unanswered_attempt() {
+fn lease_starts_when_the_client_takes_over_its_unanswered_attempt() {
     simulate(|test| async move {
         let (a, b) = (test.process().await, test.process().await);
         a.lose_the_reply();
@@ -192,7 +192,7 @@ fn c1_lease_starts_when_the_client_takes_over_its_unanswered_attempt() {
 }
 
 #[test]
-fn c2_late_clean_up_does_not_delete_a_newer_lock() {
+fn late_clean_up_does_not_delete_a_newer_lock() {
     simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
@@ -214,7 +214,7 @@ fn c2_late_clean_up_does_not_delete_a_newer_lock() {
 }
 
 #[test]
-fn c3_lost_lock_stays_taken_while_its_work_stops() {
+fn lost_lock_stays_taken_while_its_work_stops() {
     simulate(|test| async move {
         let (a, b) = (test.process().await, test.process().await);
         let guard = a.acquire(ms(3_000)).await;
@@ -237,7 +237,7 @@ fn c3_lost_lock_stays_taken_while_its_work_stops() {
 }
 
 #[test]
-fn c4_late_acquire_does_not_hide_a_loss() {
+fn late_acquire_does_not_hide_a_loss() {
     simulate(|test| async move {
         let (a, b) = (test.process().await, test.process().await);
         a.link(|link| {
@@ -281,7 +281,7 @@ fn c4_late_acquire_does_not_hide_a_loss() {
 }
 
 #[test]
-fn s2_received_reply_is_processed_before_the_lock_is_given_up() {
+fn rule_s2_received_reply_is_processed_before_the_lock_is_given_up() {
     simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(3_000)).await;
@@ -305,7 +305,7 @@ fn s2_received_reply_is_processed_before_the_lock_is_given_up() {
 }
 
 #[test]
-fn s5d_command_stuck_in_a_dead_connection_is_never_delivered() {
+fn rule_s5_command_stuck_in_a_dead_connection_is_never_delivered() {
     simulate(|test| async move {
         let a = test.process().await;
         a.link(|link| link.silent = true);
@@ -322,7 +322,7 @@ fn s5d_command_stuck_in_a_dead_connection_is_never_delivered() {
 }
 
 #[test]
-fn s5c_late_renewal_does_not_shorten_the_lease() {
+fn rule_s5_late_renewal_does_not_shorten_the_lease() {
     simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(2_000)).await;
@@ -348,7 +348,7 @@ fn s5c_late_renewal_does_not_shorten_the_lease() {
 }
 
 #[test]
-fn m3_partly_sent_command_is_completed_or_its_connection_is_aborted() {
+fn partly_sent_command_is_completed_or_its_connection_is_aborted() {
     simulate(|test| async move {
         let a = test.process().await;
         for taken in [1, 7, 40, 90] {
@@ -381,7 +381,7 @@ async fn is_pending_after_one_poll<F: Future + Unpin>(future: &mut F) -> bool {
 }
 
 #[test]
-fn m4_release_is_retried_until_the_key_must_have_expired() {
+fn release_is_retried_until_the_key_must_have_expired() {
     simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
@@ -408,7 +408,7 @@ fn m4_release_is_retried_until_the_key_must_have_expired() {
 }
 
 #[test]
-fn m6_grant_with_little_time_left_is_renewed_before_it_is_returned() {
+fn grant_with_little_time_left_is_renewed_before_it_is_returned() {
     simulate(|test| async move {
         let machine = test.world.client();
         let config = Config::from_url("redis://db")
@@ -433,7 +433,7 @@ fn m6_grant_with_little_time_left_is_renewed_before_it_is_returned() {
 }
 
 #[test]
-fn m6_no_lock_is_granted_when_replies_take_longer_than_the_lease() {
+fn no_lock_is_granted_when_replies_take_longer_than_the_lease() {
     simulate(|test| async move {
         let machine = test.world.client();
         let config = Config::from_url("redis://db")
@@ -468,7 +468,7 @@ fn m6_no_lock_is_granted_when_replies_take_longer_than_the_lease() {
 }
 
 #[test]
-fn m7_lock_is_kept_while_the_server_is_out_of_memory() {
+fn lock_is_kept_while_the_server_is_out_of_memory() {
     simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
@@ -481,7 +481,7 @@ fn m7_lock_is_kept_while_the_server_is_out_of_memory() {
 }
 
 #[test]
-fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
+fn all_locks_are_renewed_immediately_after_a_reconnect() {
     simulate(|test| async move {
         let a = test.process().await;
         let mut guards = Vec::new();
@@ -523,7 +523,7 @@ fn m11_all_locks_are_renewed_immediately_after_a_reconnect() {
 }
 
 #[test]
-fn s2_buffered_reply_does_not_revive_an_expired_lock() {
+fn rule_s2_buffered_reply_does_not_revive_an_expired_lock() {
     simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
@@ -550,7 +550,7 @@ fn s2_buffered_reply_does_not_revive_an_expired_lock() {
 }
 
 #[test]
-fn s6_client_with_a_fast_clock_still_deletes_its_key() {
+fn rule_s6_client_with_a_fast_clock_still_deletes_its_key() {
     for server_model in SERVER_MODELS {
         let mut sim = Sim::new(1);
         let world = sim.world();

@@ -69,7 +69,7 @@ impl Process {
 }
 
 #[test]
-fn s20_unanswered_attempt_does_not_keep_a_second_permit() {
+fn rule_s20_unanswered_attempt_does_not_keep_a_second_permit() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let _held = a.permit(2).acquire().await.unwrap();
@@ -80,7 +80,7 @@ fn s20_unanswered_attempt_does_not_keep_a_second_permit() {
 }
 
 #[test]
-fn s20_attempt_executed_twice_takes_only_one_permit() {
+fn rule_s20_attempt_executed_twice_takes_only_one_permit() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let _held = a.permit(2).acquire().await.unwrap();
@@ -93,7 +93,7 @@ fn s20_attempt_executed_twice_takes_only_one_permit() {
 }
 
 #[test]
-fn s20_limit_of_a_holder_applies_while_it_renews() {
+fn rule_s20_limit_of_a_holder_applies_while_it_renews() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let lease = ms(500);
@@ -106,7 +106,7 @@ fn s20_limit_of_a_holder_applies_while_it_renews() {
 }
 
 #[test]
-fn s7_shared_lock_survives_a_repeated_or_unanswered_token_rotation() {
+fn rule_s7_shared_lock_survives_a_repeated_or_unanswered_token_rotation() {
     simulate(|test| async move {
         let process = test.process().await;
         let lock = process
@@ -128,7 +128,7 @@ fn s7_shared_lock_survives_a_repeated_or_unanswered_token_rotation() {
 
 /// After a process has written a key, it gets no notifications for the key until it reads the key again.
 #[test]
-fn s9_waiter_is_woken_after_its_own_process_renewed_a_permit() {
+fn rule_s9_waiter_is_woken_after_its_own_process_renewed_a_permit() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let own = a.permit(2).acquire().await.unwrap();
@@ -151,7 +151,7 @@ fn s9_waiter_is_woken_after_its_own_process_renewed_a_permit() {
 
 /// The outage is longer than the lease of the lock, but shorter than the waiter lease.
 #[test]
-fn s6_waiter_that_gives_up_during_an_outage_leaves_the_queue_afterwards() {
+fn rule_s6_waiter_that_gives_up_during_an_outage_leaves_the_queue_afterwards() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let held = a.permit(1).acquire().await.unwrap();
@@ -179,7 +179,7 @@ async fn is_full(process: &Process) -> bool {
 }
 
 #[test]
-fn s20_permit_that_expires_by_a_clock_step_is_granted_only_once() {
+fn rule_s20_permit_that_expires_by_a_clock_step_is_granted_only_once() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let stays = a.permit(2).acquire().await.unwrap();
@@ -195,7 +195,7 @@ fn s20_permit_that_expires_by_a_clock_step_is_granted_only_once() {
 }
 
 #[test]
-fn s20_abandoned_permit_is_free_later_if_the_clock_is_set_back() {
+fn rule_s20_abandoned_permit_is_free_later_if_the_clock_is_set_back() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];
         let stays = a.permit(2).lease(ms(1_000)).acquire().await.unwrap();
@@ -211,7 +211,7 @@ fn s20_abandoned_permit_is_free_later_if_the_clock_is_set_back() {
 }
 
 #[test]
-fn s20_connection_cut_before_the_grant_takes_only_one_permit() {
+fn rule_s20_connection_cut_before_the_grant_takes_only_one_permit() {
     // The cut comes while the first attempt is in flight, or while the request is in the queue.
     for cut_after in [Duration::from_micros(500), ms(50)] {
         simulate(|test| async move {

@@ -166,7 +166,7 @@ fn promoted(declared: Option<u8>, actual: u8, lags: bool) -> Vec<String> {
 }
 
 #[test]
-fn s16_checker_reports_a_confirmed_lock_that_a_promotion_loses() {
+fn rule_s16_checker_reports_a_confirmed_lock_that_a_promotion_loses() {
     assert_eq!(promoted(Some(1), 1, false), Vec::<String>::new());
     assert_eq!(promoted(None, 1, true), Vec::<String>::new());
     let violations = promoted(Some(1), 1, true);
@@ -179,7 +179,7 @@ fn s16_checker_reports_a_confirmed_lock_that_a_promotion_loses() {
 }
 
 #[test]
-fn s16_checker_reports_a_grant_with_too_few_confirmations() {
+fn rule_s16_checker_reports_a_grant_with_too_few_confirmations() {
     let violations = promoted(Some(2), 1, false);
     assert!(
         violations[0].contains("that replicas confirmed"),
@@ -261,7 +261,7 @@ fn outage(actual: Duration, declared: Duration) -> Vec<String> {
 }
 
 #[test]
-fn s7_checker_reports_a_loss_that_does_not_match_the_outage() {
+fn rule_s7_checker_reports_a_loss_that_does_not_match_the_outage() {
     let ms = Duration::from_millis;
     assert_eq!(outage(ms(900), ms(900)), Vec::<String>::new());
     assert_eq!(outage(ms(2_500), ms(2_500)), Vec::<String>::new());
@@ -329,7 +329,7 @@ fn change_key(holds: bool, has_notifications: bool) -> Vec<String> {
 }
 
 #[test]
-fn s9_checker_reports_a_waiter_that_is_not_woken() {
+fn rule_s9_checker_reports_a_waiter_that_is_not_woken() {
     let violations = change_key(false, false);
     assert!(
         violations
@@ -342,7 +342,7 @@ fn s9_checker_reports_a_waiter_that_is_not_woken() {
 }
 
 #[test]
-fn s9_checker_reports_a_loss_that_the_holder_learns_late() {
+fn rule_s9_checker_reports_a_loss_that_the_holder_learns_late() {
     let violations = change_key(true, false);
     assert!(
         violations

@@ -665,7 +665,7 @@ fn simulated_server_replies_like_a_real_one() -> Result<(), Failure> {
 }
 
 #[test]
-fn s16_simulated_wait_without_replicas_matches_a_real_server() -> Result<(), Failure> {
+fn rule_s16_simulated_wait_without_replicas_matches_a_real_server() -> Result<(), Failure> {
     on_each_server(|server, server_model| {
         let mut pair = ServerPair::new(server, server_model)?;
         let all = [

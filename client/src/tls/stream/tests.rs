@@ -305,7 +305,7 @@ fn driver_also_flushes_the_buffer_of_the_inner_stream() {
 }
 
 #[test]
-fn s5_buffered_data_is_reported_as_written_even_if_the_connection_breaks() {
+fn rule_s5_buffered_data_is_reported_as_written_even_if_the_connection_breaks() {
     let (mut stream, _, inner) = open(usize::MAX);
     inner.wire().is_broken = true;
     // Some of the data may already have been sent, so `try_write` has to report success.

@@ -132,7 +132,7 @@ fn unanswered_attempt_is_cleaned_up_if_it_may_have_been_executed() {
 }
 
 #[test]
-fn s5_lock_is_acquired_even_if_the_follow_up_read_gets_no_reply() {
+fn rule_s5_lock_is_acquired_even_if_the_follow_up_read_gets_no_reply() {
     let (mut driver, _) = TestDriver::with_request(Wait::Now);
     driver.reply_with(&[Value::Null]);
     driver.capabilities.start_tracking();

@@ -46,7 +46,7 @@ fn held_lease() -> Lease {
 }
 
 #[test]
-fn s1_lock_is_held_until_exactly_the_end_of_its_validity() {
+fn rule_s1_lock_is_held_until_exactly_the_end_of_its_validity() {
     let lease = held_lease();
     let valid_until = START + MS * 900;
     assert!(lease.is_held_at(valid_until - Duration::from_micros(1)));
@@ -55,7 +55,7 @@ fn s1_lock_is_held_until_exactly_the_end_of_its_validity() {
 }
 
 #[test]
-fn s1_renewal_never_shortens_the_validity() {
+fn rule_s1_renewal_never_shortens_the_validity() {
     let mut lease = held_lease();
     lease.renew_now(START + MS * 100);
     let op = next_op(&mut lease);
@@ -64,7 +64,7 @@ fn s1_renewal_never_shortens_the_validity() {
 }
 
 #[test]
-fn s2_expired_lock_is_lost_even_if_a_late_reply_confirms_its_renewal() {
+fn rule_s2_expired_lock_is_lost_even_if_a_late_reply_confirms_its_renewal() {
     let mut lease = held_lease();
     lease.renew_now(START + MS * 100);
     let op = next_op(&mut lease);
@@ -83,7 +83,7 @@ fn s2_expired_lock_is_lost_even_if_a_late_reply_confirms_its_renewal() {
 }
 
 #[test]
-fn s4_lost_lock_is_cleaned_up_on_release_and_drop_but_not_on_abandon() {
+fn rule_s4_lost_lock_is_cleaned_up_on_release_and_drop_but_not_on_abandon() {
     for ending in 0..3 {
         let mut lease = held_lease();
         lease.handle_timeout(START + MS * 700);
@@ -105,7 +105,7 @@ fn s4_lost_lock_is_cleaned_up_on_release_and_drop_but_not_on_abandon() {
 }
 
 #[test]
-fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
+fn rule_s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(false));
@@ -137,7 +137,7 @@ fn s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
 }
 
 #[test]
-fn s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
+fn rule_s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
     // A proxy sends a command twice. The first copy acquires the lock, so the server refuses the second copy.
     let mut lease = lease_before_first_attempt(Wait::Now);
     let first_op = next_op(&mut lease);
@@ -176,7 +176,7 @@ fn s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
 }
 
 #[test]
-fn s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
+fn rule_s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     for attempt in 1..=7 {
         assert_eq!(lease.poll_event(), None, "{attempt}");
@@ -194,7 +194,7 @@ fn s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
 }
 
 #[test]
-fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
+fn rule_s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
     // A proxy sends each command twice. The server executes the original and refuses the duplicate. The client sees only the refusal.
     let mut lease = lease_before_first_attempt(Wait::Forever);
     for attempt in 1..=7 {
@@ -219,7 +219,7 @@ fn s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
 }
 
 #[test]
-fn s5_attempt_that_ends_with_a_script_error_is_cleaned_up() {
+fn rule_s5_attempt_that_ends_with_a_script_error_is_cleaned_up() {
     let failure = Failure::Server(ServerError::WrongType);
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let op = next_op(&mut lease);
@@ -237,7 +237,7 @@ fn s5_attempt_that_ends_with_a_script_error_is_cleaned_up() {
 }
 
 #[test]
-fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
+fn rule_s6_cancelled_unsent_attempt_needs_no_cleanup() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
@@ -251,7 +251,7 @@ fn s6_cancelled_unsent_attempt_needs_no_cleanup() {
 }
 
 #[test]
-fn s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
+fn rule_s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(true));
@@ -264,7 +264,7 @@ fn s6_cancelling_an_unsent_attempt_still_cleans_up_an_earlier_one() {
 }
 
 #[test]
-fn s6_cleanup_starts_at_once_if_a_request_is_dropped_between_attempts() {
+fn rule_s6_cleanup_starts_at_once_if_a_request_is_dropped_between_attempts() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(START, first_op.seq, no_reply(true));
@@ -284,7 +284,7 @@ fn s6_cleanup_starts_at_once_if_a_request_is_dropped_between_attempts() {
 }
 
 #[test]
-fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
+fn rule_s6_cleanup_continues_after_close_while_the_connection_is_open() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
@@ -300,7 +300,7 @@ fn s6_cleanup_continues_after_close_while_the_connection_is_open() {
 }
 
 #[test]
-fn s6_no_cleanup_is_sent_for_an_attempt_that_has_expired() {
+fn rule_s6_no_cleanup_is_sent_for_an_attempt_that_has_expired() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let op = next_op(&mut lease);
     lease.handle_outcome(START, op.seq, no_reply(true));
@@ -311,7 +311,7 @@ fn s6_no_cleanup_is_sent_for_an_attempt_that_has_expired() {
 }
 
 #[test]
-fn s7_failed_renewal_is_retried_after_a_short_delay() {
+fn rule_s7_failed_renewal_is_retried_after_a_short_delay() {
     for reply_timeout in [MS * 90, Duration::from_micros(1)] {
         let config = LeaseConfig::new(MS * 1_000).reply_timeout(reply_timeout);
         let timing = config.build().unwrap();
@@ -339,7 +339,7 @@ fn s7_failed_renewal_is_retried_after_a_short_delay() {
 }
 
 #[test]
-fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
+fn rule_s8_release_without_a_reply_is_reported_once_and_stays_pending() {
     let mut lease = held_lease();
     lease.release(START + MS);
     let release_op = next_op(&mut lease);
@@ -361,7 +361,7 @@ fn s8_release_without_a_reply_is_reported_once_and_stays_pending() {
 /// Before the client reports a lost lock, it sends a command to look up the cause. That command can get stuck in the transmit buffer, where
 /// it never times out. So `Lease` needs a separate deadline for reporting the loss.
 #[test]
-fn s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
+fn rule_s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
     let mut lease = held_lease();
     lease.renew_now(START);
     next_op(&mut lease);
@@ -378,7 +378,7 @@ fn s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
 }
 
 #[test]
-fn s8_retried_release_reports_no_loss_if_the_first_try_may_have_deleted_the_key() {
+fn rule_s8_retried_release_reports_no_loss_if_the_first_try_may_have_deleted_the_key() {
     let failure = Failure::Server(ServerError::NoPerm);
     for outcome in [
         no_reply(true),
@@ -417,7 +417,7 @@ fn s8_retried_release_reports_no_loss_if_the_first_try_may_have_deleted_the_key(
 }
 
 #[test]
-fn s8_retried_release_reports_a_loss_if_the_first_try_was_not_executed() {
+fn rule_s8_retried_release_reports_a_loss_if_the_first_try_was_not_executed() {
     let failure = Failure::Server(ServerError::Loading);
     for outcome in [
         no_reply(false),
@@ -441,7 +441,7 @@ fn s8_retried_release_reports_a_loss_if_the_first_try_was_not_executed() {
 }
 
 #[test]
-fn s8_message_mentions_a_pause_if_the_loss_is_noticed_late() {
+fn rule_s8_message_mentions_a_pause_if_the_loss_is_noticed_late() {
     let expired = |late_by| std::format!("{}", Cause::Expired { late_by });
     assert!(!expired(MS * 50 - Duration::from_micros(1)).contains("paused"));
     assert!(expired(MS * 50).contains("50ms late; it may have been paused"));
@@ -474,7 +474,7 @@ fn late_reply_to_a_superseded_operation_is_ignored() {
 }
 
 #[test]
-fn s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
+fn rule_s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
     let mut lease = lease_before_first_attempt(Wait::For(MS * 100));
     let mut now = START;
     let mut last_attempt_at = START;
@@ -510,7 +510,7 @@ fn s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
 }
 
 #[test]
-fn s9_late_refusal_is_followed_by_one_last_attempt() {
+fn rule_s9_late_refusal_is_followed_by_one_last_attempt() {
     let mut lease = lease_before_first_attempt(Wait::For(MS * 100));
     let first_op = next_op(&mut lease);
     // The last attempt is due at 95 ms, but the reply to the first attempt does not arrive until 96 ms.
@@ -531,7 +531,7 @@ fn s9_late_refusal_is_followed_by_one_last_attempt() {
 }
 
 #[test]
-fn s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
+fn rule_s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
     let microsecond = Duration::from_micros(1);
     for (delay, expected_state) in [
         (MS * 450, State::Held),
@@ -557,7 +557,7 @@ fn s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
 }
 
 #[test]
-fn s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
+fn rule_s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let (mut now, mut attempts_after_expiry) = (START, 0);
     for _ in 0..200 {
@@ -580,7 +580,7 @@ fn s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
 }
 
 #[test]
-fn s11_invalid_lease_settings_are_refused() {
+fn rule_s11_invalid_lease_settings_are_refused() {
     let config = || LeaseConfig::new(MS * 30_000);
     let refused = |config: LeaseConfig| config.build().unwrap_err();
     assert!(matches!(
@@ -631,7 +631,7 @@ fn s11_invalid_lease_settings_are_refused() {
 }
 
 #[test]
-fn s11_default_timings_are_valid_and_safe_for_every_lease_length() {
+fn rule_s11_default_timings_are_valid_and_safe_for_every_lease_length() {
     let mut length_us = 20_000u64;
     while length_us <= 30 * 24 * 3600 * 1_000_000 {
         let length = Duration::from_micros(length_us);
@@ -653,7 +653,7 @@ fn s11_default_timings_are_valid_and_safe_for_every_lease_length() {
 }
 
 #[test]
-fn s12_extreme_times_cause_no_panic() {
+fn rule_s12_extreme_times_cause_no_panic() {
     for start in [Tick::ZERO, Tick::MAX, Tick::MAX - MS] {
         let timing = LeaseConfig::new(MAX_LEASE).build().unwrap();
         for wait in [

@@ -264,7 +264,7 @@ fn on_old_servers_a_script_replaces_the_token_of_an_unanswered_attempt() {
 }
 
 #[test]
-fn s5_key_written_by_a_failed_script_is_deleted() {
+fn rule_s5_key_written_by_a_failed_script_is_deleted() {
     let mut world = World::new(Server::old_redis());
     world.run(ms(30));
     let earlier_lock = world.acquire_and_assert_held("warm", timing(ms(30_000)));

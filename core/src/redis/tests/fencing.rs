@@ -59,7 +59,7 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
 }
 
 #[test]
-fn s14_each_new_holder_gets_a_higher_fence_on_every_kind_of_server() {
+fn rule_s14_each_new_holder_gets_a_higher_fence_on_every_kind_of_server() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let mut previous_fence = 0;
@@ -72,7 +72,7 @@ fn s14_each_new_holder_gets_a_higher_fence_on_every_kind_of_server() {
 }
 
 #[test]
-fn s14_fence_is_granted_with_the_lock_and_survives_renewals() {
+fn rule_s14_fence_is_granted_with_the_lock_and_survives_renewals() {
     let mut world = World::with_notifications(Server::redis(), 1);
     world.run(ms(30));
     let log_len = world.server.log.len();
@@ -97,7 +97,7 @@ fn s14_fence_is_granted_with_the_lock_and_survives_renewals() {
 }
 
 #[test]
-fn s14_fenced_and_unfenced_holders_exclude_each_other() {
+fn rule_s14_fenced_and_unfenced_holders_exclude_each_other() {
     let mut world = World::new(Server::redis());
     for first in [None, Some(0)] {
         for second in [None, Some(0)] {
@@ -124,7 +124,7 @@ fn s14_fenced_and_unfenced_holders_exclude_each_other() {
 }
 
 #[test]
-fn s14_fence_still_grows_after_the_server_clock_steps_back() {
+fn rule_s14_fence_still_grows_after_the_server_clock_steps_back() {
     let mut world = World::new(Server::redis());
     let fence_before = acquire_and_release(&mut world, 0);
     world.server.set_clock_back(HOUR_US);
@@ -140,7 +140,7 @@ fn s14_fence_still_grows_after_the_server_clock_steps_back() {
 }
 
 #[test]
-fn s14_fence_continues_from_the_server_clock_after_data_loss() {
+fn rule_s14_fence_continues_from_the_server_clock_after_data_loss() {
     let mut world = World::new(Server::redis());
     let fence_before = acquire_and_release(&mut world, 0);
     world.server.flush();
@@ -156,7 +156,7 @@ fn s14_fence_continues_from_the_server_clock_after_data_loss() {
 }
 
 #[test]
-fn s14_nothing_is_written_if_the_counter_or_the_fence_above_option_is_invalid() {
+fn rule_s14_nothing_is_written_if_the_counter_or_the_fence_above_option_is_invalid() {
     for (fence_above, counter, expected) in [
         (DAY * 2, None, FenceFault::FenceAboveTooHigh),
         (
@@ -193,7 +193,7 @@ fn s14_nothing_is_written_if_the_counter_or_the_fence_above_option_is_invalid() 
 }
 
 #[test]
-fn s14_too_large_fence_above_value_is_refused_without_sending_a_command() {
+fn rule_s14_too_large_fence_above_value_is_refused_without_sending_a_command() {
     let mut world = World::new(Server::redis());
     let request = crate::leases::LeaseRequest {
         name: b"a",
@@ -212,7 +212,7 @@ fn s14_too_large_fence_above_value_is_refused_without_sending_a_command() {
 }
 
 #[test]
-fn s14_request_gets_a_new_fence_when_it_replaces_its_old_token() {
+fn rule_s14_request_gets_a_new_fence_when_it_replaces_its_old_token() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     world.loses_replies = true;
@@ -242,7 +242,7 @@ fn s14_request_gets_a_new_fence_when_it_replaces_its_old_token() {
 }
 
 #[test]
-fn s14_fence_stays_the_same_when_a_late_grant_is_renewed() {
+fn rule_s14_fence_stays_the_same_when_a_late_grant_is_renewed() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(1_000)), Wait::Forever);
@@ -259,7 +259,7 @@ fn s14_fence_stays_the_same_when_a_late_grant_is_renewed() {
 }
 
 #[test]
-fn s14_token_and_fence_are_discarded_after_a_script_error() {
+fn rule_s14_token_and_fence_are_discarded_after_a_script_error() {
     let mut world = World::new(Server::redis());
     world.server.next_script_error = Some("ERR a fault after the write");
     let id = acquire(&mut world, 0);
@@ -279,7 +279,7 @@ fn s14_token_and_fence_are_discarded_after_a_script_error() {
 }
 
 #[test]
-fn s14_script_is_sent_in_full_if_it_is_not_cached() {
+fn rule_s14_script_is_sent_in_full_if_it_is_not_cached() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let first_fence = acquire_and_release(&mut world, 0);
     world.server.cached_scripts.clear();
@@ -290,7 +290,7 @@ fn s14_script_is_sent_in_full_if_it_is_not_cached() {
 }
 
 #[test]
-fn s14_fenced_waiter_is_notified_when_the_lock_is_free() {
+fn rule_s14_fenced_waiter_is_notified_when_the_lock_is_free() {
     // The client does not poll, so only a notification can cause another attempt.
     let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
     config.max_poll_interval = Duration::MAX;

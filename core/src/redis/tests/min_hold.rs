@@ -44,7 +44,7 @@ fn last_event_kind(world: &World, id: LeaseId) -> EventKind {
 }
 
 #[test]
-fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
+fn rule_s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.run(ms(9_970));
@@ -67,7 +67,7 @@ fn s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
 }
 
 #[test]
-fn s6_lock_stays_taken_for_the_minimum_hold_time_after_its_guard_is_dropped() {
+fn rule_s6_lock_stays_taken_for_the_minimum_hold_time_after_its_guard_is_dropped() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.drop_guard(id);
@@ -83,7 +83,7 @@ fn s6_lock_stays_taken_for_the_minimum_hold_time_after_its_guard_is_dropped() {
 }
 
 #[test]
-fn s6_lock_kept_for_minimum_hold_time_is_shown_as_released_but_blocks_waiters() {
+fn rule_s6_released_lock_blocks_waiters_during_its_minimum_hold_time() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.release(id);
@@ -110,7 +110,7 @@ fn s6_lock_kept_for_minimum_hold_time_is_shown_as_released_but_blocks_waiters() 
 }
 
 #[test]
-fn s6_dropping_the_guard_of_a_lost_lock_respects_the_minimum_hold_time() {
+fn rule_s6_dropping_the_guard_of_a_lost_lock_respects_the_minimum_hold_time() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.loses_all_bytes = true;
@@ -128,7 +128,7 @@ fn s6_dropping_the_guard_of_a_lost_lock_respects_the_minimum_hold_time() {
 }
 
 #[test]
-fn s6_minimum_hold_time_does_not_apply_to_a_cancelled_request() {
+fn rule_s6_minimum_hold_time_does_not_apply_to_a_cancelled_request() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", with_min_hold(ms(3_000)), Wait::Forever);
@@ -138,7 +138,7 @@ fn s6_minimum_hold_time_does_not_apply_to_a_cancelled_request() {
 }
 
 #[test]
-fn s6_minimum_hold_does_not_apply_if_the_caller_never_received_the_lock() {
+fn rule_s6_minimum_hold_does_not_apply_if_the_caller_never_received_the_lock() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.client.cancel(world.now, id);
@@ -147,7 +147,7 @@ fn s6_minimum_hold_does_not_apply_if_the_caller_never_received_the_lock() {
 }
 
 #[test]
-fn s3_early_release_does_not_overwrite_the_key_of_another_holder() {
+fn rule_s3_early_release_does_not_overwrite_the_key_of_another_holder() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.server.put("lock:a", b"theirs", Some(1 << 40));
@@ -162,7 +162,7 @@ fn s3_early_release_does_not_overwrite_the_key_of_another_holder() {
 }
 
 #[test]
-fn s6_minimum_hold_keeps_the_old_token_if_the_server_is_out_of_memory() {
+fn rule_s6_minimum_hold_keeps_the_old_token_if_the_server_is_out_of_memory() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.server.is_out_of_memory = true;
@@ -177,7 +177,7 @@ fn s6_minimum_hold_keeps_the_old_token_if_the_server_is_out_of_memory() {
 }
 
 #[test]
-fn s5_release_with_minimum_hold_is_retried_after_a_lost_reply() {
+fn rule_s5_release_with_minimum_hold_is_retried_after_a_lost_reply() {
     on_each_server(|mut world| {
         let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
         world.loses_replies = true;
@@ -196,7 +196,7 @@ fn s5_release_with_minimum_hold_is_retried_after_a_lost_reply() {
 }
 
 #[test]
-fn s5_minimum_hold_time_applies_after_an_unanswered_token_rotation() {
+fn rule_s5_minimum_hold_time_applies_after_an_unanswered_token_rotation() {
     on_each_server(|mut world| {
         let options = Options {
             rotate_token: true,
@@ -222,7 +222,7 @@ fn s5_minimum_hold_time_applies_after_an_unanswered_token_rotation() {
 }
 
 #[test]
-fn s6_minimum_hold_script_is_sent_in_full_if_it_is_not_cached() {
+fn rule_s6_minimum_hold_script_is_sent_in_full_if_it_is_not_cached() {
     on_each_server(|mut world| {
         for _ in 0..2 {
             let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
@@ -236,7 +236,7 @@ fn s6_minimum_hold_script_is_sent_in_full_if_it_is_not_cached() {
 }
 
 #[test]
-fn s11_minimum_hold_time_above_the_longest_lease_is_refused() {
+fn rule_s11_minimum_hold_time_above_the_longest_lease_is_refused() {
     let too_long = LeaseConfig::new(ms(3_000)).min_hold(MAX_LEASE + ms(1));
     assert_eq!(
         too_long.build(),
@@ -248,7 +248,7 @@ fn s11_minimum_hold_time_above_the_longest_lease_is_refused() {
 }
 
 #[test]
-fn s6_abandoned_lock_expires_with_its_lease_despite_a_minimum_hold_time() {
+fn rule_s6_abandoned_lock_expires_with_its_lease_despite_a_minimum_hold_time() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.client.abandon(world.now, id);

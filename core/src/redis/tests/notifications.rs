@@ -69,7 +69,7 @@ fn reasons_for_polling(world: &World) -> Vec<&NoNotifications> {
 }
 
 #[test]
-fn s9_notified_waiter_gets_a_freed_lock_within_one_and_a_half_round_trips() {
+fn rule_s9_notified_waiter_gets_a_freed_lock_within_one_and_a_half_round_trips() {
     let (mut world, id) = world_with_waiter();
     let freed_at = world.now;
     world.server.remove(KEY);
@@ -78,7 +78,7 @@ fn s9_notified_waiter_gets_a_freed_lock_within_one_and_a_half_round_trips() {
 }
 
 #[test]
-fn s9_waiter_notices_a_release_just_before_it_subscribes() {
+fn rule_s9_waiter_notices_a_release_just_before_it_subscribes() {
     for command in ["SET", "CLIENT", "PTTL"] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         config.max_poll_interval = Duration::MAX;
@@ -94,7 +94,7 @@ fn s9_waiter_notices_a_release_just_before_it_subscribes() {
 }
 
 #[test]
-fn s9_waiter_on_an_old_server_notices_a_release_that_happens_just_before_it_subscribes() {
+fn rule_s9_waiter_on_an_old_server_notices_a_release_that_happens_just_before_it_subscribes() {
     for command in ["SET", "GET", "PTTL"] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         config.max_poll_interval = Duration::MAX;
@@ -117,7 +117,7 @@ fn s9_waiter_on_an_old_server_notices_a_release_that_happens_just_before_it_subs
 }
 
 #[test]
-fn s9_waiter_is_notified_again_after_another_client_takes_the_lock_first() {
+fn rule_s9_waiter_is_notified_again_after_another_client_takes_the_lock_first() {
     let (mut world, id) = world_with_waiter();
     for _ in 0..5 {
         // The key is deleted, and another client takes the lock before the waiter's attempt arrives.
@@ -137,7 +137,7 @@ fn s9_waiter_is_notified_again_after_another_client_takes_the_lock_first() {
 }
 
 #[test]
-fn s9_waiter_sends_three_commands_each_time_the_holder_renews() {
+fn rule_s9_waiter_sends_three_commands_each_time_the_holder_renews() {
     let (mut world, id) = world_with_waiter();
     for _ in 0..10 {
         let log_len = world.server.log.len();
@@ -154,7 +154,7 @@ fn s9_waiter_sends_three_commands_each_time_the_holder_renews() {
 }
 
 #[test]
-fn s9_waiter_gets_a_free_lock_right_after_reconnecting() {
+fn rule_s9_waiter_gets_a_free_lock_right_after_reconnecting() {
     let (mut world, id) = world_with_waiter();
     world.disconnect();
     world.server.remove(KEY);
@@ -164,7 +164,7 @@ fn s9_waiter_gets_a_free_lock_right_after_reconnecting() {
 }
 
 #[test]
-fn s9_waiter_subscribes_again_after_a_reconnect() {
+fn rule_s9_waiter_subscribes_again_after_a_reconnect() {
     let (mut world, id) = world_with_waiter();
     for _ in 0..3 {
         world.disconnect();
@@ -178,7 +178,7 @@ fn s9_waiter_subscribes_again_after_a_reconnect() {
 }
 
 #[test]
-fn s9_flushing_the_database_notifies_the_waiter() {
+fn rule_s9_flushing_the_database_notifies_the_waiter() {
     let (mut world, id) = world_with_waiter();
     let flushed_at = world.now;
     world.server.flush();
@@ -190,7 +190,7 @@ fn s9_flushing_the_database_notifies_the_waiter() {
 }
 
 #[test]
-fn s9_waiter_retries_when_the_key_expires_even_without_a_notification() {
+fn rule_s9_waiter_retries_when_the_key_expires_even_without_a_notification() {
     for is_notified in [true, false] {
         let mut world = World::with_notifications(Server::redis(), 1);
         let expires_at = world.now + ms(900);
@@ -209,7 +209,7 @@ fn s9_waiter_retries_when_the_key_expires_even_without_a_notification() {
 }
 
 #[test]
-fn s9_only_the_first_local_waiter_makes_an_attempt_when_the_lock_is_free() {
+fn rule_s9_only_the_first_local_waiter_makes_an_attempt_when_the_lock_is_free() {
     let (mut world, first) = world_with_waiter();
     let others: Vec<_> = (0..50)
         .map(|_| world.acquire("a", timing(LEASE), Wait::Forever))
@@ -224,7 +224,7 @@ fn s9_only_the_first_local_waiter_makes_an_attempt_when_the_lock_is_free() {
 }
 
 #[test]
-fn s9_client_polls_more_often_after_a_missed_notification() {
+fn rule_s9_client_polls_more_often_after_a_missed_notification() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let expires_at = world.now + LEASE * 100;
     give_lock_to_other_client(&mut world.server, expires_at);
@@ -257,7 +257,7 @@ fn s9_client_polls_more_often_after_a_missed_notification() {
 }
 
 #[test]
-fn s9_notification_that_arrives_during_a_poll_does_not_count_as_missed() {
+fn rule_s9_notification_that_arrives_during_a_poll_does_not_count_as_missed() {
     for seed in 0..200 {
         let mut world = World::with_notifications(Server::redis(), seed);
         let expires_at = world.now + LEASE * 100;
@@ -283,7 +283,7 @@ fn s9_notification_that_arrives_during_a_poll_does_not_count_as_missed() {
 }
 
 #[test]
-fn s9_waiter_makes_a_last_attempt_even_without_a_notification() {
+fn rule_s9_waiter_makes_a_last_attempt_even_without_a_notification() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let expires_at = world.now + LEASE * 100;
     give_lock_to_other_client(&mut world.server, expires_at);
@@ -493,8 +493,8 @@ fn force_release(server: &mut Server, released_by: &str) {
     let (StoredValue::Text(token), expires_at) = server.keys[KEY.as_bytes()].clone() else {
         panic!("no text");
     };
-    let note = [released_by.as_bytes(), b".", &token].concat();
-    server.put(&format!("lock:{{{KEY}}}:forced"), &note, expires_at);
+    let marker = [released_by.as_bytes(), b".", &token].concat();
+    server.put(&format!("lock:{{{KEY}}}:forced"), &marker, expires_at);
     server.remove(KEY);
 }
 
@@ -566,7 +566,7 @@ fn loss_is_reported_even_if_its_cause_cannot_be_read() {
 }
 
 #[test]
-fn s7_no_lock_is_lost_while_the_server_is_briefly_a_replica() {
+fn rule_s7_no_lock_is_lost_while_the_server_is_briefly_a_replica() {
     let mut world = World::with_notifications(Server::redis(), 1);
     world.sends_replies_separately = true;
     let ids: Vec<_> = ["a", "b", "c"]
@@ -635,7 +635,7 @@ fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
 }
 
 #[test]
-fn s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
+fn rule_s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
     for (notifications, check) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         (config.notifications, config.check_server_settings) = (notifications, check);
@@ -661,7 +661,7 @@ fn s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
 }
 
 #[test]
-fn s9_client_falls_back_to_polling_if_pttl_is_denied() {
+fn rule_s9_client_falls_back_to_polling_if_pttl_is_denied() {
     for seed in 0..50 {
         let server = Server {
             denies_pttl_command: true,
@@ -741,7 +741,7 @@ fn force_release_is_recognized_for_any_label() {
 }
 
 #[test]
-fn s9_zero_max_poll_interval_does_not_cause_a_busy_loop() {
+fn rule_s9_zero_max_poll_interval_does_not_cause_a_busy_loop() {
     let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
     config.max_poll_interval = Duration::ZERO;
     let mut world = World::with_config(config, Server::redis(), 1);
@@ -753,7 +753,7 @@ fn s9_zero_max_poll_interval_does_not_cause_a_busy_loop() {
 }
 
 #[test]
-fn s9_client_polls_if_the_tracking_table_of_the_server_is_full() {
+fn rule_s9_client_polls_if_the_tracking_table_of_the_server_is_full() {
     // The server can track only one key. When the client subscribes to a second key, the server drops the first subscription and reports
     // the first key as changed.
     for is_holder in [false, true] {
@@ -794,7 +794,7 @@ fn s9_client_polls_if_the_tracking_table_of_the_server_is_full() {
 }
 
 #[test]
-fn s9_notifications_resume_after_the_server_was_busy() {
+fn rule_s9_notifications_resume_after_the_server_was_busy() {
     for reconnects in [false, true] {
         let (mut world, id) = world_with_waiter();
         let held_lock = world.acquire("b", timing(ms(9_000)), Wait::Forever);
@@ -820,7 +820,7 @@ fn s9_notifications_resume_after_the_server_was_busy() {
 }
 
 #[test]
-fn s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
+fn rule_s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let names: Vec<String> = (0..200).map(|number| format!("n{number}")).collect();
     let ids: Vec<LeaseId> = names

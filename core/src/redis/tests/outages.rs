@@ -39,7 +39,7 @@ fn outage_causes_lock_loss(
 }
 
 #[test]
-fn s7_lock_survives_an_outage_that_lasts_a_third_of_the_lease() {
+fn rule_s7_lock_survives_an_outage_that_lasts_a_third_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
             for seed in 0..12 {
@@ -62,7 +62,7 @@ fn s7_lock_survives_an_outage_that_lasts_a_third_of_the_lease() {
 }
 
 #[test]
-fn s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
+fn rule_s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
             // Connecting takes longer than the reply timeout, but less than the connect timeout. The connection closes at most 1/5 of a
@@ -82,7 +82,7 @@ fn s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
 }
 
 #[test]
-fn s7_lock_is_lost_if_an_outage_exceeds_two_thirds_of_the_lease() {
+fn rule_s7_lock_is_lost_if_an_outage_exceeds_two_thirds_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
             for connect_result in [ConnectResult::Hangs, ConnectResult::Refused] {
@@ -102,7 +102,7 @@ fn s7_lock_is_lost_if_an_outage_exceeds_two_thirds_of_the_lease() {
 }
 
 #[test]
-fn s12_local_clock_going_back_does_not_affect_held_locks() {
+fn rule_s12_local_clock_going_back_does_not_affect_held_locks() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.run(ms(1_000));
@@ -121,7 +121,7 @@ fn s12_local_clock_going_back_does_not_affect_held_locks() {
 }
 
 #[test]
-fn s12_loss_is_reported_once_if_the_clock_jumps_past_expiry() {
+fn rule_s12_loss_is_reported_once_if_the_clock_jumps_past_expiry() {
     use crate::time::Tick;
     for jump in [Tick::from_micros(10_000_000_000_000), Tick::MAX] {
         let mut world = World::new(Server::redis());

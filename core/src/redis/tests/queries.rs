@@ -83,7 +83,7 @@ fn forced_release_does_not_report_a_fencing_token() {
 }
 
 #[test]
-fn s3_release_by_token_does_nothing_if_the_token_does_not_match() {
+fn rule_s3_release_by_token_does_nothing_if_the_token_does_not_match() {
     for server in [Server::redis(), Server::valkey()] {
         let mut world = connected_world(server);
         let (theirs, ours) = (token_of("them"), token_of("me"));
@@ -221,10 +221,10 @@ fn force_release_returns_the_holder_and_records_who_did_it() {
         (removed.requested_at_ms, removed.warnings),
         (Some(7), std::vec![])
     );
-    let (_, (note, expires_at)) = world.server.keys.first_key_value().expect("a note");
-    let note = note.clone();
+    let (_, (marker, expires_at)) = world.server.keys.first_key_value().expect("a marker");
+    let marker = marker.clone();
     assert_eq!(
-        note,
+        marker,
         StoredValue::Text([b"me.", &token_of("them")[..]].concat())
     );
     assert!(
@@ -242,11 +242,11 @@ fn force_release_returns_the_holder_and_records_who_did_it() {
     let list_value = (StoredValue::List, None);
     world.server.keys.insert(b"lock:a".to_vec(), list_value);
     assert_eq!(force_release(&mut world), Some(LockInfo::of(None)));
-    assert_eq!(world.server.keys.len(), 1, "no note is left of those");
+    assert_eq!(world.server.keys.len(), 1, "no marker is left of those");
 }
 
 #[test]
-fn s8_force_release_notifies_the_local_holder_and_waiter() {
+fn rule_s8_force_release_notifies_the_local_holder_and_waiter() {
     for notifications in [false, true] {
         let mut world = match notifications {
             true => World::with_notifications(Server::redis(), 1),
@@ -270,7 +270,7 @@ fn s8_force_release_notifies_the_local_holder_and_waiter() {
 
 /// Another client acquires the lock before the holder notices the force release.
 #[test]
-fn s8_holder_learns_who_force_released_its_lock_even_if_it_is_taken_again() {
+fn rule_s8_holder_learns_who_force_released_its_lock_even_if_it_is_taken_again() {
     for notifications in [false, true] {
         let mut world = match notifications {
             true => World::with_notifications(Server::redis(), 1),

@@ -10,7 +10,7 @@ use crate::lease::Cause;
 use crate::leases::{EventKind, Holder};
 
 #[test]
-fn s8_cleanup_continues_after_a_release_times_out() {
+fn rule_s8_cleanup_continues_after_a_release_times_out() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;
@@ -31,7 +31,7 @@ fn s8_cleanup_continues_after_a_release_times_out() {
 }
 
 #[test]
-fn s8_release_is_confirmed_after_a_reconnect_if_its_reply_was_lost() {
+fn rule_s8_release_is_confirmed_after_a_reconnect_if_its_reply_was_lost() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_replies = true;
@@ -48,7 +48,7 @@ fn s8_release_is_confirmed_after_a_reconnect_if_its_reply_was_lost() {
 }
 
 #[test]
-fn s8_release_that_finds_no_key_reports_a_loss() {
+fn rule_s8_release_that_finds_no_key_reports_a_loss() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.server.keys.clear();
@@ -60,7 +60,7 @@ fn s8_release_that_finds_no_key_reports_a_loss() {
 }
 
 #[test]
-fn s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
+fn rule_s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
@@ -86,7 +86,7 @@ fn s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
 }
 
 #[test]
-fn s8_loss_event_names_the_new_holder() {
+fn rule_s8_loss_event_names_the_new_holder() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let other_token = world.stored_token("a").unwrap().replace(":me.", ":you.");
@@ -99,7 +99,7 @@ fn s8_loss_event_names_the_new_holder() {
 }
 
 #[test]
-fn s8_loss_event_does_not_name_the_previous_holder() {
+fn rule_s8_loss_event_does_not_name_the_previous_holder() {
     let mut world = World::new(Server::redis());
     let now = world.now.as_micros();
     let other_token = b"tn1:p:1:you.0123456789abcdef0123456789abcdef.1";
@@ -116,7 +116,7 @@ fn s8_loss_event_does_not_name_the_previous_holder() {
 }
 
 #[test]
-fn s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
+fn rule_s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.pause(ms(2_900));
@@ -129,7 +129,7 @@ fn s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
 }
 
 #[test]
-fn s13_names_with_special_bytes_get_distinct_keys() {
+fn rule_s13_names_with_special_bytes_get_distinct_keys() {
     let mut world = World::new(Server::redis());
     let names = ["a", "{a}", "%7Ba%7D", "a\r\nDEL x", " ", "\u{0}", "lock:a"];
     let ids: vec::Vec<_> = names
@@ -143,7 +143,7 @@ fn s13_names_with_special_bytes_get_distinct_keys() {
 }
 
 #[test]
-fn s8_lock_is_reported_as_expired_if_its_release_arrives_too_late() {
+fn rule_s8_lock_is_reported_as_expired_if_its_release_arrives_too_late() {
     let mut world = World::new(Server::redis());
     let config = LeaseConfig::new(ms(3_000)).no_renew();
     let id = world.acquire_and_assert_held("a", config.build().unwrap());
@@ -161,7 +161,7 @@ fn s8_lock_is_reported_as_expired_if_its_release_arrives_too_late() {
 }
 
 #[test]
-fn s15_lock_held_by_the_same_process_is_refused_without_a_command() {
+fn rule_s15_lock_held_by_the_same_process_is_refused_without_a_command() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let log_len = world.server.log.len();
@@ -188,7 +188,7 @@ fn s15_lock_held_by_the_same_process_is_refused_without_a_command() {
 }
 
 #[test]
-fn s9_max_hold_applies_even_if_the_last_renewal_waited_for_a_connection() {
+fn rule_s9_max_hold_applies_even_if_the_last_renewal_waited_for_a_connection() {
     let timing = LeaseConfig::new(ms(3_000))
         .max_hold(ms(10_000))
         .build()

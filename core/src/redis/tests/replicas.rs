@@ -63,7 +63,7 @@ fn failure(world: &World, id: LeaseId) -> Failure {
 }
 
 #[test]
-fn s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
+fn rule_s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
     for (server, on_disk) in [
         (server_with_replicas(1), false),
         (Server::valkey(), true),
@@ -112,7 +112,7 @@ fn s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
 }
 
 #[test]
-fn s16_validity_of_a_replicated_lock_starts_when_the_write_is_sent() {
+fn rule_s16_validity_of_a_replicated_lock_starts_when_the_write_is_sent() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let (requested_at, from) = (world.now, world.server.log.len());
@@ -127,7 +127,7 @@ fn s16_validity_of_a_replicated_lock_starts_when_the_write_is_sent() {
 }
 
 #[test]
-fn s16_unconfirmed_try_acquire_fails_and_is_cleaned_up() {
+fn rule_s16_unconfirmed_try_acquire_fails_and_is_cleaned_up() {
     let mut world = World::new(server_with_replicas(0));
     world.run(ms(30));
     let id = acquire(&mut world, Wait::Now);
@@ -140,7 +140,7 @@ fn s16_unconfirmed_try_acquire_fails_and_is_cleaned_up() {
 }
 
 #[test]
-fn s16_waiter_gets_the_lock_with_a_new_token_when_replicas_recover() {
+fn rule_s16_waiter_gets_the_lock_with_a_new_token_when_replicas_recover() {
     let mut world = World::new(server_with_replicas(0));
     let id = acquire(&mut world, Wait::Forever);
     // The client makes many attempts. Each attempt overwrites the previous token, so only the last token has to be deleted at the end.
@@ -158,7 +158,7 @@ fn s16_waiter_gets_the_lock_with_a_new_token_when_replicas_recover() {
 }
 
 #[test]
-fn s16_timed_out_waiter_leaves_no_unconfirmed_key_behind() {
+fn rule_s16_timed_out_waiter_leaves_no_unconfirmed_key_behind() {
     let mut world = World::new(server_with_replicas(0));
     let id = acquire(&mut world, Wait::For(ms(5_000)));
     world.run(ms(7_000));
@@ -168,7 +168,7 @@ fn s16_timed_out_waiter_leaves_no_unconfirmed_key_behind() {
 }
 
 #[test]
-fn s16_lock_is_lost_if_replicas_do_not_confirm_renewals() {
+fn rule_s16_lock_is_lost_if_replicas_do_not_confirm_renewals() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let requested_at = world.now;
@@ -196,7 +196,7 @@ fn s16_lock_is_lost_if_replicas_do_not_confirm_renewals() {
 }
 
 #[test]
-fn s16_lock_survives_if_replicas_recover_in_time() {
+fn rule_s16_lock_survives_if_replicas_recover_in_time() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let id = acquire_and_assert_held(&mut world);
@@ -210,7 +210,7 @@ fn s16_lock_survives_if_replicas_recover_in_time() {
 }
 
 #[test]
-fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
+fn rule_s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
     let mut world = World::new(server_with_replicas(0));
     world.run(ms(30));
     let id = acquire(&mut world, Wait::Forever);
@@ -240,7 +240,7 @@ fn s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
 }
 
 #[test]
-fn s16_after_a_reconnect_only_a_new_write_can_extend_a_lock() {
+fn rule_s16_after_a_reconnect_only_a_new_write_can_extend_a_lock() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));
     let id = acquire_and_assert_held(&mut world);
@@ -256,7 +256,7 @@ fn s16_after_a_reconnect_only_a_new_write_can_extend_a_lock() {
 }
 
 #[test]
-fn s16_replica_confirmation_is_ignored_if_the_write_was_refused() {
+fn rule_s16_replica_confirmation_is_ignored_if_the_write_was_refused() {
     for replica_error in [None, Some("NOPERM no"), Some("UNBLOCKED no")] {
         let mut world = World::new(Server {
             wait_command_error: replica_error,
@@ -274,7 +274,7 @@ fn s16_replica_confirmation_is_ignored_if_the_write_was_refused() {
 }
 
 #[test]
-fn s16_connection_stays_open_while_the_server_waits_for_replicas() {
+fn rule_s16_connection_stays_open_while_the_server_waits_for_replicas() {
     // The client must keep the connection open, even though `WAIT` takes longer than the usual reply timeout.
     let mut world = World::new(server_with_replicas(0));
     let replicas = Replicas {
@@ -299,7 +299,7 @@ fn s16_connection_stays_open_while_the_server_waits_for_replicas() {
 }
 
 #[test]
-fn s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
+fn rule_s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
     for (text, expected) in [
         (
             "NOPERM User me has no permissions to run the 'wait' command",
@@ -341,7 +341,7 @@ fn s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
 }
 
 #[test]
-fn s16_fencing_token_is_never_used_unless_replicas_confirm_it() {
+fn rule_s16_fencing_token_is_never_used_unless_replicas_confirm_it() {
     let mut world = World::new(server_with_replicas(0));
     let options = Options {
         fence_above: Some(0),
@@ -370,7 +370,7 @@ fn s16_fencing_token_is_never_used_unless_replicas_confirm_it() {
 }
 
 #[test]
-fn s16_request_is_invalid_if_the_replica_timeout_is_too_long_for_the_lease() {
+fn rule_s16_request_is_invalid_if_the_replica_timeout_is_too_long_for_the_lease() {
     let mut world = World::new(server_with_replicas(1));
     let replicas = Replicas {
         within_ms: 7_500,

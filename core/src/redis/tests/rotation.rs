@@ -66,7 +66,7 @@ fn loss_cause(world: &World, id: LeaseId) -> Cause {
 }
 
 #[test]
-fn a5_every_renewal_writes_a_new_token_on_every_server() {
+fn assumption_a5_every_renewal_writes_a_new_token_on_every_server() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
@@ -93,7 +93,7 @@ fn a5_every_renewal_writes_a_new_token_on_every_server() {
 }
 
 #[test]
-fn a5_token_stays_the_same_without_rotation() {
+fn assumption_a5_token_stays_the_same_without_rotation() {
     let mut world = World::new(Server::redis());
     let id = acquire_with_options(&mut world, Options::default());
     let token_before = stored_token(&mut world);
@@ -103,7 +103,7 @@ fn a5_token_stays_the_same_without_rotation() {
 }
 
 #[test]
-fn a5_if_a_process_is_cloned_only_one_copy_keeps_the_lock_after_a_renewal() {
+fn assumption_a5_if_a_process_is_cloned_only_one_copy_keeps_the_lock_after_a_renewal() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
@@ -138,7 +138,7 @@ fn a5_if_a_process_is_cloned_only_one_copy_keeps_the_lock_after_a_renewal() {
 }
 
 #[test]
-fn a5_cloned_processes_do_not_accept_each_others_tokens() {
+fn assumption_a5_cloned_processes_do_not_accept_each_others_tokens() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
@@ -166,7 +166,7 @@ fn a5_cloned_processes_do_not_accept_each_others_tokens() {
 }
 
 #[test]
-fn a5_lock_survives_if_the_reply_to_a_token_rotation_is_lost() {
+fn assumption_a5_lock_survives_if_the_reply_to_a_token_rotation_is_lost() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
@@ -189,7 +189,7 @@ fn a5_lock_survives_if_the_reply_to_a_token_rotation_is_lost() {
 }
 
 #[test]
-fn a5_lock_survives_if_a_token_rotation_never_reaches_the_server() {
+fn assumption_a5_lock_survives_if_a_token_rotation_never_reaches_the_server() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     world.loses_all_bytes = true;
@@ -202,7 +202,7 @@ fn a5_lock_survives_if_a_token_rotation_never_reaches_the_server() {
 }
 
 #[test]
-fn s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
+fn rule_s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     renew(&mut world, id);
@@ -221,7 +221,7 @@ fn s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
 }
 
 #[test]
-fn s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
+fn rule_s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         for case in 0..4 {
             let mut world = World::new(server.clone());
@@ -264,7 +264,7 @@ fn s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
 }
 
 #[test]
-fn s7_lock_with_token_rotation_survives_if_the_server_is_out_of_memory() {
+fn rule_s7_lock_with_token_rotation_survives_if_the_server_is_out_of_memory() {
     for server in [Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let id = acquire(&mut world);
@@ -283,7 +283,7 @@ fn s7_lock_with_token_rotation_survives_if_the_server_is_out_of_memory() {
 }
 
 #[test]
-fn s7_renewals_keep_the_old_token_if_random_bytes_are_unavailable() {
+fn rule_s7_renewals_keep_the_old_token_if_random_bytes_are_unavailable() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     world.run(ms(1_000));
@@ -298,7 +298,7 @@ fn s7_renewals_keep_the_old_token_if_random_bytes_are_unavailable() {
 }
 
 #[test]
-fn s7_unanswered_token_rotations_are_limited_during_a_long_outage() {
+fn rule_s7_unanswered_token_rotations_are_limited_during_a_long_outage() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_with(WITH_TOKEN_ROTATION, "a", timing(ms(300_000)), Wait::Forever);
     world.run(ms(30));
@@ -328,7 +328,7 @@ fn s7_unanswered_token_rotations_are_limited_during_a_long_outage() {
 }
 
 #[test]
-fn a5_lock_survives_an_unanswered_token_rotation_without_read_permission() {
+fn assumption_a5_lock_survives_an_unanswered_token_rotation_without_read_permission() {
     let mut world = World::new(Server::valkey());
     world.server.can_read_keys = false;
     let id = acquire(&mut world);
@@ -349,7 +349,7 @@ fn a5_lock_survives_an_unanswered_token_rotation_without_read_permission() {
 }
 
 #[test]
-fn a5_client_with_notifications_keeps_the_lock_after_an_unanswered_token_rotation() {
+fn assumption_a5_client_with_notifications_keeps_the_lock_after_an_unanswered_token_rotation() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = acquire(&mut world);
     world.loses_replies = true;
@@ -366,7 +366,7 @@ fn a5_client_with_notifications_keeps_the_lock_after_an_unanswered_token_rotatio
 }
 
 #[test]
-fn s14_token_rotation_keeps_the_fence() {
+fn rule_s14_token_rotation_keeps_the_fence() {
     let mut world = World::new(Server::redis());
     let options = Options {
         fence_above: Some(0),
@@ -388,7 +388,7 @@ fn s14_token_rotation_keeps_the_fence() {
 }
 
 #[test]
-fn s8_force_release_is_recognized_after_a_token_rotation() {
+fn rule_s8_force_release_is_recognized_after_a_token_rotation() {
     use crate::queries::Query;
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);

@@ -12,7 +12,7 @@ use crate::lease::Cause;
 use crate::leases::{EventKind, Holder};
 
 #[test]
-fn s1_validity_starts_when_the_command_is_sent() {
+fn rule_s1_validity_starts_when_the_command_is_sent() {
     let mut world = World::new(Server::redis());
     world.latency = ms(50);
     world.run(ms(300));
@@ -34,7 +34,7 @@ fn s1_validity_starts_when_the_command_is_sent() {
 }
 
 #[test]
-fn s1_send_time_is_taken_just_before_the_first_byte_leaves() {
+fn rule_s1_send_time_is_taken_just_before_the_first_byte_leaves() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     world.max_bytes_per_write = 0;
@@ -56,7 +56,7 @@ fn s1_send_time_is_taken_just_before_the_first_byte_leaves() {
 }
 
 #[test]
-fn s1_loss_is_reported_before_the_key_expires() {
+fn rule_s1_loss_is_reported_before_the_key_expires() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     let sent_at = world
@@ -86,7 +86,7 @@ fn s1_loss_is_reported_before_the_key_expires() {
 }
 
 #[test]
-fn s2_buffered_reply_does_not_revive_an_expired_lock() {
+fn rule_s2_buffered_reply_does_not_revive_an_expired_lock() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     // While the process is paused, the server executes a renewal. The pause is longer than the lease.
@@ -105,7 +105,7 @@ fn s2_buffered_reply_does_not_revive_an_expired_lock() {
 }
 
 #[test]
-fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
+fn rule_s7_key_that_expired_during_a_pause_is_reported_as_expired() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     // The process sends a renewal and is then paused. The lease expires before the renewal reaches the server. The reply arrives while the
@@ -123,7 +123,7 @@ fn s7_key_that_expired_during_a_pause_is_reported_as_expired() {
 }
 
 #[test]
-fn s2_buffered_replies_are_read_before_a_lock_is_given_up() {
+fn rule_s2_buffered_replies_are_read_before_a_lock_is_given_up() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.run(ms(520));
@@ -141,7 +141,7 @@ fn s2_buffered_replies_are_read_before_a_lock_is_given_up() {
 }
 
 #[test]
-fn s3_client_does_not_write_a_key_that_was_deleted_or_replaced() {
+fn rule_s3_client_does_not_write_a_key_that_was_deleted_or_replaced() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut world = World::new(server);
         let (gone, changed) = (
@@ -169,7 +169,7 @@ fn s3_client_does_not_write_a_key_that_was_deleted_or_replaced() {
 }
 
 #[test]
-fn s4_release_cancels_an_unsent_renewal() {
+fn rule_s4_release_cancels_an_unsent_renewal() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.max_bytes_per_write = 0;
@@ -191,7 +191,7 @@ fn s4_release_cancels_an_unsent_renewal() {
 }
 
 #[test]
-fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
+fn rule_s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
     // Each iteration ends the lock in a different way: release, drop or abandon. The test then calls `poll_output` itself, to see which
     // bytes the client would send next.
     for ending in 0..3 {
@@ -223,7 +223,7 @@ fn s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
 }
 
 #[test]
-fn s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
+fn rule_s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.max_bytes_per_write = 0;
@@ -248,7 +248,7 @@ fn s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
 }
 
 #[test]
-fn s4_partly_sent_renewal_is_completed_before_the_release() {
+fn rule_s4_partly_sent_renewal_is_completed_before_the_release() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.max_bytes_per_write = 1;
@@ -271,7 +271,7 @@ fn s4_partly_sent_renewal_is_completed_before_the_release() {
 }
 
 #[test]
-fn s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
+fn rule_s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.loses_replies = true;
@@ -296,7 +296,7 @@ fn s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
 }
 
 #[test]
-fn s5_validity_restarts_when_the_token_of_an_unanswered_attempt_is_replaced() {
+fn rule_s5_validity_restarts_when_the_token_of_an_unanswered_attempt_is_replaced() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     world.loses_replies = true;
@@ -339,7 +339,7 @@ fn s5_validity_restarts_when_the_token_of_an_unanswered_attempt_is_replaced() {
 }
 
 #[test]
-fn s5_request_does_not_mistake_the_token_of_another_request_for_its_own() {
+fn rule_s5_request_does_not_mistake_the_token_of_another_request_for_its_own() {
     let mut world = World::new(Server::redis());
     world.acquire_and_assert_held("a", timing(ms(30_000)));
     // Copy the token of lock "a" to the key of lock "b". A request for "b" must not mistake this token for its own.
@@ -355,7 +355,7 @@ fn s5_request_does_not_mistake_the_token_of_another_request_for_its_own() {
 }
 
 #[test]
-fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
+fn rule_s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     // The client sends a release, and the connection closes. The release reaches the server four seconds later.
@@ -382,7 +382,7 @@ fn s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
 }
 
 #[test]
-fn s5_released_token_is_never_written_again() {
+fn rule_s5_released_token_is_never_written_again() {
     let mut world = World::new(Server::redis());
     for _ in 0..5 {
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
@@ -403,7 +403,7 @@ fn s5_released_token_is_never_written_again() {
 }
 
 #[test]
-fn s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
+fn rule_s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
@@ -438,7 +438,7 @@ fn s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
 }
 
 #[test]
-fn s5_lease_length_stays_the_same_while_a_lock_is_held() {
+fn rule_s5_lease_length_stays_the_same_while_a_lock_is_held() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.acquire_and_assert_held("b", timing(ms(7_000)));
@@ -460,7 +460,7 @@ fn s5_lease_length_stays_the_same_while_a_lock_is_held() {
 }
 
 #[test]
-fn s5_connection_with_an_overdue_reply_is_closed() {
+fn rule_s5_connection_with_an_overdue_reply_is_closed() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_replies = true;
@@ -475,7 +475,7 @@ fn s5_connection_with_an_overdue_reply_is_closed() {
 }
 
 #[test]
-fn s6_cancelling_a_request_at_any_moment_leaves_no_lock_behind() {
+fn rule_s6_cancelling_a_request_at_any_moment_leaves_no_lock_behind() {
     // Each iteration drops the request a tenth of a round trip later than the previous one.
     for tenths in 0..40 {
         let mut world = World::new(Server::redis());
@@ -490,7 +490,7 @@ fn s6_cancelling_a_request_at_any_moment_leaves_no_lock_behind() {
 }
 
 #[test]
-fn s6_every_attempt_that_may_have_succeeded_is_cleaned_up() {
+fn rule_s6_every_attempt_that_may_have_succeeded_is_cleaned_up() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     world.loses_replies = true;
@@ -518,7 +518,7 @@ fn s6_every_attempt_that_may_have_succeeded_is_cleaned_up() {
 }
 
 #[test]
-fn s6_cleanup_is_retried_if_it_gets_no_reply() {
+fn rule_s6_cleanup_is_retried_if_it_gets_no_reply() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;
@@ -533,7 +533,7 @@ fn s6_cleanup_is_retried_if_it_gets_no_reply() {
 }
 
 #[test]
-fn s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
+fn rule_s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.connect_result = ConnectResult::Refused;
@@ -555,7 +555,7 @@ fn s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
 }
 
 #[test]
-fn s6_cleanup_is_abandoned_after_a_permanent_error() {
+fn rule_s6_cleanup_is_abandoned_after_a_permanent_error() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.server.command_error = Some("NOPERM this user has no permissions");
@@ -569,7 +569,7 @@ fn s6_cleanup_is_abandoned_after_a_permanent_error() {
 }
 
 #[test]
-fn s7_every_lock_is_renewed_immediately_after_a_reconnect() {
+fn rule_s7_every_lock_is_renewed_immediately_after_a_reconnect() {
     let mut world = World::new(Server::valkey());
     for name in ["a", "b", "c"] {
         world.acquire_and_assert_held(name, timing(ms(30_000)));
@@ -585,7 +585,7 @@ fn s7_every_lock_is_renewed_immediately_after_a_reconnect() {
 }
 
 #[test]
-fn s7_client_reconnects_with_backoff_if_the_server_is_a_replica() {
+fn rule_s7_client_reconnects_with_backoff_if_the_server_is_a_replica() {
     let mut world = World::new(Server::redis());
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.server.command_error = Some("READONLY You can't write against a read only replica.");
@@ -605,7 +605,7 @@ fn s7_client_reconnects_with_backoff_if_the_server_is_a_replica() {
 }
 
 #[test]
-fn s7_locks_are_renewed_by_script_if_the_server_is_out_of_memory() {
+fn rule_s7_locks_are_renewed_by_script_if_the_server_is_out_of_memory() {
     for server in [Server::redis(), Server::valkey()] {
         let mut world = World::new(server);
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
@@ -626,7 +626,7 @@ fn s7_locks_are_renewed_by_script_if_the_server_is_out_of_memory() {
 }
 
 #[test]
-fn s7_failed_renewals_do_not_end_a_lock_before_its_give_up_time() {
+fn rule_s7_failed_renewals_do_not_end_a_lock_before_its_give_up_time() {
     for error in [
         "ERR what",
         "NOPERM no",

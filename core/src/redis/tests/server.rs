@@ -469,11 +469,11 @@ impl Server {
             Some((StoredValue::List | StoredValue::SortedSet, _)) => integer_reply(2),
             Some((StoredValue::Text(text), _)) if !text.starts_with(b"tn1:") => integer_reply(1),
             Some((StoredValue::Text(text), expires_at)) => {
-                let note = [released_by, b".", &text].concat();
+                let marker = [released_by, b".", &text].concat();
                 let expires_at = expires_at.unwrap_or(0).max(now + 60_000_000);
                 self.keys.insert(
                     force_release_key.to_vec(),
-                    (StoredValue::Text(note), Some(expires_at)),
+                    (StoredValue::Text(marker), Some(expires_at)),
                 );
                 bulk_string(&text)
             }

@@ -36,7 +36,7 @@ fn risks(world: &World) -> Vec<&Risk> {
 }
 
 fn eviction_risk() -> Risk {
-    Risk::Evicts {
+    Risk::MayEvictKeys {
         policy: "allkeys-lru".into(),
     }
 }
@@ -97,7 +97,7 @@ fn strict_client_takes_no_lock_on_a_server_that_evicts_keys() {
     for (memory, fault) in [
         (
             MEMORY_INFO_WITH_EVICTION,
-            ConnectionFault::UnsuitableServer(UnsuitableServer::Evicts),
+            ConnectionFault::UnsuitableServer(UnsuitableServer::MayEvictKeys),
         ),
         (
             "-NOPERM no",

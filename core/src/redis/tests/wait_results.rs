@@ -23,7 +23,7 @@ fn acquire(world: &mut World, fence: Option<u64>, wait: Duration) -> LeaseId {
 }
 
 #[test]
-fn s10_simultaneous_timeouts_all_report_the_holder() {
+fn rule_s10_simultaneous_timeouts_all_report_the_holder() {
     let timed_out = EventKind::TimedOut(Holder::labelled("you", None));
     for seed in 0..50 {
         let mut world = world_with_other_holder(seed);
@@ -42,7 +42,7 @@ fn s10_simultaneous_timeouts_all_report_the_holder() {
 }
 
 #[test]
-fn s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
+fn rule_s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
     let mut world = World::new(Server::redis());
     let held_lock = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let queued_request = acquire(&mut world, None, ms(100));
@@ -57,7 +57,7 @@ fn s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
 }
 
 #[test]
-fn s10_waiter_gets_an_error_if_the_server_does_not_reply() {
+fn rule_s10_waiter_gets_an_error_if_the_server_does_not_reply() {
     let mut world = World::new(Server::redis());
     let held_lock = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let queued_request = acquire(&mut world, None, ms(1_000));
@@ -73,7 +73,7 @@ fn s10_waiter_gets_an_error_if_the_server_does_not_reply() {
 }
 
 #[test]
-fn s10_all_waiters_for_a_lock_report_the_same_outage() {
+fn rule_s10_all_waiters_for_a_lock_report_the_same_outage() {
     type FaultInjector = fn(&mut World);
     let faults: [(FaultInjector, Failure); 4] = [
         (
@@ -119,7 +119,7 @@ fn s10_all_waiters_for_a_lock_report_the_same_outage() {
 }
 
 #[test]
-fn s10_fenced_waiter_keeps_waiting_while_the_server_refuses_writes() {
+fn rule_s10_fenced_waiter_keeps_waiting_while_the_server_refuses_writes() {
     for error in [
         "OOM command not allowed when used memory > 'maxmemory'. script: on @user_script:1.",
         "NOREPLICAS Not enough good replicas to write. script: on @user_script:1.",

@@ -32,7 +32,7 @@ fn attempt_times(world: &World) -> Vec<u64> {
 }
 
 #[test]
-fn s9_try_acquire_makes_exactly_one_attempt() {
+fn rule_s9_try_acquire_makes_exactly_one_attempt() {
     for wait in [
         Wait::Now,
         Wait::For(Duration::ZERO),
@@ -51,7 +51,7 @@ fn s9_try_acquire_makes_exactly_one_attempt() {
 }
 
 #[test]
-fn s9_unanswered_try_acquire_fails_and_is_cleaned_up() {
+fn rule_s9_unanswered_try_acquire_fails_and_is_cleaned_up() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     world.loses_replies = true;
@@ -68,7 +68,7 @@ fn s9_unanswered_try_acquire_fails_and_is_cleaned_up() {
 }
 
 #[test]
-fn s9_try_acquire_fails_as_soon_as_a_connection_attempt_fails() {
+fn rule_s9_try_acquire_fails_as_soon_as_a_connection_attempt_fails() {
     let mut world = World::new(Server::redis());
     world.connect_result = ConnectResult::Refused;
     world.run(ms(400));
@@ -94,7 +94,7 @@ fn s9_try_acquire_fails_as_soon_as_a_connection_attempt_fails() {
 }
 
 #[test]
-fn s9_try_acquire_fails_at_the_connect_timeout_if_connecting_hangs() {
+fn rule_s9_try_acquire_fails_at_the_connect_timeout_if_connecting_hangs() {
     let mut world = World::new(Server::redis());
     world.connect_result = ConnectResult::Hangs;
     let id = world.acquire("a", timing(ms(3_000)), Wait::Now);
@@ -107,7 +107,7 @@ fn s9_try_acquire_fails_at_the_connect_timeout_if_connecting_hangs() {
 }
 
 #[test]
-fn s9_last_attempt_is_made_early_enough_to_get_a_reply() {
+fn rule_s9_last_attempt_is_made_early_enough_to_get_a_reply() {
     for (latency, wait, time_before_end) in [
         (1, 1_000, 8),
         (10, 1_000, 80),
@@ -130,7 +130,7 @@ fn s9_last_attempt_is_made_early_enough_to_get_a_reply() {
 }
 
 #[test]
-fn s9_waiter_times_out_at_its_deadline_and_reports_the_holder() {
+fn rule_s9_waiter_times_out_at_its_deadline_and_reports_the_holder() {
     let mut world = world_with_other_holder(ms(1));
     let requested_at = world.now;
     let first = world.acquire("a", timing(ms(3_000)), Wait::Forever);
@@ -146,7 +146,7 @@ fn s9_waiter_times_out_at_its_deadline_and_reports_the_holder() {
 }
 
 #[test]
-fn s9_timeout_reports_an_unknown_holder_if_the_token_became_unreadable() {
+fn rule_s9_timeout_reports_an_unknown_holder_if_the_token_became_unreadable() {
     let mut world = world_with_other_holder(ms(1));
     let id = world.acquire("a", timing(ms(3_000)), Wait::For(ms(250)));
     world.run(ms(100));
@@ -157,7 +157,7 @@ fn s9_timeout_reports_an_unknown_holder_if_the_token_became_unreadable() {
 }
 
 #[test]
-fn s9_waiter_sends_no_command_while_its_own_process_holds_the_lock() {
+fn rule_s9_waiter_sends_no_command_while_its_own_process_holds_the_lock() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
     let requested_at = world.now;
@@ -182,7 +182,7 @@ fn s9_waiter_sends_no_command_while_its_own_process_holds_the_lock() {
 }
 
 #[test]
-fn s9_lock_granted_after_the_timeout_is_released() {
+fn rule_s9_lock_granted_after_the_timeout_is_released() {
     // The timeout of the request is shorter than a round trip.
     let mut world = World::new(Server::redis());
     world.latency = ms(20);
@@ -206,7 +206,7 @@ fn s9_lock_granted_after_the_timeout_is_released() {
 }
 
 #[test]
-fn s9_late_grant_is_renewed_before_the_caller_gets_it() {
+fn rule_s9_late_grant_is_renewed_before_the_caller_gets_it() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);
@@ -226,7 +226,7 @@ fn s9_late_grant_is_renewed_before_the_caller_gets_it() {
 }
 
 #[test]
-fn s9_renewal_after_a_late_grant_has_a_longer_reply_timeout() {
+fn rule_s9_renewal_after_a_late_grant_has_a_longer_reply_timeout() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let timing = timing(ms(3_000));
@@ -249,7 +249,7 @@ fn s9_renewal_after_a_late_grant_has_a_longer_reply_timeout() {
 }
 
 #[test]
-fn s9_lock_is_released_if_the_acquire_and_renewal_replies_are_both_late() {
+fn rule_s9_lock_is_released_if_the_acquire_and_renewal_replies_are_both_late() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);
@@ -265,7 +265,7 @@ fn s9_lock_is_released_if_the_acquire_and_renewal_replies_are_both_late() {
 }
 
 #[test]
-fn s9_try_acquire_confirms_a_late_grant_after_a_reconnect() {
+fn rule_s9_try_acquire_confirms_a_late_grant_after_a_reconnect() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Now);
@@ -293,7 +293,7 @@ fn s9_try_acquire_confirms_a_late_grant_after_a_reconnect() {
 }
 
 #[test]
-fn s9_polling_interval_stays_within_its_limits() {
+fn rule_s9_polling_interval_stays_within_its_limits() {
     let mut world = world_with_other_holder(ms(1));
     world.acquire("a", timing(ms(3_000)), Wait::Forever);
     world.run(ms(60_000));
@@ -303,7 +303,7 @@ fn s9_polling_interval_stays_within_its_limits() {
 }
 
 #[test]
-fn s9_waiters_in_different_processes_poll_at_different_times() {
+fn rule_s9_waiters_in_different_processes_poll_at_different_times() {
     let attempt_times_with_seed = |seed| {
         let mut world = World::with_seed(Server::redis(), seed);
         world.server.put("lock:a", OTHER_TOKEN, None);
@@ -326,7 +326,7 @@ fn s9_waiters_in_different_processes_poll_at_different_times() {
 }
 
 #[test]
-fn s9_waiter_gets_the_lock_as_soon_as_the_current_lease_expires() {
+fn rule_s9_waiter_gets_the_lock_as_soon_as_the_current_lease_expires() {
     let mut world = World::new(Server::redis());
     let expires_at = world.now + ms(700);
     world
@@ -471,7 +471,7 @@ fn successful_try_acquire_overtakes_the_local_queue() {
 }
 
 #[test]
-fn s10_permanent_server_error_ends_the_wait_at_once() {
+fn rule_s10_permanent_server_error_ends_the_wait_at_once() {
     for (error, expected) in [
         ("NOPERM no", ServerError::NoPerm),
         ("NOAUTH Authentication required.", ServerError::NoAuth),
@@ -493,7 +493,7 @@ fn s10_permanent_server_error_ends_the_wait_at_once() {
 }
 
 #[test]
-fn s10_temporary_error_is_reported_only_when_the_wait_times_out() {
+fn rule_s10_temporary_error_is_reported_only_when_the_wait_times_out() {
     let mut world = World::new(Server::redis());
     world.server.command_error = Some("LOADING the dataset");
     let waiter = world.acquire("a", timing(ms(3_000)), Wait::Forever);

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Opts, Row};
 use tempfile::TempDir;
-use tenure_blocking::{Config, Locks, open_with};
+use tenure_blocking::{BlockingLocks, Config, open_with};
 use tokio::runtime::{Builder, Runtime};
 use xtask::servers::{InstalledServer, Manifest, ServerVersion};
 
@@ -129,11 +129,11 @@ impl Server {
         format!("mysql://{user}@localhost/{database}?socket={socket}")
     }
 
-    pub fn connect(&self) -> Locks {
+    pub fn connect(&self) -> BlockingLocks {
         self.connect_by(&self.url())
     }
 
-    pub fn connect_by(&self, url: &str) -> Locks {
+    pub fn connect_by(&self, url: &str) -> BlockingLocks {
         open_with(&Config::from_url(url).unwrap(), tenure_mysql::open).unwrap()
     }
 

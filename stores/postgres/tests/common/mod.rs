@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Config, Error, Locks, open_with};
+use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -200,11 +200,11 @@ impl Database<'_> {
     }
 
     /// Returns a connected client.
-    pub(crate) fn connect(&self) -> Locks {
+    pub(crate) fn connect(&self) -> BlockingLocks {
         self.connect_with("").unwrap()
     }
 
-    pub(crate) fn connect_with(&self, parameters: &str) -> Result<Locks, Error> {
+    pub(crate) fn connect_with(&self, parameters: &str) -> Result<BlockingLocks, Error> {
         connect(&self.url(), parameters)
     }
 
@@ -232,7 +232,7 @@ impl Database<'_> {
 }
 
 /// Returns a connected client. `parameters` is the query string of the URL.
-pub(crate) fn connect(url: &str, parameters: &str) -> Result<Locks, Error> {
+pub(crate) fn connect(url: &str, parameters: &str) -> Result<BlockingLocks, Error> {
     let config = Config::from_url(&format!("{url}?{parameters}"))?;
     let locks = open_with(&config, tenure_postgres::open)?;
     locks.ready()?;

@@ -14,7 +14,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use rustix::process::{Signal, getpid, kill_process};
-use tenure_blocking::Locks;
+use tenure_blocking::BlockingLocks;
 
 /// Long enough for a busy machine to renew a lock, and short enough for many processes to die.
 const LEASE: Duration = Duration::from_millis(500);
@@ -85,7 +85,7 @@ impl Race<'_> {
 }
 
 /// If this process is a child of a race, runs its part and returns `true`.
-pub(crate) fn compete(connect: impl Fn(&str) -> Locks) -> bool {
+pub(crate) fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
     let Ok(parameters) = env::var(VARIABLE) else {
         return false;
     };

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Locks, Request};
+use tenure_blocking::{BlockingLocks, BlockingRequest};
 
 #[derive(Default)]
 struct NameState {
@@ -17,9 +17,9 @@ struct NameState {
 ///
 /// Panics if a lock has more than `max_holders` holders, or if its fences do not increase.
 pub(crate) fn race(
-    clients: &[Locks],
+    clients: &[BlockingLocks],
     names: usize,
-    (max_holders, configure): (u32, fn(Request) -> Request),
+    (max_holders, configure): (u32, fn(BlockingRequest) -> BlockingRequest),
     span: Duration,
 ) -> u64 {
     let state: Vec<NameState> = (0..names).map(|_| NameState::default()).collect();
@@ -51,10 +51,10 @@ pub(crate) fn race(
 }
 
 fn hold(
-    locks: &Locks,
+    locks: &BlockingLocks,
     name: usize,
     state: &NameState,
-    (max_holders, configure): (u32, fn(Request) -> Request),
+    (max_holders, configure): (u32, fn(BlockingRequest) -> BlockingRequest),
     abandon: bool,
 ) {
     let request = configure(locks.lock(format!("{name}")));

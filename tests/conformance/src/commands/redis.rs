@@ -147,7 +147,7 @@ impl Redis {
                 was_held: at.is_some_and(|at| {
                     exchange.op.fair || exchange.op.keep_locked || at < holder_token_count
                 }),
-                force_release_note: self.force_release_note(command.key)?,
+                force_release_marker: self.force_release_marker(command.key)?,
             });
         }
         let is_acquire = matches!(command.action, Action::Acquire { .. });
@@ -218,7 +218,7 @@ impl Redis {
         };
         Ok(Reply::Refused(KeyState {
             remaining,
-            force_release_note: self.force_release_note(command.key)?,
+            force_release_marker: self.force_release_marker(command.key)?,
             ..KeyState::new(holder)
         }))
     }
@@ -234,7 +234,10 @@ impl Redis {
         })
     }
 
-    fn force_release_note(&mut self, key: &[u8]) -> Result<Option<Cow<'static, [u8]>>, StoreError> {
+    fn force_release_marker(
+        &mut self,
+        key: &[u8],
+    ) -> Result<Option<Cow<'static, [u8]>>, StoreError> {
         let note = self.names.helper_key(key, FORCE_RELEASE_SUFFIX);
         Ok(match self.send(&[&b"GET"[..], &note])? {
             RedisReply::Bulk(note) => Some(without_limit(&note).to_vec().into()),

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Attempt, Lock, Locks, memory_config, open_with};
+use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, memory_config, open_with};
 use tenure_client::{
     Config, Error, Held, Inspection, Listed, LockOptions, Lost, OwnerToken, Released, Removed,
 };
@@ -31,7 +31,7 @@ struct Threads {
 }
 
 impl Threads {
-    fn client(&self, locks: Locks) -> Box<dyn ClientApi> {
+    fn client(&self, locks: BlockingLocks) -> Box<dyn ClientApi> {
         Box::new(Blocking {
             locks,
             scenario: self.scenario.clone(),
@@ -67,7 +67,7 @@ fn call<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> Bo
 
 #[derive(Clone)]
 struct Blocking {
-    locks: Locks,
+    locks: BlockingLocks,
     scenario: Handle,
 }
 
@@ -147,26 +147,26 @@ impl ClientApi for Blocking {
     }
 }
 
-impl LockApi for Lock {
+impl LockApi for BlockingLock {
     fn held(&self) -> Held {
-        Lock::held(self).into_async()
+        BlockingLock::held(self).into_async()
     }
 
     fn lost_within(&self, span: Duration, _: Boxed<()>) -> Boxed<Option<Lost>> {
-        let held = Lock::held(self);
+        let held = BlockingLock::held(self);
         call(move || held.lost_timeout(span))
     }
 
     fn renew_now(&self) -> Boxed<Result<(), Error>> {
-        let held = Lock::held(self);
+        let held = BlockingLock::held(self);
         call(move || held.renew_now())
     }
 
     fn release(self: Box<Self>) -> Boxed<Result<Released, Error>> {
-        call(|| Lock::release(*self))
+        call(|| BlockingLock::release(*self))
     }
 
     fn abandon(self: Box<Self>) {
-        Lock::abandon(*self);
+        BlockingLock::abandon(*self);
     }
 }

@@ -13,11 +13,11 @@ use crate::{Outcome, TestContext};
 
 scenarios! {
     dropping_the_guard_releases_the_lock: [];
-    s6_dropping_the_guard_deletes_the_key: [Keys];
+    rule_s6_dropping_the_guard_deletes_the_key: [Keys];
     abandoned_lock_stays_taken_until_its_lease_ends: [];
     request_is_not_sent_before_its_future_is_polled: [];
-    s6_cancelled_request_does_not_block_the_lock: [];
-    s6_cancelled_request_leaves_no_key_behind: [Keys];
+    rule_s6_cancelled_request_does_not_block_the_lock: [];
+    rule_s6_cancelled_request_leaves_no_key_behind: [Keys];
     cancelled_request_leaves_the_queue: [];
     release_completes_after_its_future_is_dropped: [];
     closing_a_client_ends_its_locks_and_refuses_new_requests: [];
@@ -25,7 +25,7 @@ scenarios! {
     closing_a_client_waits_for_pending_releases: [];
     dropping_one_of_several_client_handles_keeps_the_lock: [];
     the_guard_keeps_its_client_alive: [];
-    s6_request_that_timed_out_takes_no_lock_later: [Keys];
+    rule_s6_request_that_timed_out_takes_no_lock_later: [Keys];
 }
 
 async fn dropping_the_guard_releases_the_lock(test: TestContext) -> Outcome {
@@ -43,7 +43,7 @@ async fn dropping_the_guard_releases_the_lock(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s6_dropping_the_guard_deletes_the_key(test: TestContext) -> Outcome {
+async fn rule_s6_dropping_the_guard_deletes_the_key(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     drop(
@@ -91,7 +91,7 @@ async fn request_is_not_sent_before_its_future_is_polled(test: TestContext) -> O
     Ok(())
 }
 
-async fn s6_cancelled_request_does_not_block_the_lock(test: TestContext) -> Outcome {
+async fn rule_s6_cancelled_request_does_not_block_the_lock(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let locks = client.locks();
     for number in 0..20 {
@@ -114,7 +114,7 @@ async fn s6_cancelled_request_does_not_block_the_lock(test: TestContext) -> Outc
     Ok(())
 }
 
-async fn s6_cancelled_request_leaves_no_key_behind(test: TestContext) -> Outcome {
+async fn rule_s6_cancelled_request_leaves_no_key_behind(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let locks = client.locks();
     let mut names = Vec::new();
@@ -279,7 +279,7 @@ async fn the_guard_keeps_its_client_alive(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s6_request_that_timed_out_takes_no_lock_later(test: TestContext) -> Outcome {
+async fn rule_s6_request_that_timed_out_takes_no_lock_later(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE * 40))?;

@@ -13,20 +13,20 @@ use crate::test_context::{LONG, SOON};
 use crate::{Outcome, TestContext};
 
 scenarios! {
-    s19_fair_waiters_are_served_in_order_of_arrival: [];
-    s19_fair_try_acquire_does_not_overtake_waiters: [];
-    s19_fair_waiter_that_gives_up_does_not_delay_the_others: [];
-    s19_fair_full_queue_refuses_another_waiter: [];
-    s19_fair_each_holder_gets_a_higher_fence: [];
-    s19_fair_too_short_waiter_lease_is_refused: [];
-    s19_fair_waiter_gets_the_lock_after_the_server_loses_its_data: [Server];
+    rule_s19_fair_waiters_are_served_in_order_of_arrival: [];
+    rule_s19_fair_try_acquire_does_not_overtake_waiters: [];
+    rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others: [];
+    rule_s19_fair_full_queue_refuses_another_waiter: [];
+    rule_s19_fair_each_holder_gets_a_higher_fence: [];
+    rule_s19_fair_too_short_waiter_lease_is_refused: [];
+    rule_s19_fair_waiter_gets_the_lock_after_the_server_loses_its_data: [Server];
 }
 
 fn fair(test: &TestContext) -> LockOptions {
     test.options().lease(LONG).fair()
 }
 
-async fn s19_fair_waiters_are_served_in_order_of_arrival(test: TestContext) -> Outcome {
+async fn rule_s19_fair_waiters_are_served_in_order_of_arrival(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let (name, order) = (test.name("n"), Order::default());
     let guard = a.acquire_free(&name, fair(&test)).await?;
@@ -45,7 +45,7 @@ async fn s19_fair_waiters_are_served_in_order_of_arrival(test: TestContext) -> O
     Ok(())
 }
 
-async fn s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) -> Outcome {
+async fn rule_s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) -> Outcome {
     let clients = (
         test.client("a").await?,
         test.client("b").await?,
@@ -80,7 +80,9 @@ async fn s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) -> Ou
     Ok(())
 }
 
-async fn s19_fair_waiter_that_gives_up_does_not_delay_the_others(test: TestContext) -> Outcome {
+async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
+    test: TestContext,
+) -> Outcome {
     let clients = (
         test.client("a").await?,
         test.client("b").await?,
@@ -116,7 +118,7 @@ async fn s19_fair_waiter_that_gives_up_does_not_delay_the_others(test: TestConte
     Ok(())
 }
 
-async fn s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcome {
+async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcome {
     let clients = (
         test.client("a").await?,
         test.client("b").await?,
@@ -174,7 +176,7 @@ async fn s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> Outcom
     Ok(())
 }
 
-async fn s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Outcome {
+async fn rule_s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let (name, order) = (test.name("n"), Order::default());
     let guard = a.acquire_free(&name, fair(&test).fenced()).await?;
@@ -196,7 +198,7 @@ async fn s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Outcome 
     Ok(())
 }
 
-async fn s19_fair_too_short_waiter_lease_is_refused(test: TestContext) -> Outcome {
+async fn rule_s19_fair_too_short_waiter_lease_is_refused(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let short = Duration::from_millis(99);
     let options = test.options().waiter_lease(short);
@@ -209,7 +211,7 @@ async fn s19_fair_too_short_waiter_lease_is_refused(test: TestContext) -> Outcom
     }
 }
 
-async fn s19_fair_waiter_gets_the_lock_after_the_server_loses_its_data(
+async fn rule_s19_fair_waiter_gets_the_lock_after_the_server_loses_its_data(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);

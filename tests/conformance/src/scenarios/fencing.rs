@@ -9,15 +9,15 @@ use crate::test_context::LONG;
 use crate::{Failure, Outcome, TestContext};
 
 scenarios! {
-    s14_each_holder_has_a_higher_fence: [];
-    s14_lock_has_no_fence_unless_requested: [];
-    s14_fenced_and_unfenced_holders_exclude_each_other: [];
-    s14_inspect_shows_the_fence_of_the_holder: [];
-    s14_renewals_do_not_change_the_fence: [];
-    s14_fence_above_sets_a_lower_bound_for_the_fence: [];
-    s14_fence_above_refuses_a_value_far_in_the_future: [];
-    s14_retry_after_a_lost_reply_gets_a_new_fence: [Keys, Link];
-    s14_fences_keep_growing_after_the_server_loses_its_data: [Server];
+    rule_s14_each_holder_has_a_higher_fence: [];
+    rule_s14_lock_has_no_fence_unless_requested: [];
+    rule_s14_fenced_and_unfenced_holders_exclude_each_other: [];
+    rule_s14_inspect_shows_the_fence_of_the_holder: [];
+    rule_s14_renewals_do_not_change_the_fence: [];
+    rule_s14_fence_above_sets_a_lower_bound_for_the_fence: [];
+    rule_s14_fence_above_refuses_a_value_far_in_the_future: [];
+    rule_s14_retry_after_a_lost_reply_gets_a_new_fence: [Keys, Link];
+    rule_s14_fences_keep_growing_after_the_server_loses_its_data: [Server];
 }
 
 async fn acquire_fenced(
@@ -30,7 +30,7 @@ async fn acquire_fenced(
     Ok((guard, fence))
 }
 
-async fn s14_each_holder_has_a_higher_fence(test: TestContext) -> Outcome {
+async fn rule_s14_each_holder_has_a_higher_fence(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let mut last = 0;
@@ -50,14 +50,14 @@ async fn s14_each_holder_has_a_higher_fence(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s14_lock_has_no_fence_unless_requested(test: TestContext) -> Outcome {
+async fn rule_s14_lock_has_no_fence_unless_requested(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let guard = client.acquire_free(&test.name("n"), test.options()).await?;
     assert_eq!(guard.held().fence(), None);
     Ok(())
 }
 
-async fn s14_fenced_and_unfenced_holders_exclude_each_other(test: TestContext) -> Outcome {
+async fn rule_s14_fenced_and_unfenced_holders_exclude_each_other(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     for (first, second) in [(true, false), (false, true), (true, true)] {
@@ -80,7 +80,7 @@ async fn s14_fenced_and_unfenced_holders_exclude_each_other(test: TestContext) -
     Ok(())
 }
 
-async fn s14_inspect_shows_the_fence_of_the_holder(test: TestContext) -> Outcome {
+async fn rule_s14_inspect_shows_the_fence_of_the_holder(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let (guard, fence) = acquire_fenced(&a, &test, &name).await?;
@@ -98,7 +98,7 @@ async fn s14_inspect_shows_the_fence_of_the_holder(test: TestContext) -> Outcome
     Ok(())
 }
 
-async fn s14_renewals_do_not_change_the_fence(test: TestContext) -> Outcome {
+async fn rule_s14_renewals_do_not_change_the_fence(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let (guard, fence) = acquire_fenced(&client, &test, &name).await?;
@@ -115,7 +115,7 @@ async fn s14_renewals_do_not_change_the_fence(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s14_fence_above_sets_a_lower_bound_for_the_fence(test: TestContext) -> Outcome {
+async fn rule_s14_fence_above_sets_a_lower_bound_for_the_fence(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let (guard, fence) = acquire_fenced(&client, &test, &name).await?;
@@ -132,7 +132,7 @@ async fn s14_fence_above_sets_a_lower_bound_for_the_fence(test: TestContext) -> 
     Ok(())
 }
 
-async fn s14_fence_above_refuses_a_value_far_in_the_future(test: TestContext) -> Outcome {
+async fn rule_s14_fence_above_refuses_a_value_far_in_the_future(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let (guard, fence) = acquire_fenced(&client, &test, &name).await?;
@@ -162,7 +162,7 @@ async fn s14_fence_above_refuses_a_value_far_in_the_future(test: TestContext) ->
     Ok(())
 }
 
-async fn s14_retry_after_a_lost_reply_gets_a_new_fence(test: TestContext) -> Outcome {
+async fn rule_s14_retry_after_a_lost_reply_gets_a_new_fence(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let counter = format!("{{lock:{name}}}:fence");
@@ -188,7 +188,9 @@ async fn s14_retry_after_a_lost_reply_gets_a_new_fence(test: TestContext) -> Out
     Ok(())
 }
 
-async fn s14_fences_keep_growing_after_the_server_loses_its_data(test: TestContext) -> Outcome {
+async fn rule_s14_fences_keep_growing_after_the_server_loses_its_data(
+    test: TestContext,
+) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let (guard, before) = acquire_fenced(&client, &test, &name).await?;

@@ -12,11 +12,11 @@ use crate::{Outcome, TestContext};
 
 scenarios! {
     lock_is_renewed_until_it_is_released: [];
-    s3_a_renewal_keeps_the_key_and_its_value: [Keys];
+    rule_s3_a_renewal_keeps_the_key_and_its_value: [Keys];
     renew_now_extends_the_lease: [];
     unrenewed_lock_reports_its_loss_before_the_lease_ends: [];
     lock_ends_at_its_maximum_hold_time: [];
-    s1_remaining_time_only_decreases_and_stays_below_the_lease: [];
+    rule_s1_remaining_time_only_decreases_and_stays_below_the_lease: [];
     all_handles_of_a_lock_report_its_release: [];
     guard_can_be_dropped_on_another_thread: [];
     run_returns_the_result_and_releases_the_lock: [];
@@ -41,7 +41,7 @@ async fn lock_is_renewed_until_it_is_released(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s3_a_renewal_keeps_the_key_and_its_value(test: TestContext) -> Outcome {
+async fn rule_s3_a_renewal_keeps_the_key_and_its_value(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -121,7 +121,9 @@ async fn lock_ends_at_its_maximum_hold_time(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s1_remaining_time_only_decreases_and_stays_below_the_lease(test: TestContext) -> Outcome {
+async fn rule_s1_remaining_time_only_decreases_and_stays_below_the_lease(
+    test: TestContext,
+) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client

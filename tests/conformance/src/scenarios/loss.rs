@@ -9,13 +9,13 @@ use crate::test_context::{LEASE, LONG};
 use crate::{Guard, Outcome, TestClient, TestContext};
 
 scenarios! {
-    s8_deleted_key_is_reported_to_the_holder: [Keys];
-    s8_replaced_key_is_reported_to_the_holder_and_not_deleted: [Keys];
+    rule_s8_deleted_key_is_reported_to_the_holder: [Keys];
+    rule_s8_replaced_key_is_reported_to_the_holder_and_not_deleted: [Keys];
     key_that_becomes_a_list_is_reported_to_the_holder: [Keys, Types];
-    s8_loss_names_the_client_that_took_the_lock: [Keys];
-    s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once: [Keys];
-    s8_releasing_a_lost_lock_returns_an_error: [Keys];
-    s4_lost_lock_is_not_renewed: [Keys];
+    rule_s8_loss_names_the_client_that_took_the_lock: [Keys];
+    rule_s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once: [Keys];
+    rule_s8_releasing_a_lost_lock_returns_an_error: [Keys];
+    rule_s4_lost_lock_is_not_renewed: [Keys];
     lock_can_be_acquired_again_after_it_was_lost: [Keys];
     renew_now_reports_a_lost_lock: [Keys];
 }
@@ -41,7 +41,7 @@ async fn assert_lost(
     Ok(())
 }
 
-async fn s8_deleted_key_is_reported_to_the_holder(test: TestContext) -> Outcome {
+async fn rule_s8_deleted_key_is_reported_to_the_holder(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -51,7 +51,9 @@ async fn s8_deleted_key_is_reported_to_the_holder(test: TestContext) -> Outcome 
     Ok(())
 }
 
-async fn s8_replaced_key_is_reported_to_the_holder_and_not_deleted(test: TestContext) -> Outcome {
+async fn rule_s8_replaced_key_is_reported_to_the_holder_and_not_deleted(
+    test: TestContext,
+) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -81,7 +83,7 @@ async fn key_that_becomes_a_list_is_reported_to_the_holder(test: TestContext) ->
     test.delete(&name)
 }
 
-async fn s8_loss_names_the_client_that_took_the_lock(test: TestContext) -> Outcome {
+async fn rule_s8_loss_names_the_client_that_took_the_lock(test: TestContext) -> Outcome {
     // With notifications, the holder could notice the deletion before the other client takes the lock.
     let a = test.client_with("a", |config| config.polling_only())?;
     let b = test.client("b").await?;
@@ -95,7 +97,7 @@ async fn s8_loss_names_the_client_that_took_the_lock(test: TestContext) -> Outco
     Ok(())
 }
 
-async fn s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once(
+async fn rule_s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once(
     test: TestContext,
 ) -> Outcome {
     let client = test.client("a").await?;
@@ -116,7 +118,7 @@ async fn s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once(
     Ok(())
 }
 
-async fn s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Outcome {
+async fn rule_s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     for noticed in [false, true] {
@@ -138,7 +140,7 @@ async fn s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Outcome
     test.delete(&name)
 }
 
-async fn s4_lost_lock_is_not_renewed(test: TestContext) -> Outcome {
+async fn rule_s4_lost_lock_is_not_renewed(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;

@@ -9,19 +9,19 @@ use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Outcome, TestContext};
 
 scenarios! {
-    s6_released_lock_stays_taken_until_its_minimum_hold_time_ends: [];
-    s6_dropped_lock_stays_taken_until_its_minimum_hold_time_ends: [];
-    s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends: [];
-    s6_lock_of_a_closed_client_stays_taken_until_its_minimum_hold_time_ends: [Link];
-    s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends: [];
-    s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_hold_time: [Keys, Link];
-    s6_release_after_the_minimum_hold_time_frees_the_lock_at_once: [];
-    s6_force_release_ends_the_minimum_hold_time: [];
-    a5_lock_with_rotating_tokens_is_renewed_and_released: [];
-    a5_rotate_token_writes_a_new_token_at_each_renewal: [Keys];
+    rule_s6_released_lock_stays_taken_until_its_minimum_hold_time_ends: [];
+    rule_s6_dropped_lock_stays_taken_until_its_minimum_hold_time_ends: [];
+    rule_s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends: [];
+    rule_s6_lock_of_a_closed_client_stays_taken_until_its_minimum_hold_time_ends: [Link];
+    rule_s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends: [];
+    rule_s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_hold_time: [Keys, Link];
+    rule_s6_release_after_the_minimum_hold_time_frees_the_lock_at_once: [];
+    rule_s6_force_release_ends_the_minimum_hold_time: [];
+    assumption_a5_lock_with_rotating_tokens_is_renewed_and_released: [];
+    assumption_a5_rotate_token_writes_a_new_token_at_each_renewal: [Keys];
 }
 
-async fn s6_released_lock_stays_taken_until_its_minimum_hold_time_ends(
+async fn rule_s6_released_lock_stays_taken_until_its_minimum_hold_time_ends(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
@@ -44,7 +44,7 @@ async fn s6_released_lock_stays_taken_until_its_minimum_hold_time_ends(
     Ok(())
 }
 
-async fn s6_dropped_lock_stays_taken_until_its_minimum_hold_time_ends(
+async fn rule_s6_dropped_lock_stays_taken_until_its_minimum_hold_time_ends(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
@@ -61,7 +61,9 @@ async fn s6_dropped_lock_stays_taken_until_its_minimum_hold_time_ends(
     Ok(())
 }
 
-async fn s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends(test: TestContext) -> Outcome {
+async fn rule_s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends(
+    test: TestContext,
+) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let options = || test.options().min_hold(LEASE * 2);
@@ -75,7 +77,7 @@ async fn s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends(test: TestConte
     Ok(())
 }
 
-async fn s6_lock_of_a_closed_client_stays_taken_until_its_minimum_hold_time_ends(
+async fn rule_s6_lock_of_a_closed_client_stays_taken_until_its_minimum_hold_time_ends(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
@@ -93,7 +95,7 @@ async fn s6_lock_of_a_closed_client_stays_taken_until_its_minimum_hold_time_ends
     Ok(())
 }
 
-async fn s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends(
+async fn rule_s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
@@ -110,7 +112,7 @@ async fn s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends(
 }
 
 /// The placeholder is written by the release, which a dead holder never sends.
-async fn s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_hold_time(
+async fn rule_s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_hold_time(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
@@ -132,7 +134,7 @@ async fn s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_hold_t
     Ok(())
 }
 
-async fn s6_release_after_the_minimum_hold_time_frees_the_lock_at_once(
+async fn rule_s6_release_after_the_minimum_hold_time_frees_the_lock_at_once(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
@@ -149,7 +151,7 @@ async fn s6_release_after_the_minimum_hold_time_frees_the_lock_at_once(
     Ok(())
 }
 
-async fn s6_force_release_ends_the_minimum_hold_time(test: TestContext) -> Outcome {
+async fn rule_s6_force_release_ends_the_minimum_hold_time(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let guard = a
@@ -165,7 +167,9 @@ async fn s6_force_release_ends_the_minimum_hold_time(test: TestContext) -> Outco
     Ok(())
 }
 
-async fn a5_lock_with_rotating_tokens_is_renewed_and_released(test: TestContext) -> Outcome {
+async fn assumption_a5_lock_with_rotating_tokens_is_renewed_and_released(
+    test: TestContext,
+) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     for fenced in [false, true] {
@@ -191,7 +195,9 @@ async fn a5_lock_with_rotating_tokens_is_renewed_and_released(test: TestContext)
     Ok(())
 }
 
-async fn a5_rotate_token_writes_a_new_token_at_each_renewal(test: TestContext) -> Outcome {
+async fn assumption_a5_rotate_token_writes_a_new_token_at_each_renewal(
+    test: TestContext,
+) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client

@@ -11,27 +11,27 @@ use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Failure, Outcome, TestClient, TestContext};
 
 scenarios! {
-    s7_lock_survives_a_lost_connection: [Keys, Link];
-    s7_all_locks_are_renewed_immediately_after_a_reconnect: [Link];
-    s5_acquire_succeeds_after_its_first_reply_is_lost: [Keys, Link];
-    s5_lock_survives_a_lost_reply_to_its_renewal: [Keys, Link];
-    s5_release_succeeds_although_its_reply_is_lost: [Keys, Link];
-    s5_force_release_with_a_lost_reply_reports_an_unknown_outcome: [Keys, Link];
-    s6_lock_dropped_during_an_outage_is_released_after_the_reconnect: [Keys, Link];
-    s7_lock_survives_a_short_network_outage: [Keys, Link];
-    s1_holder_learns_of_a_long_outage_before_its_key_expires: [Keys, Link];
-    s1_lock_is_lost_when_the_server_stays_unreachable: [Link];
-    s8_unanswered_release_returns_and_continues_in_the_background: [Keys, Link];
-    s9_unanswered_try_acquire_fails_and_leaves_no_lock_behind: [Keys, Link];
-    s9_no_lock_is_granted_when_replies_take_longer_than_the_lease: [Keys, Link];
+    rule_s7_lock_survives_a_lost_connection: [Keys, Link];
+    rule_s7_all_locks_are_renewed_immediately_after_a_reconnect: [Link];
+    rule_s5_acquire_succeeds_after_its_first_reply_is_lost: [Keys, Link];
+    rule_s5_lock_survives_a_lost_reply_to_its_renewal: [Keys, Link];
+    rule_s5_release_succeeds_although_its_reply_is_lost: [Keys, Link];
+    rule_s5_force_release_with_a_lost_reply_reports_an_unknown_outcome: [Keys, Link];
+    rule_s6_lock_dropped_during_an_outage_is_released_after_the_reconnect: [Keys, Link];
+    rule_s7_lock_survives_a_short_network_outage: [Keys, Link];
+    rule_s1_holder_learns_of_a_long_outage_before_its_key_expires: [Keys, Link];
+    rule_s1_lock_is_lost_when_the_server_stays_unreachable: [Link];
+    rule_s8_unanswered_release_returns_and_continues_in_the_background: [Keys, Link];
+    rule_s9_unanswered_try_acquire_fails_and_leaves_no_lock_behind: [Keys, Link];
+    rule_s9_no_lock_is_granted_when_replies_take_longer_than_the_lease: [Keys, Link];
     lock_survives_a_slow_connection: [Link];
     replies_that_arrive_in_pieces_are_read_correctly: [Link];
-    s10_refused_connection_is_reported_as_unavailable: [Link];
-    s10_silent_server_is_reported_as_unavailable: [Link];
+    rule_s10_refused_connection_is_reported_as_unavailable: [Link];
+    rule_s10_silent_server_is_reported_as_unavailable: [Link];
     request_made_before_the_server_starts_is_granted_once_it_runs: [Link];
 }
 
-async fn s7_lock_survives_a_lost_connection(test: TestContext) -> Outcome {
+async fn rule_s7_lock_survives_a_lost_connection(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -50,7 +50,7 @@ async fn s7_lock_survives_a_lost_connection(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s7_all_locks_are_renewed_immediately_after_a_reconnect(test: TestContext) -> Outcome {
+async fn rule_s7_all_locks_are_renewed_immediately_after_a_reconnect(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     // Long enough that no regular renewal is due during the test.
     let options = || test.options().lease(LEASE * 40);
@@ -68,7 +68,7 @@ async fn s7_all_locks_are_renewed_immediately_after_a_reconnect(test: TestContex
     Ok(())
 }
 
-async fn s5_acquire_succeeds_after_its_first_reply_is_lost(test: TestContext) -> Outcome {
+async fn rule_s5_acquire_succeeds_after_its_first_reply_is_lost(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     for number in 0..4 {
         let name = test.name(&number.to_string());
@@ -99,7 +99,7 @@ async fn polling_client(test: &TestContext) -> Result<TestClient, Failure> {
     Ok(client)
 }
 
-async fn s5_lock_survives_a_lost_reply_to_its_renewal(test: TestContext) -> Outcome {
+async fn rule_s5_lock_survives_a_lost_reply_to_its_renewal(test: TestContext) -> Outcome {
     let client = polling_client(&test).await?;
     let name = test.name("n");
     let guard = client
@@ -128,7 +128,7 @@ async fn s5_lock_survives_a_lost_reply_to_its_renewal(test: TestContext) -> Outc
     Ok(())
 }
 
-async fn s5_release_succeeds_although_its_reply_is_lost(test: TestContext) -> Outcome {
+async fn rule_s5_release_succeeds_although_its_reply_is_lost(test: TestContext) -> Outcome {
     let client = polling_client(&test).await?;
     let name = test.name("n");
     // The command is executed without a reply, or does not arrive.
@@ -156,7 +156,7 @@ async fn s5_release_succeeds_although_its_reply_is_lost(test: TestContext) -> Ou
     Ok(())
 }
 
-async fn s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
+async fn rule_s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
     test: TestContext,
 ) -> Outcome {
     let (holder, operator) = (test.client("a").await?, test.client("b").await?);
@@ -182,7 +182,7 @@ async fn s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
     Ok(())
 }
 
-async fn s6_lock_dropped_during_an_outage_is_released_after_the_reconnect(
+async fn rule_s6_lock_dropped_during_an_outage_is_released_after_the_reconnect(
     test: TestContext,
 ) -> Outcome {
     let client = test.client("a").await?;
@@ -200,7 +200,7 @@ async fn s6_lock_dropped_during_an_outage_is_released_after_the_reconnect(
     Ok(())
 }
 
-async fn s7_lock_survives_a_short_network_outage(test: TestContext) -> Outcome {
+async fn rule_s7_lock_survives_a_short_network_outage(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -218,7 +218,9 @@ async fn s7_lock_survives_a_short_network_outage(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s1_holder_learns_of_a_long_outage_before_its_key_expires(test: TestContext) -> Outcome {
+async fn rule_s1_holder_learns_of_a_long_outage_before_its_key_expires(
+    test: TestContext,
+) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     for outlasts_the_key in [false, true] {
@@ -248,7 +250,7 @@ async fn s1_holder_learns_of_a_long_outage_before_its_key_expires(test: TestCont
     Ok(())
 }
 
-async fn s1_lock_is_lost_when_the_server_stays_unreachable(test: TestContext) -> Outcome {
+async fn rule_s1_lock_is_lost_when_the_server_stays_unreachable(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -263,7 +265,7 @@ async fn s1_lock_is_lost_when_the_server_stays_unreachable(test: TestContext) ->
     Ok(closed.ok_or("it does not close")?)
 }
 
-async fn s8_unanswered_release_returns_and_continues_in_the_background(
+async fn rule_s8_unanswered_release_returns_and_continues_in_the_background(
     test: TestContext,
 ) -> Outcome {
     let client = test.client_with("a", |config| {
@@ -285,7 +287,9 @@ async fn s8_unanswered_release_returns_and_continues_in_the_background(
     test.wait_until_free(&name).await
 }
 
-async fn s9_unanswered_try_acquire_fails_and_leaves_no_lock_behind(test: TestContext) -> Outcome {
+async fn rule_s9_unanswered_try_acquire_fails_and_leaves_no_lock_behind(
+    test: TestContext,
+) -> Outcome {
     let client = test.client_with("a", |config| {
         config.reply_timeout(LEASE / 2).connect_timeout(LEASE / 2)
     })?;
@@ -300,7 +304,7 @@ async fn s9_unanswered_try_acquire_fails_and_leaves_no_lock_behind(test: TestCon
     test.wait_until_free(&name).await
 }
 
-async fn s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
+async fn rule_s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
     test: TestContext,
 ) -> Outcome {
     let client = test.client("a").await?;
@@ -373,7 +377,7 @@ async fn replies_that_arrive_in_pieces_are_read_correctly(test: TestContext) -> 
     Ok(())
 }
 
-async fn s10_refused_connection_is_reported_as_unavailable(test: TestContext) -> Outcome {
+async fn rule_s10_refused_connection_is_reported_as_unavailable(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     client.inject_fault(NetworkFault::Refused(true))?;
     client.inject_fault(NetworkFault::Cut)?;
@@ -392,7 +396,7 @@ async fn s10_refused_connection_is_reported_as_unavailable(test: TestContext) ->
     Ok(())
 }
 
-async fn s10_silent_server_is_reported_as_unavailable(test: TestContext) -> Outcome {
+async fn rule_s10_silent_server_is_reported_as_unavailable(test: TestContext) -> Outcome {
     let client = test.client_with("a", |config| config.connect_timeout(SOON))?;
     client.inject_fault(NetworkFault::Silent(true))?;
     // The client may have connected already.

@@ -13,13 +13,13 @@ use crate::{Outcome, TestContext};
 const LONG_LEASE: Duration = Duration::from_secs(300);
 
 scenarios! {
-    s9_release_wakes_the_next_waiter: [Keys];
-    s9_deleting_the_key_wakes_a_waiter: [Push, Keys];
-    s9_flushing_the_server_wakes_a_waiter: [Push, Server];
-    s9_waiter_is_woken_after_several_reconnects: [Push, Keys, Link];
-    s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected: [Keys, Link];
-    s9_every_waiter_gets_its_turn: [Keys];
-    s9_waiter_without_notifications_gets_the_lock_by_polling: [Keys];
+    rule_s9_release_wakes_the_next_waiter: [Keys];
+    rule_s9_deleting_the_key_wakes_a_waiter: [Push, Keys];
+    rule_s9_flushing_the_server_wakes_a_waiter: [Push, Server];
+    rule_s9_waiter_is_woken_after_several_reconnects: [Push, Keys, Link];
+    rule_s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected: [Keys, Link];
+    rule_s9_every_waiter_gets_its_turn: [Keys];
+    rule_s9_waiter_without_notifications_gets_the_lock_by_polling: [Keys];
     holder_learns_of_a_deleted_key_before_the_next_renewal: [Push, Keys];
     holder_learns_of_a_replaced_key_before_the_next_renewal: [Push, Keys];
     holder_learns_of_a_deleted_key_after_a_renewal_and_a_reconnect: [Push, Keys, Link];
@@ -38,7 +38,7 @@ async fn client_without_polling(
     Ok(client)
 }
 
-async fn s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
+async fn rule_s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
     let (a, b) = (
         client_without_polling(&test, "a").await?,
         client_without_polling(&test, "b").await?,
@@ -63,7 +63,7 @@ async fn s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
+async fn rule_s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
     let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
     for _ in 0..5 {
@@ -79,7 +79,7 @@ async fn s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcome {
+async fn rule_s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcome {
     let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
     test.put(&name, "theirs", Some(LONG_LEASE))?;
@@ -93,7 +93,7 @@ async fn s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> Outcome {
+async fn rule_s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> Outcome {
     let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
     test.put(&name, "theirs", Some(LONG_LEASE))?;
@@ -111,7 +111,7 @@ async fn s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> Outco
     Ok(())
 }
 
-async fn s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
+async fn rule_s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
     test: TestContext,
 ) -> Outcome {
     let client = client_without_polling(&test, "a").await?;
@@ -131,7 +131,7 @@ async fn s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
     Ok(())
 }
 
-async fn s9_every_waiter_gets_its_turn(test: TestContext) -> Outcome {
+async fn rule_s9_every_waiter_gets_its_turn(test: TestContext) -> Outcome {
     let mut clients = Vec::new();
     for label in ["a", "b", "c"] {
         clients.push(client_without_polling(&test, label).await?);
@@ -163,7 +163,9 @@ async fn s9_every_waiter_gets_its_turn(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s9_waiter_without_notifications_gets_the_lock_by_polling(test: TestContext) -> Outcome {
+async fn rule_s9_waiter_without_notifications_gets_the_lock_by_polling(
+    test: TestContext,
+) -> Outcome {
     let client = test.client_with("a", |config| config.polling_only())?;
     client.ready().await?;
     let name = test.name("n");

@@ -12,16 +12,16 @@ scenarios! {
     inspect_warns_about_keys_that_tenure_did_not_write: [Keys];
     list_returns_all_locks_with_a_prefix: [];
     list_omits_keys_without_a_valid_lock_name: [Keys];
-    s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it: [];
-    s8_client_can_force_release_its_own_lock: [];
-    s8_release_by_token_frees_the_lock_and_notifies_the_holder: [];
-    s3_token_releases_only_the_lock_it_was_issued_for: [];
+    rule_s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it: [];
+    rule_s8_client_can_force_release_its_own_lock: [];
+    rule_s8_release_by_token_frees_the_lock_and_notifies_the_holder: [];
+    rule_s3_token_releases_only_the_lock_it_was_issued_for: [];
     force_release_of_a_free_lock_does_nothing: [];
     force_release_deletes_keys_that_tenure_did_not_write: [Keys];
     cancelled_queries_do_not_affect_the_lock: [];
-    s11_inspect_list_and_force_release_refuse_invalid_names: [];
+    rule_s11_inspect_list_and_force_release_refuse_invalid_names: [];
     inspect_and_list_wait_until_the_client_reconnects: [Link];
-    s17_closed_client_refuses_inspect_and_force_release: [];
+    rule_s17_closed_client_refuses_inspect_and_force_release: [];
 }
 
 async fn inspect_shows_the_holder_the_start_and_the_remaining_time(test: TestContext) -> Outcome {
@@ -134,7 +134,7 @@ async fn list_omits_keys_without_a_valid_lock_name(test: TestContext) -> Outcome
     Ok(())
 }
 
-async fn s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it(
+async fn rule_s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
@@ -180,7 +180,7 @@ async fn s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it(
     Ok(())
 }
 
-async fn s8_client_can_force_release_its_own_lock(test: TestContext) -> Outcome {
+async fn rule_s8_client_can_force_release_its_own_lock(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     for _ in 0..2 {
@@ -196,7 +196,9 @@ async fn s8_client_can_force_release_its_own_lock(test: TestContext) -> Outcome 
     Ok(())
 }
 
-async fn s8_release_by_token_frees_the_lock_and_notifies_the_holder(test: TestContext) -> Outcome {
+async fn rule_s8_release_by_token_frees_the_lock_and_notifies_the_holder(
+    test: TestContext,
+) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let options = || test.options().lease(LONG);
@@ -225,7 +227,7 @@ async fn s8_release_by_token_frees_the_lock_and_notifies_the_holder(test: TestCo
     Ok(())
 }
 
-async fn s3_token_releases_only_the_lock_it_was_issued_for(test: TestContext) -> Outcome {
+async fn rule_s3_token_releases_only_the_lock_it_was_issued_for(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let (name, other) = (test.name("n"), test.name("m"));
     let options = || test.options().lease(LONG);
@@ -305,7 +307,9 @@ async fn cancelled_queries_do_not_affect_the_lock(test: TestContext) -> Outcome 
     Ok(())
 }
 
-async fn s11_inspect_list_and_force_release_refuse_invalid_names(test: TestContext) -> Outcome {
+async fn rule_s11_inspect_list_and_force_release_refuse_invalid_names(
+    test: TestContext,
+) -> Outcome {
     let client = test.client("a").await?;
     for name in ["", &"n".repeat(1_025)] {
         let refused = |error| matches!(error, Error::Misconfigured(_));
@@ -342,7 +346,7 @@ async fn inspect_and_list_wait_until_the_client_reconnects(test: TestContext) ->
     Ok(())
 }
 
-async fn s17_closed_client_refuses_inspect_and_force_release(test: TestContext) -> Outcome {
+async fn rule_s17_closed_client_refuses_inspect_and_force_release(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let querying = client.locks().inspect(&name);

@@ -13,22 +13,22 @@ use crate::{Outcome, TestContext};
 scenarios! {
     free_lock_is_acquired_and_released: [];
     try_acquire_of_a_taken_lock_returns_its_holder: [];
-    s15_locks_are_not_reentrant: [];
+    rule_s15_locks_are_not_reentrant: [];
     waiter_gets_the_lock_when_it_is_released: [];
     waiters_in_one_process_are_served_in_order: [];
-    s9_wait_times_out_on_time_and_names_the_holder: [];
-    s9_zero_wait_makes_a_single_attempt: [];
-    s9_each_waiter_has_its_own_timeout: [];
+    rule_s9_wait_times_out_on_time_and_names_the_holder: [];
+    rule_s9_zero_wait_makes_a_single_attempt: [];
+    rule_s9_each_waiter_has_its_own_timeout: [];
     one_client_holds_many_locks_at_once: [];
     lock_has_only_one_holder_at_a_time: [];
-    s13_names_with_special_characters_do_not_collide: [];
-    s11_invalid_names_and_options_are_refused: [];
-    s11_invalid_client_settings_are_refused: [];
+    rule_s13_names_with_special_characters_do_not_collide: [];
+    rule_s11_invalid_names_and_options_are_refused: [];
+    rule_s11_invalid_client_settings_are_refused: [];
     key_written_by_another_program_is_left_unchanged: [Keys];
     key_without_an_expiry_is_left_unchanged: [Keys];
-    s10_key_of_another_type_ends_the_wait_with_an_error: [Keys, Types];
-    s9_waiter_gets_the_lock_when_the_key_expires: [Keys];
-    s9_waiter_gets_the_lock_when_the_key_is_deleted: [Keys];
+    rule_s10_key_of_another_type_ends_the_wait_with_an_error: [Keys, Types];
+    rule_s9_waiter_gets_the_lock_when_the_key_expires: [Keys];
+    rule_s9_waiter_gets_the_lock_when_the_key_is_deleted: [Keys];
     key_of_a_lock_has_an_expiry_and_contains_the_client_label: [Keys];
 }
 
@@ -73,7 +73,7 @@ async fn try_acquire_of_a_taken_lock_returns_its_holder(test: TestContext) -> Ou
     Ok(())
 }
 
-async fn s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
+async fn rule_s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -132,7 +132,7 @@ async fn waiters_in_one_process_are_served_in_order(test: TestContext) -> Outcom
     Ok(())
 }
 
-async fn s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) -> Outcome {
+async fn rule_s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let guard = a.acquire_free(&name, test.options()).await?;
@@ -149,7 +149,7 @@ async fn s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) -> Ou
     Ok(())
 }
 
-async fn s9_zero_wait_makes_a_single_attempt(test: TestContext) -> Outcome {
+async fn rule_s9_zero_wait_makes_a_single_attempt(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let guard = b.acquire(&name, test.options().wait(Wait::Now)).await?;
@@ -167,7 +167,7 @@ async fn s9_zero_wait_makes_a_single_attempt(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
+async fn rule_s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -230,7 +230,7 @@ async fn lock_has_only_one_holder_at_a_time(test: TestContext) -> Outcome {
     Ok(four?)
 }
 
-async fn s13_names_with_special_characters_do_not_collide(test: TestContext) -> Outcome {
+async fn rule_s13_names_with_special_characters_do_not_collide(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let mut guards = Vec::new();
     for special in [
@@ -248,7 +248,7 @@ async fn s13_names_with_special_characters_do_not_collide(test: TestContext) -> 
     Ok(())
 }
 
-async fn s11_invalid_names_and_options_are_refused(test: TestContext) -> Outcome {
+async fn rule_s11_invalid_names_and_options_are_refused(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let refused = |result: Result<_, Error>| match result {
         Err(Error::Misconfigured(_)) => Ok(()),
@@ -280,7 +280,7 @@ async fn s11_invalid_names_and_options_are_refused(test: TestContext) -> Outcome
     Ok(())
 }
 
-async fn s11_invalid_client_settings_are_refused(test: TestContext) -> Outcome {
+async fn rule_s11_invalid_client_settings_are_refused(test: TestContext) -> Outcome {
     for (label, prefix) in [("a", "with{brace"), ("a", "with}brace")] {
         let client = test.client_with(label, |config| config.prefix(prefix));
         assert!(matches!(client, Err(Error::Misconfigured(_))), "{client:?}");
@@ -329,7 +329,7 @@ async fn key_without_an_expiry_is_left_unchanged(test: TestContext) -> Outcome {
     test.delete(&name)
 }
 
-async fn s10_key_of_another_type_ends_the_wait_with_an_error(test: TestContext) -> Outcome {
+async fn rule_s10_key_of_another_type_ends_the_wait_with_an_error(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     test.make_list(&name)?;
@@ -351,7 +351,7 @@ async fn s10_key_of_another_type_ends_the_wait_with_an_error(test: TestContext) 
     test.delete(&name)
 }
 
-async fn s9_waiter_gets_the_lock_when_the_key_expires(test: TestContext) -> Outcome {
+async fn rule_s9_waiter_gets_the_lock_when_the_key_expires(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE))?;
@@ -360,7 +360,7 @@ async fn s9_waiter_gets_the_lock_when_the_key_expires(test: TestContext) -> Outc
     Ok(())
 }
 
-async fn s9_waiter_gets_the_lock_when_the_key_is_deleted(test: TestContext) -> Outcome {
+async fn rule_s9_waiter_gets_the_lock_when_the_key_is_deleted(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE * 100))?;

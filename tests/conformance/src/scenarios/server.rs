@@ -14,11 +14,11 @@ scenarios! {
     waiter_gets_the_lock_after_a_server_restart: [Server];
     waiter_gets_the_lock_after_the_server_was_frozen: [Server];
     scripts_missing_on_the_server_are_sent_again: [Redis];
-    s7_lock_survives_a_server_that_refuses_commands_for_a_short_time: [Server];
-    s1_lock_is_lost_when_the_server_refuses_its_renewals: [Server];
-    s7_lock_is_renewed_while_the_server_is_out_of_memory: [Redis];
-    s10_temporary_server_error_is_retried_and_named_on_timeout: [Server];
-    s6_lock_is_released_while_the_server_is_out_of_memory: [Redis];
+    rule_s7_lock_survives_a_server_that_refuses_commands_for_a_short_time: [Server];
+    rule_s1_lock_is_lost_when_the_server_refuses_its_renewals: [Server];
+    rule_s7_lock_is_renewed_while_the_server_is_out_of_memory: [Redis];
+    rule_s10_temporary_server_error_is_retried_and_named_on_timeout: [Server];
+    rule_s6_lock_is_released_while_the_server_is_out_of_memory: [Redis];
 }
 
 /// Longer than a server takes to start on a busy machine.
@@ -161,7 +161,7 @@ async fn scripts_missing_on_the_server_are_sent_again(test: TestContext) -> Outc
     Ok(())
 }
 
-async fn s7_lock_survives_a_server_that_refuses_commands_for_a_short_time(
+async fn rule_s7_lock_survives_a_server_that_refuses_commands_for_a_short_time(
     test: TestContext,
 ) -> Outcome {
     let client = test.client("a").await?;
@@ -185,7 +185,7 @@ async fn s7_lock_survives_a_server_that_refuses_commands_for_a_short_time(
     Ok(())
 }
 
-async fn s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestContext) -> Outcome {
+async fn rule_s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     // The last refusal in each list affects only writes, so the test can still read the key.
@@ -209,7 +209,7 @@ async fn s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestContext)
     Ok(())
 }
 
-async fn s7_lock_is_renewed_while_the_server_is_out_of_memory(test: TestContext) -> Outcome {
+async fn rule_s7_lock_is_renewed_while_the_server_is_out_of_memory(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
@@ -224,7 +224,9 @@ async fn s7_lock_is_renewed_while_the_server_is_out_of_memory(test: TestContext)
     Ok(())
 }
 
-async fn s10_temporary_server_error_is_retried_and_named_on_timeout(test: TestContext) -> Outcome {
+async fn rule_s10_temporary_server_error_is_retried_and_named_on_timeout(
+    test: TestContext,
+) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     for (fault, word) in test.refusals() {
@@ -253,7 +255,7 @@ async fn s10_temporary_server_error_is_retried_and_named_on_timeout(test: TestCo
     Ok(())
 }
 
-async fn s6_lock_is_released_while_the_server_is_out_of_memory(test: TestContext) -> Outcome {
+async fn rule_s6_lock_is_released_while_the_server_is_out_of_memory(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client

@@ -12,19 +12,19 @@ use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Failure, Outcome, TestContext};
 
 scenarios! {
-    s20_shared_a_writer_waits_for_the_last_reader: [];
-    s20_shared_new_readers_wait_behind_a_waiting_writer: [];
-    s20_shared_waiting_readers_get_the_lock_together: [];
-    s20_shared_lowest_limit_of_all_holders_applies: [];
-    s20_shared_one_client_can_hold_several_permits: [];
-    s20_shared_abandoned_permit_is_free_when_its_lease_ends: [];
-    s20_shared_concurrent_readers_have_the_same_fence: [];
-    s20_shared_inspect_and_force_release_include_every_holder: [];
-    s20_shared_inspect_omits_expired_holders: [];
-    s20_shared_invalid_options_are_refused: [];
-    s20_shared_lost_reply_does_not_take_a_second_permit: [Link];
-    s20_shared_permits_are_free_after_the_server_loses_its_data: [Server];
-    s20_shared_permits_survive_a_server_restart: [Server];
+    rule_s20_shared_a_writer_waits_for_the_last_reader: [];
+    rule_s20_shared_new_readers_wait_behind_a_waiting_writer: [];
+    rule_s20_shared_waiting_readers_get_the_lock_together: [];
+    rule_s20_shared_lowest_limit_of_all_holders_applies: [];
+    rule_s20_shared_one_client_can_hold_several_permits: [];
+    rule_s20_shared_abandoned_permit_is_free_when_its_lease_ends: [];
+    rule_s20_shared_concurrent_readers_have_the_same_fence: [];
+    rule_s20_shared_inspect_and_force_release_include_every_holder: [];
+    rule_s20_shared_inspect_omits_expired_holders: [];
+    rule_s20_shared_invalid_options_are_refused: [];
+    rule_s20_shared_lost_reply_does_not_take_a_second_permit: [Link];
+    rule_s20_shared_permits_are_free_after_the_server_loses_its_data: [Server];
+    rule_s20_shared_permits_survive_a_server_restart: [Server];
 }
 
 fn shared(test: &TestContext) -> LockOptions {
@@ -46,7 +46,7 @@ async fn is_free(client: &TestClient, name: &str, options: LockOptions) -> Resul
     }
 }
 
-async fn s20_shared_a_writer_waits_for_the_last_reader(test: TestContext) -> Outcome {
+async fn rule_s20_shared_a_writer_waits_for_the_last_reader(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     for fair in [false, true] {
         let first = a.acquire_free(&name, shared(&test)).await?;
@@ -77,7 +77,7 @@ async fn s20_shared_a_writer_waits_for_the_last_reader(test: TestContext) -> Out
     Ok(())
 }
 
-async fn s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestContext) -> Outcome {
+async fn rule_s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let (c, order) = (test.client("c").await?, Order::default());
     let first = a.acquire_free(&name, shared(&test)).await?;
@@ -100,7 +100,7 @@ async fn s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestContext) 
     Ok(())
 }
 
-async fn s20_shared_waiting_readers_get_the_lock_together(test: TestContext) -> Outcome {
+async fn rule_s20_shared_waiting_readers_get_the_lock_together(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let writer = a.acquire_free(&name, test.options().lease(LONG)).await?;
     let read = |client: &TestClient| client.api.acquire(name.as_bytes(), shared(&test));
@@ -120,7 +120,7 @@ async fn s20_shared_waiting_readers_get_the_lock_together(test: TestContext) -> 
     Ok(())
 }
 
-async fn s20_shared_lowest_limit_of_all_holders_applies(test: TestContext) -> Outcome {
+async fn rule_s20_shared_lowest_limit_of_all_holders_applies(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let low = a.acquire_free(&name, limit(&test, 2)).await?;
     let high = b.acquire_free(&name, limit(&test, 5)).await?;
@@ -142,7 +142,7 @@ async fn s20_shared_lowest_limit_of_all_holders_applies(test: TestContext) -> Ou
     Ok(())
 }
 
-async fn s20_shared_one_client_can_hold_several_permits(test: TestContext) -> Outcome {
+async fn rule_s20_shared_one_client_can_hold_several_permits(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let mut held = Vec::new();
     for _ in 0..3 {
@@ -160,7 +160,9 @@ async fn s20_shared_one_client_can_hold_several_permits(test: TestContext) -> Ou
     Ok(())
 }
 
-async fn s20_shared_abandoned_permit_is_free_when_its_lease_ends(test: TestContext) -> Outcome {
+async fn rule_s20_shared_abandoned_permit_is_free_when_its_lease_ends(
+    test: TestContext,
+) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let stays = a.acquire_free(&name, limit(&test, 2)).await?;
     let begun = test.now();
@@ -175,7 +177,7 @@ async fn s20_shared_abandoned_permit_is_free_when_its_lease_ends(test: TestConte
     Ok(())
 }
 
-async fn s20_shared_concurrent_readers_have_the_same_fence(test: TestContext) -> Outcome {
+async fn rule_s20_shared_concurrent_readers_have_the_same_fence(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let fence = |guard: &Guard| guard.held().fence().ok_or("no fence");
     let writer = a.acquire_free(&name, test.options().fenced()).await?;
@@ -197,7 +199,9 @@ async fn s20_shared_concurrent_readers_have_the_same_fence(test: TestContext) ->
     Ok(())
 }
 
-async fn s20_shared_inspect_and_force_release_include_every_holder(test: TestContext) -> Outcome {
+async fn rule_s20_shared_inspect_and_force_release_include_every_holder(
+    test: TestContext,
+) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
         a.acquire_free(&name, test.options().shared()).await?,
@@ -218,7 +222,7 @@ async fn s20_shared_inspect_and_force_release_include_every_holder(test: TestCon
     Ok(())
 }
 
-async fn s20_shared_inspect_omits_expired_holders(test: TestContext) -> Outcome {
+async fn rule_s20_shared_inspect_omits_expired_holders(test: TestContext) -> Outcome {
     let (client, name) = (test.client("a").await?, test.name("n"));
     let alive = client.acquire_free(&name, shared(&test).fenced()).await?;
     let _expiring = client
@@ -230,7 +234,7 @@ async fn s20_shared_inspect_omits_expired_holders(test: TestContext) -> Outcome 
     Ok(())
 }
 
-async fn s20_shared_invalid_options_are_refused(test: TestContext) -> Outcome {
+async fn rule_s20_shared_invalid_options_are_refused(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let wrong = [
         (test.options().limit(0), ConfigError::ZeroLimit),
@@ -245,7 +249,7 @@ async fn s20_shared_invalid_options_are_refused(test: TestContext) -> Outcome {
     Ok(())
 }
 
-async fn s20_shared_lost_reply_does_not_take_a_second_permit(test: TestContext) -> Outcome {
+async fn rule_s20_shared_lost_reply_does_not_take_a_second_permit(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     a.inject_fault(NetworkFault::HoldReplies(true))?;
     let cutting = async {
@@ -264,7 +268,9 @@ async fn s20_shared_lost_reply_does_not_take_a_second_permit(test: TestContext) 
     Ok(())
 }
 
-async fn s20_shared_permits_are_free_after_the_server_loses_its_data(test: TestContext) -> Outcome {
+async fn rule_s20_shared_permits_are_free_after_the_server_loses_its_data(
+    test: TestContext,
+) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
         a.acquire_free(&name, limit(&test, 2).lease(LEASE)).await?,
@@ -284,7 +290,7 @@ async fn s20_shared_permits_are_free_after_the_server_loses_its_data(test: TestC
     Ok(())
 }
 
-async fn s20_shared_permits_survive_a_server_restart(test: TestContext) -> Outcome {
+async fn rule_s20_shared_permits_survive_a_server_restart(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
         a.acquire_free(&name, limit(&test, 2)).await?,

@@ -18,7 +18,7 @@ use crate::keys::{Removal, RemovalCause, ServerReply};
 use crate::machine::Client;
 use crate::tap::SentCommand;
 
-/// Eight round trips on a healthy link. They cover the notification, the check of the key, the read of the force-release note, and the
+/// Eight round trips on a healthy link. They cover the notification, the check of the key, the read of the force-release marker, and the
 /// attempt of the next waiter. They also allow for a reply that is already in flight.
 const REACTION_TIME: Duration = Duration::from_micros(12_800);
 /// The extra delay if callers are threads. A thread may be scheduled late, and the driver may have paused reading.
