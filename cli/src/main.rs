@@ -40,8 +40,8 @@ fn main() {
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("tenure: internal error: {panic}");
     }));
-    let process_end = catch_unwind(AssertUnwindSafe(run_subcommand));
-    process_end
+    let process_exit = catch_unwind(AssertUnwindSafe(run_subcommand));
+    process_exit
         .unwrap_or(ProcessExit::Status(exit::BUG))
         .exit_process()
 }

@@ -77,7 +77,7 @@ impl CleanupResult {
 
 /// How a run ended. `reason` is reported in the `exit` event.
 struct RunResult {
-    process_end: ProcessExit,
+    process_exit: ProcessExit,
     reason: &'static str,
     /// Whether `tenure lead` must wait for the lock again. True if the lock was lost while the command ran and no signal has asked `tenure`
     /// to exit.
@@ -113,7 +113,7 @@ pub(crate) fn run(args: &RunArgs) -> ProcessExit {
         failure.into()
     });
     messages.flush();
-    result.process_end
+    result.process_exit
 }
 
 /// Acquires the lock and runs the command. `tenure lead` starts over whenever it loses the lock.
@@ -286,7 +286,7 @@ fn process_or_thread_error(error: &std::io::Error) -> ExitError {
 impl RunResult {
     fn from_signal(signal: i32) -> RunResult {
         RunResult {
-            process_end: ProcessExit::Signal(signal),
+            process_exit: ProcessExit::Signal(signal),
             reason: "signal",
             should_lead_again: false,
         }
@@ -296,7 +296,7 @@ impl RunResult {
 impl From<ExitError> for RunResult {
     fn from(failure: ExitError) -> RunResult {
         RunResult {
-            process_end: ProcessExit::Status(failure.status),
+            process_exit: ProcessExit::Status(failure.status),
             reason: failure.reason,
             should_lead_again: false,
         }

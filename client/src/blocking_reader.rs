@@ -22,8 +22,9 @@ use crate::lock_state::LockState;
 /// - Before it sends a request, the thread calls [`acquire_read_permit`](BlockingReader::acquire_read_permit). The returned permit allows
 ///   the thread to read the reply from the socket itself.
 /// - The thread polls the future of the request once. Then it calls [`may_keep_reading`](BlockingReader::may_keep_reading).
-/// - If `may_keep_reading` returns `true`, the thread waits on the socket, calls [`read_available`](BlockingReader::read_available) and
-///   polls the future again. The thread repeats these three steps until `read_available` returns `false`.
+/// - If `may_keep_reading` returns `true`, the thread waits on the socket, calls
+///   [`read_available_data`](BlockingReader::read_available_data) and polls the future again. The thread repeats these three steps until
+///   `read_available_data` returns `false`.
 /// - To stop waiting while the permit is still valid, the thread calls [`return_read_permit`](BlockingReader::return_read_permit).
 ///
 /// To use this type, a runtime must implement [`try_read`](crate::runtime::Stream::try_read) for its streams. The driver's thread can call
@@ -39,7 +40,7 @@ pub struct BlockingReader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketReadPermit(u64);
 
-/// Buffers that a thread reuses for each call of [`BlockingReader::read_available`], to avoid allocations.
+/// Buffers that a thread reuses for each call of [`BlockingReader::read_available_data`], to avoid allocations.
 #[derive(Debug, Default)]
 pub struct ReusableBuffers {
     pub(crate) wakers: Vec<Waker>,
@@ -69,12 +70,12 @@ impl BlockingReader {
     /// Reads and processes the data that has already arrived. This method does not wait for more data, and unlocks the client's mutex
     /// before calling any wakers. Returns `true` if the caller should keep waiting on the socket. Otherwise, the caller loses its
     /// permission to wait on the socket (`permit`).
-    pub fn read_available(
+    pub fn read_available_data(
         &self,
         permit: SocketReadPermit,
         reusable_buffers: &mut ReusableBuffers,
     ) -> bool {
-        self.shared.read_available(permit, reusable_buffers)
+        self.shared.read_available_data(permit, reusable_buffers)
     }
 
     /// Gives back `permit`, which lets the calling thread take over the socket from the driver and wait for a reply. Call this when the
@@ -97,7 +98,7 @@ opaque_debug! { BlockingReader }
 /// A type-erased view of the client's shared state.
 pub(crate) trait SharedReader: Send + Sync {
     fn may_keep_reading(&self, permit: SocketReadPermit) -> bool;
-    fn read_available(
+    fn read_available_data(
         &self,
         permit: SocketReadPermit,
         reusable_buffers: &mut ReusableBuffers,
@@ -114,7 +115,7 @@ pub(crate) struct SocketReaderSelector {
     /// Identifies the caller that is currently allowed to wait on the socket in place of the driver.
     permit: Option<SocketReadPermit>,
     /// A counter that gives each `SocketReadPermit` a unique number.
-    read_permit_counter: u64,
+    last_permit_id: u64,
     /// Whether a permit was issued since the driver last called `pause_reading`.
     had_blocking_reader: bool,
     /// Whether the driver has stopped waiting on the socket.
@@ -129,9 +130,9 @@ impl SocketReaderSelector {
         if self.permit.is_some() || in_flight_count != Some(0) {
             return None;
         }
-        self.read_permit_counter += 1;
+        self.last_permit_id += 1;
         self.had_blocking_reader = true;
-        self.permit = Some(SocketReadPermit(self.read_permit_counter));
+        self.permit = Some(SocketReadPermit(self.last_permit_id));
         self.permit
     }
 
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_s17_caller_reads_only_while_exactly_one_request_is_in_flight() {
+    fn rule_s17_caller_reads_the_socket_only_while_exactly_one_request_is_in_flight() {
         for in_flight_count in [Some(2), Some(0), None] {
             let mut reader_selector = SocketReaderSelector::default();
             let permit = acquire_read_permit(&mut reader_selector);

@@ -631,7 +631,7 @@ impl<M: Machine> ClientState<M> {
 }
 
 impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
-    fn read_available(
+    fn read_available_data(
         &self,
         permit: SocketReadPermit,
         reusable_buffers: &mut ReusableBuffers,

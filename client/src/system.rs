@@ -11,7 +11,7 @@ use socket2::SockRef;
 use tenure_core::time::Tick;
 
 /// How long a runtime tries to connect to one address of a host before it tries the next. This timeout does not apply to the last address.
-pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
+pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 
 /// The shortest suspension of the machine that [`Clock`] detects, in microseconds. `Clock` measures a suspension as a difference between
 /// system clocks. Smaller differences are noise, because the clocks cannot be read at exactly the same time.
@@ -57,7 +57,7 @@ impl RunningClock for Instant {
 impl Clock {
     /// Creates a clock that is based on `std::time::Instant`. The clock starts counting now.
     pub fn new() -> Clock {
-        Clock::with_clocks(Instant::now(), measure_suspensions())
+        Clock::with_clocks(Instant::now(), start_measuring_suspensions())
     }
 
     /// Creates a clock for tests that simulate a suspended machine. `suspended` returns the total time spent suspended since a fixed
@@ -191,10 +191,10 @@ fn micros(span: Duration) -> u64 {
         .saturating_add(u64::from(span.subsec_micros()))
 }
 
-/// Returns a function that measures how far the monotonic clock has fallen behind since `measure_suspensions` was called. The clock falls
-/// behind while the computer is suspended, or while the operating system slows the clock down.
+/// Returns a function that measures how far the monotonic clock has fallen behind since `start_measuring_suspensions` was called. The clock
+/// falls behind while the computer is suspended, or while the operating system slows the clock down.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
+pub fn start_measuring_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     let start = read_clocks();
     move || time_suspended_between(start, read_clocks())
 }
@@ -203,7 +203,7 @@ pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
 /// the standard library already counts suspensions. On Apple systems, the monotonic clock stops during a suspension, so the suspension is
 /// not detected.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-pub fn measure_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
+pub fn start_measuring_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     || Duration::ZERO
 }
 
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_offsets_at_the_start_do_not_count_as_suspended_time() {
+    fn initial_clock_offsets_do_not_count_as_suspended_time() {
         // At `start`, `MonotonicRaw` is 50 s ahead of the other clocks. The machine then runs for 10 s and is suspended for 40 s. Only
         // `Boottime` counts the suspension.
         let start = clocks(1_000, 1_000, 1_050);
@@ -268,8 +268,8 @@ mod tests {
     }
 
     #[test]
-    fn running_machine_reports_no_suspended_time() {
-        let suspended_time = measure_suspensions();
+    fn suspended_time_is_near_zero_without_a_suspension() {
+        let suspended_time = start_measuring_suspensions();
         assert!(suspended_time() < Duration::from_secs(1));
     }
 }

@@ -32,9 +32,15 @@ fn caller_with_the_read_permit_receives_its_reply() {
     assert!(poll(&mut acquiring).is_pending());
     // Only one thread at a time can have the permit.
     assert_eq!(client.blocking_reader.acquire_read_permit(), None);
-    assert!(client.read_available(permit), "the reply is still missing");
+    assert!(
+        client.read_available_data(permit),
+        "the reply is still missing"
+    );
     client.deliver(GRANTED_REPLY);
-    assert!(!client.read_available(permit), "the caller has its reply");
+    assert!(
+        !client.read_available_data(permit),
+        "the caller has its reply"
+    );
     let result = poll(&mut acquiring);
     assert!(matches!(result, Poll::Ready(Ok(_))), "{result:?}");
     // The permit is available again.
@@ -101,7 +107,7 @@ fn rule_s2_received_renewal_is_processed_before_the_lock_is_declared_lost() {
     let token = &renewal[2];
     client.deliver(&format!("${}\r\n{token}\r\n", token.len()));
     client.advance_clock(LEASE / 2);
-    client.read_available(permit);
+    client.read_available_data(permit);
     assert_eq!(lock.check(), Ok(()));
     assert!(lock.remaining() > LEASE / 10);
 }
@@ -164,7 +170,7 @@ fn rule_s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
     let mut cx = Context::from_waker(&waker);
     assert!(acquiring.as_mut().poll(&mut cx).is_pending());
     client.deliver(GRANTED_REPLY);
-    client.read_available(permit);
+    client.read_available_data(permit);
     assert!(client_probe.client_was_available.load(Ordering::SeqCst));
     assert!(matches!(poll(&mut acquiring), Poll::Ready(Ok(_))));
 }
@@ -296,9 +302,9 @@ impl TestClient {
             .expect("the read permit is available")
     }
 
-    fn read_available(&mut self, permit: SocketReadPermit) -> bool {
+    fn read_available_data(&mut self, permit: SocketReadPermit) -> bool {
         self.blocking_reader
-            .read_available(permit, &mut self.reusable_buffers)
+            .read_available_data(permit, &mut self.reusable_buffers)
     }
 
     /// Creates a client and connects it, without any request for a lock.

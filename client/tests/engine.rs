@@ -167,7 +167,7 @@ impl Engine for TestStore {
         Ok(())
     }
 
-    fn max_batch(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         3
     }
 

@@ -251,7 +251,7 @@ impl Capabilities {
             }
             // The key is not a string, so it cannot contain a token of this request. There is nothing to release.
             (CommandForm::Delex | CommandForm::Delifeq, ServerError::WrongType) => {
-                return released_reply(false);
+                return release_reply(false);
             }
             (
                 CommandForm::SetWithGet
@@ -260,11 +260,11 @@ impl Capabilities {
                 | CommandForm::CheckSharedHolder,
                 ServerError::WrongType,
             ) => {
-                return refused_reply(KeyHolder::Unknown);
+                return refusal_reply(KeyHolder::Unknown);
             }
             (CommandForm::ReadToken, ServerError::NoPerm) => {
                 self.can_read_keys = false;
-                return refused_reply(KeyHolder::Unknown);
+                return refusal_reply(KeyHolder::Unknown);
             }
             (CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe, ServerError::NoPerm) => {
                 // This user is not allowed to read the key, so the server will send no notifications.
@@ -305,11 +305,11 @@ impl CommandForm {
     }
 }
 
-fn refused_reply(holder: KeyHolder<'static>) -> ParsedReply {
+fn refusal_reply(holder: KeyHolder<'static>) -> ParsedReply {
     ParsedReply::Reply(Reply::Refused(KeyState::new(holder)))
 }
 
-fn released_reply(was_held: bool) -> ParsedReply {
+fn release_reply(was_held: bool) -> ParsedReply {
     ParsedReply::Reply(Reply::Released {
         was_held,
         force_release_marker: None,

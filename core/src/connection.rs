@@ -216,7 +216,7 @@ impl<T: Copy> Connection<T> {
     pub fn open(&mut self) {
         self.reset();
         self.fault_text.clear();
-        self.start_phase(ConnectionPhase::Hello);
+        self.start_handshake_phase(ConnectionPhase::Hello);
     }
 
     /// Queues a request. Call this only if the connection [is ready](Connection::is_ready).
@@ -434,7 +434,7 @@ impl<T: Copy> Connection<T> {
         match next_phase {
             Ok((info, phase)) => {
                 self.info = info;
-                Ok(self.start_phase(phase))
+                Ok(self.start_handshake_phase(phase))
             }
             Err(fault) => {
                 self.fault_text = error_text_without_password(&self.config, text);
@@ -445,7 +445,7 @@ impl<T: Copy> Connection<T> {
 
     /// Starts a phase of the handshake. If this phase has nothing to send, starts the next one. Returns `true` if the handshake is
     /// complete.
-    fn start_phase(&mut self, phase: ConnectionPhase) -> bool {
+    fn start_handshake_phase(&mut self, phase: ConnectionPhase) -> bool {
         self.phase = phase;
         let config = self.config.clone();
         let [user, password, name] = [&config.user, &config.password, &config.client_name]
@@ -463,17 +463,21 @@ impl<T: Copy> Connection<T> {
                 Some(user) => self.send_internal_request(&["AUTH".into(), user, password]),
                 None => self.send_internal_request(&["AUTH".into(), password]),
             },
-            (ConnectionPhase::Auth, None, _) => return self.start_phase(ConnectionPhase::SetName),
+            (ConnectionPhase::Auth, None, _) => {
+                return self.start_handshake_phase(ConnectionPhase::SetName);
+            }
             (ConnectionPhase::SetName, _, Some(name)) => {
                 self.send_internal_request(&["CLIENT".into(), "SETNAME".into(), name]);
             }
             (ConnectionPhase::SetName, _, None) => {
-                return self.start_phase(ConnectionPhase::Select);
+                return self.start_handshake_phase(ConnectionPhase::Select);
             }
             (ConnectionPhase::Select, ..) if config.database > 0 => {
                 self.send_internal_request(&["SELECT".into(), u64::from(config.database).into()]);
             }
-            (ConnectionPhase::Select, ..) => return self.start_phase(ConnectionPhase::Ready),
+            (ConnectionPhase::Select, ..) => {
+                return self.start_handshake_phase(ConnectionPhase::Ready);
+            }
             (ConnectionPhase::Closed | ConnectionPhase::Ready, ..) => return true,
         }
         false

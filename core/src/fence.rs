@@ -15,7 +15,7 @@
 //! than the last fence. A new fence is never less than the current time, so fences keep growing even without the counter.
 //!
 //! ```
-//! use tenure_core::fence::{DAY, FenceFault, new_fence};
+//! use tenure_core::fence::{DAY_US, FenceFault, new_fence};
 //!
 //! let now = 1_796_000_000_000_000;
 //! // The first fence of a lock is the current time in microseconds.
@@ -25,15 +25,15 @@
 //! // A fence is always higher than the last argument, `floor`. For example, pass the highest fence that the resource has seen.
 //! assert_eq!(new_fence(now, Some(now), now + 7), Ok(now + 8));
 //! // A floor or a counter more than a day ahead of the clock is refused: it must be a mistake.
-//! assert_eq!(new_fence(now, None, now + DAY + 1), Err(FenceFault::FenceAboveTooHigh));
-//! assert_eq!(new_fence(now, Some(now + DAY + 1), 0), Err(FenceFault::CounterTooHigh));
+//! assert_eq!(new_fence(now, None, now + DAY_US + 1), Err(FenceFault::FenceAboveTooHigh));
+//! assert_eq!(new_fence(now, Some(now + DAY_US + 1), 0), Err(FenceFault::CounterTooHigh));
 //! ```
 
 /// One day in microseconds.
 ///
 /// Fences are Unix timestamps in microseconds. The store remembers a lock's last fence until that fence is one day old. [`new_fence`] fails
 /// if the last fence, or the lower bound that the caller requests, is more than one day ahead of the clock.
-pub const DAY: u64 = 86_400_000_000;
+pub const DAY_US: u64 = 86_400_000_000;
 
 /// The highest fence. JSON and Lua use 64-bit floating-point numbers, which represent all integers up to this value exactly.
 pub const MAX_FENCE: u64 = (1 << 53) - 1;
@@ -60,7 +60,7 @@ pub enum FenceFault {
 /// [`FenceFault::CounterTooHigh`] if the same is true of `counter`, or if `now_us` exceeds [`MAX_FENCE`].
 pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, FenceFault> {
     let counter = counter.unwrap_or(0);
-    let max_previous = now_us.saturating_add(DAY).min(MAX_FENCE - 1);
+    let max_previous = now_us.saturating_add(DAY_US).min(MAX_FENCE - 1);
     if floor > max_previous {
         return Err(FenceFault::FenceAboveTooHigh);
     }
@@ -76,7 +76,7 @@ pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, F
 /// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. The result does not depend on the current
 /// time, so setting the clock back cannot make the counter expire too early.
 pub const fn counter_expiry_ms(fence: u64) -> u64 {
-    fence.div_ceil(1_000) + DAY / 1_000
+    fence.div_ceil(1_000) + DAY_US / 1_000
 }
 
 impl core::fmt::Display for FenceFault {
@@ -102,8 +102,8 @@ mod tests {
     #[test]
     fn rule_s14_new_fence_is_greater_than_every_earlier_one() {
         let now = 1_796_000_000_000_000;
-        for counter in [None, Some(0), Some(now - 1), Some(now), Some(now + DAY)] {
-            for floor in [0, 1, now - 1, now, now + 5, now + DAY] {
+        for counter in [None, Some(0), Some(now - 1), Some(now), Some(now + DAY_US)] {
+            for floor in [0, 1, now - 1, now, now + 5, now + DAY_US] {
                 let fence = new_fence(now, counter, floor).unwrap();
                 assert!(
                     fence >= now && fence > floor && counter.is_none_or(|counter| fence > counter)
@@ -128,13 +128,13 @@ mod tests {
     #[test]
     fn rule_s14_fence_more_than_a_day_ahead_is_refused() {
         let now = 1_796_000_000_000_000;
-        assert_eq!(new_fence(now, None, now + DAY), Ok(now + DAY + 1));
+        assert_eq!(new_fence(now, None, now + DAY_US), Ok(now + DAY_US + 1));
         assert_eq!(
-            new_fence(now, None, now + DAY + 1),
+            new_fence(now, None, now + DAY_US + 1),
             Err(FenceFault::FenceAboveTooHigh)
         );
-        assert_eq!(new_fence(now, Some(now + DAY), 0), Ok(now + DAY + 1));
-        let refused = new_fence(now, Some(now + DAY + 1), 0);
+        assert_eq!(new_fence(now, Some(now + DAY_US), 0), Ok(now + DAY_US + 1));
+        let refused = new_fence(now, Some(now + DAY_US + 1), 0);
         assert_eq!(refused, Err(FenceFault::CounterTooHigh));
         // A fence can be as high as `MAX_FENCE`, but not higher.
         assert_eq!(new_fence(MAX_FENCE, None, 0), Ok(MAX_FENCE));

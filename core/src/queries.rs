@@ -257,7 +257,7 @@ impl Queries {
         let is_unanswered_force_release = self.is_unanswered_force_release(id, unsent);
         match self.pending.get_mut(&id) {
             Some(pending) if is_unanswered_force_release => pending.is_cancelled = true,
-            _ => drop(self.remove_pending(id)),
+            _ => drop(self.remove_pending_query(id)),
         }
         self.results.retain(|result| result.id != id);
     }
@@ -534,14 +534,14 @@ impl Queries {
 
     fn finish(&mut self, id: QueryId, result: Result<Answer, ErrorReport>) {
         if self
-            .remove_pending(id)
+            .remove_pending_query(id)
             .is_some_and(|pending| !pending.is_cancelled)
         {
             self.results.push_back(QueryResult { id, result });
         }
     }
 
-    fn remove_pending(&mut self, id: QueryId) -> Option<ActiveQuery> {
+    fn remove_pending_query(&mut self, id: QueryId) -> Option<ActiveQuery> {
         let pending = self.pending.remove(&id)?;
         self.deadlines.remove(&(pending.deadline, id));
         Some(pending)

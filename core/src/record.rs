@@ -102,7 +102,7 @@ impl Record {
                 old_attempt: old,
                 new_attempt: new,
             } => match self.holder_index(tokens.token(old).as_bytes()) {
-                None => Reply::Refused(self.state_if_token_is_missing(now, command)),
+                None => Reply::Refused(self.state_for_non_holder(now, command)),
                 Some(at) if command.sharing.is_shared() => {
                     self.holders[at] = new_holder(now, command, new);
                     Reply::Granted { fence: None }
@@ -112,7 +112,7 @@ impl Record {
             Action::Read { attempt } => {
                 let own_token = tokens.token(attempt);
                 Reply::Refused(match self.holder_index(own_token.as_bytes()) {
-                    None => self.state_if_token_is_missing(now, command),
+                    None => self.state_for_non_holder(now, command),
                     own_index => self.state(now, own_index),
                 })
             }
@@ -435,7 +435,7 @@ impl Record {
     }
 
     /// Returns the state of the lock, as reported to a request that is not one of the holders.
-    fn state_if_token_is_missing(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
+    fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
         match self.is_shared() && command.sharing.is_shared() {
             // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten
             // the client's token.

@@ -142,7 +142,7 @@ pub struct RedisClient {
     connection_events: VecDeque<ConnectionEvent>,
     must_disconnect: bool,
     /// The number of failed connections since the last successful write to a lock.
-    failed_connections: u32,
+    failed_connection_count: u32,
     /// A fault and its error message. The client first processes the remaining replies, and then ends the connection with this fault.
     pending_fault: Option<(ConnectionFault, Vec<u8>)>,
     client_tracking_retry: ClientTrackingRetry,
@@ -172,7 +172,7 @@ impl RedisClient {
             state: ConnectionState::Down(Tick::ZERO),
             connection_events: VecDeque::new(),
             must_disconnect: false,
-            failed_connections: 0,
+            failed_connection_count: 0,
             pending_fault: None,
             client_tracking_retry: ClientTrackingRetry::No,
             partial_reply: PartialReply::default(),
@@ -414,7 +414,7 @@ impl RedisClient {
                 {
                     self.check_eviction(info)
                 }
-                Ok(Some(Incoming::Ready(info))) => self.handle_ready(now, info),
+                Ok(Some(Incoming::Ready(info))) => self.handle_connection_ready(now, info),
                 Ok(Some(Incoming::TrackingReply(error_text))) => {
                     self.capabilities.set_tracking(error_text.is_none());
                     let is_temporary = |text| ServerError::of(text).is_temporary();
@@ -451,16 +451,16 @@ impl RedisClient {
                         RequestTag::Lease(exchange) => {
                             !matches!(exchange.op.kind, OpKind::Read { .. })
                         }
-                        RequestTag::Query(_) | RequestTag::Check(_) => false,
+                        RequestTag::Query(_) | RequestTag::ServerCheck(_) => false,
                     };
-                    let awaits_write = self.failed_connections > 0
+                    let awaits_write = self.failed_connection_count > 0
                         || self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite;
                     if awaits_write
                         && error.is_none()
                         && is_write()
                         && self.state == ConnectionState::Up
                     {
-                        self.failed_connections = 0;
+                        self.failed_connection_count = 0;
                         if self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite {
                             self.client_tracking_retry = ClientTrackingRetry::Now;
                         }
@@ -511,10 +511,10 @@ impl RedisClient {
                             );
                             QueryExchange::handle_reply(&reply, now, queries, capabilities);
                         }
-                        RequestTag::Check(section) => {
+                        RequestTag::ServerCheck(section) => {
                             let (events, value) = (&mut self.connection_events, &reply.value);
                             match self.server_checks.handle_reply(section, value, events) {
-                                Ok(Some(info)) => self.handle_ready(now, info),
+                                Ok(Some(info)) => self.handle_connection_ready(now, info),
                                 Ok(None) => {}
                                 Err(fault_and_text) => self.pending_fault = Some(fault_and_text),
                             }
@@ -568,7 +568,7 @@ impl RedisClient {
         }
     }
 
-    fn handle_ready(&mut self, now: Tick, info: ServerInfo) {
+    fn handle_connection_ready(&mut self, now: Tick, info: ServerInfo) {
         self.state = ConnectionState::Up;
         self.capabilities = Capabilities::of(&info);
         self.connection_events.push_back(ConnectionEvent::Up(info));
@@ -610,7 +610,7 @@ impl RedisClient {
                 RequestTag::Query(query_exchange) => {
                     queries.handle_no_reply(query_exchange.id, request.maybe_executed, fault)
                 }
-                RequestTag::Check(_) => {}
+                RequestTag::ServerCheck(_) => {}
             });
         self.server_checks.clear();
         self.partial_reply = PartialReply::default();
@@ -640,11 +640,11 @@ impl RedisClient {
     /// Returns how long to wait before reconnecting. The delay is random, and its maximum doubles with every failure. If the client holds
     /// locks, the delay is at most a quarter of their shortest reply timeout.
     fn reconnect_delay(&mut self) -> Duration {
-        let max_delay = INITIAL_RECONNECT_BACKOFF * (1 << self.failed_connections.min(7));
+        let max_delay = INITIAL_RECONNECT_BACKOFF * (1 << self.failed_connection_count.min(7));
         let max_delay = max_delay
             .min(self.config.max_reconnect_delay)
             .min(self.leases.shortest_reply_timeout() / 4);
-        self.failed_connections = self.failed_connections.saturating_add(1);
+        self.failed_connection_count = self.failed_connection_count.saturating_add(1);
         self.rng.duration_up_to(max_delay)
     }
 

@@ -277,7 +277,7 @@ impl<'a> TokenFactory<'a> {
     }
 
     /// Returns the number of the attempt that wrote `token`, or `None` if the token belongs to another request.
-    pub fn attempt_of(&self, token: &[u8]) -> Option<u32> {
+    pub fn own_attempt_number(&self, token: &[u8]) -> Option<u32> {
         let attempt = Token::parse(token)?.attempt;
         let is_own = attempt <= self.newest_attempt && self.token(attempt).as_bytes() == token;
         is_own.then_some(attempt)

@@ -482,7 +482,9 @@ impl World {
                 }
                 Some(state) if state.is_held() => {
                     let key = self.key.as_deref().unwrap_or_default();
-                    let attempt = leases.tokens(id).and_then(|tokens| tokens.attempt_of(key));
+                    let attempt = leases
+                        .tokens(id)
+                        .and_then(|tokens| tokens.own_attempt_number(key));
                     if attempt.is_none() {
                         return Err(format!("request {request} holds what is not its own"));
                     }

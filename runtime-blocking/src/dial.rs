@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::thread;
 
 use tenure_client::runtime::Endpoint;
-use tenure_client::system::ADDRESS_TIMEOUT;
+use tenure_client::system::CONNECT_TIMEOUT_PER_ADDRESS;
 
 use crate::driver_thread::DriverThread;
 use crate::socket::{BlockingStream, SharedSocket};
@@ -98,8 +98,9 @@ impl Dial {
                 let none = || io::Error::new(io::ErrorKind::NotFound, "the name has no address");
                 return Poll::Ready(Err(error.take().unwrap_or_else(none)));
             };
-            self.driver_thread
-                .set_address_timeout((!remaining.is_empty()).then_some(ADDRESS_TIMEOUT));
+            self.driver_thread.set_address_timeout(
+                (!remaining.is_empty()).then_some(CONNECT_TIMEOUT_PER_ADDRESS),
+            );
             match SharedSocket::connect(address, &self.driver_thread) {
                 Ok(begun) => *socket = Some(begun),
                 Err(why) => *error = Some(why),

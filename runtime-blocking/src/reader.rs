@@ -117,7 +117,7 @@ impl SocketWait<'_> {
                 let mut reusable_buffers =
                     REUSABLE_BUFFERS.try_with(Cell::take).unwrap_or_default();
                 self.permit.take_if(|permit| {
-                    !blocking_reader.read_available(*permit, &mut reusable_buffers)
+                    !blocking_reader.read_available_data(*permit, &mut reusable_buffers)
                 });
                 let _ = REUSABLE_BUFFERS.try_with(|kept| kept.set(reusable_buffers));
                 self.permit.is_some()

@@ -122,7 +122,7 @@ async fn dial_any(addresses: Vec<SocketAddr>) -> io::Result<Async<TcpStream>> {
     };
     for address in others {
         let mut connecting = pin!(Async::<TcpStream>::connect(*address));
-        let mut timeout = pin!(Timer::after(system::ADDRESS_TIMEOUT));
+        let mut timeout = pin!(Timer::after(system::CONNECT_TIMEOUT_PER_ADDRESS));
         let connected = poll_fn(|cx| match connecting.as_mut().poll(cx) {
             Poll::Ready(result) => Poll::Ready(result.ok()),
             Poll::Pending => timeout.as_mut().poll(cx).map(|_| None),

@@ -168,7 +168,7 @@ pub struct TokioRuntime {
 impl TokioRuntime {
     /// Creates a runtime whose clock starts now.
     pub fn new() -> TokioRuntime {
-        TokioRuntime::with_suspended(system::measure_suspensions())
+        TokioRuntime::with_suspended(system::start_measuring_suspensions())
     }
 
     /// Creates a runtime that gets the suspended time from `suspended` instead of the system, for tests.

@@ -118,7 +118,11 @@ async fn dial_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
         ));
     };
     for address in others {
-        if let Ok(Ok(stream)) = timeout(system::ADDRESS_TIMEOUT, TcpStream::connect(address)).await
+        if let Ok(Ok(stream)) = timeout(
+            system::CONNECT_TIMEOUT_PER_ADDRESS,
+            TcpStream::connect(address),
+        )
+        .await
         {
             return Ok(stream);
         }

@@ -12,7 +12,7 @@ type Outcome = Result<(), Failure>;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(5);
-const DAY: u64 = 86_400_000_000;
+const DAY_US: u64 = 86_400_000_000;
 const COUNTER: &str = "lock:{lock:a}:fence";
 
 fn on_each_server(test: impl Fn(&mut Server, &TestClient, &mut Client) -> Outcome) -> Outcome {
@@ -90,8 +90,8 @@ fn rule_s14_each_holder_has_a_higher_fence_than_the_one_before() -> Outcome {
         assert!(last >= before && last <= server_time(client)? + 1);
         let left = client.pttl(COUNTER)?.ok_or("the counter does not expire")?;
         assert!(
-            left > Duration::from_micros(DAY) - MINUTE
-                && left <= Duration::from_micros(DAY) + MINUTE
+            left > Duration::from_micros(DAY_US) - MINUTE
+                && left <= Duration::from_micros(DAY_US) + MINUTE
         );
         Ok(())
     })
@@ -117,7 +117,7 @@ fn rule_s14_fences_never_decrease_after_the_server_loses_data() -> Outcome {
         assert_eq!(fence(tenure)?, ahead + 2);
         // The counter expires one day after the time that it contains.
         let left = client.pttl(COUNTER)?.ok_or("the counter does not expire")?;
-        assert!(left > Duration::from_micros(DAY + 3_600_000_000) - MINUTE);
+        assert!(left > Duration::from_micros(DAY_US + 3_600_000_000) - MINUTE);
         Ok(())
     })
 }
@@ -125,12 +125,12 @@ fn rule_s14_fences_never_decrease_after_the_server_loses_data() -> Outcome {
 #[test]
 fn rule_s14_fence_above_is_respected_and_refused_if_far_in_the_future() -> Outcome {
     on_each_server(|_, tenure, client| {
-        let floor = server_time(client)? + DAY - 60_000_000;
+        let floor = server_time(client)? + DAY_US - 60_000_000;
         let lock = try_above(tenure, floor)??;
         assert_eq!(lock.fence(), Some(floor + 1));
         tenure.release(lock)?;
         client.del(COUNTER)?;
-        let far = server_time(client)? + DAY + 60_000_000;
+        let far = server_time(client)? + DAY_US + 60_000_000;
         let refused = try_above(tenure, far)?;
         assert_eq!(
             failure_of(refused)?,

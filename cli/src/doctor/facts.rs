@@ -28,7 +28,7 @@ pub(super) fn check_server(
     if info.refused.iter().any(|(fact, _)| &**fact != "TIME") {
         checks.push(Check::warn(
             "server",
-            format!("this user has no permission to read the settings: {}", first_refusal_message(info)),
+            format!("this user has no permission to read the settings: {}", first_error_message(info)),
             "allow +info for this user, or check replication, maxmemory-policy and appendonly yourself",
         ));
     }
@@ -284,7 +284,7 @@ fn check_persistence(info: &StoreInfo) -> Option<Check> {
 }
 
 /// Returns the error message for the first query that the server refused. Skips `TIME`, which [`check_clock`] reports separately.
-fn first_refusal_message(info: &StoreInfo) -> String {
+fn first_error_message(info: &StoreInfo) -> String {
     let refused = info.refused.iter();
     let refused = refused.filter(|(fact, _)| &**fact != "TIME");
     let first_message = refused.map(|(_, message)| &**message).next();

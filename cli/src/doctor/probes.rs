@@ -11,7 +11,7 @@ use tenure::{
     ServerKind, StoreFault,
 };
 
-use super::server::ConnectionReports;
+use super::server::ConnectionObserver;
 use super::{Check, message_and_advice};
 
 /// Tests lock operations on a store.
@@ -190,7 +190,7 @@ impl<'a> Probe<'a> {
 /// Checks that the server notifies waiting clients when a lock is released. The waiting client of this check does not poll, so it acquires
 /// the lock only after a notification.
 fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
-    let reports = Arc::<ConnectionReports>::default();
+    let reports = Arc::<ConnectionObserver>::default();
     let config = config.clone().max_poll_interval(Duration::MAX);
     let notification_delay = (|| {
         let waiting_client = connect_config(&config.observe(reports.clone()))?;

@@ -15,14 +15,14 @@ use crate::store::SelectedStore;
 pub(super) struct CheckedStore {
     config: Config,
     locks: BlockingLocks,
-    reports: Arc<ConnectionReports>,
+    reports: Arc<ConnectionObserver>,
     connect_time: Duration,
     is_tls: bool,
 }
 
 /// Collects the client's connection events. They are delivered asynchronously, so an event can arrive shortly after `connect` has returned.
 #[derive(Default)]
-pub(super) struct ConnectionReports {
+pub(super) struct ConnectionObserver {
     reported: Mutex<ConnectionDetails>,
     changed: Condvar,
 }
@@ -42,7 +42,7 @@ impl CheckedStore {
     pub(super) fn connect(store: &SelectedStore) -> Result<CheckedStore, Error> {
         let config = store.config().clone().label("tenure-doctor");
         let config = config.reply_timeout(DEFAULT_REPLY_TIMEOUT);
-        let reports = Arc::<ConnectionReports>::default();
+        let reports = Arc::<ConnectionObserver>::default();
         let started_at = Instant::now();
         let locks = connect_config(&config.clone().observe(reports.clone()))?;
         Ok(CheckedStore {
@@ -128,7 +128,7 @@ fn is_loopback(host: &str) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-impl ConnectionReports {
+impl ConnectionObserver {
     pub(super) fn server(&self) -> ServerInfo {
         self.wait(|reported| reported.server).unwrap_or_default()
     }
@@ -157,7 +157,7 @@ impl ConnectionReports {
     }
 }
 
-impl Observer for ConnectionReports {
+impl Observer for ConnectionObserver {
     fn event(&self, event: &Event<'_>) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         match event {

@@ -69,7 +69,7 @@ pub(super) fn spawn(
     }
     let child = command.spawn().map_err(|error| {
         let program = escape_unprintable(program.as_bytes());
-        spawn_error(&error, &program, args)
+        explain_spawn_error(&error, &program, args)
     })?;
     Ok(Pid::from_child(&child))
 }
@@ -111,7 +111,7 @@ impl ProcessChange {
 }
 
 /// Returns the error for a command that did not start. The exit status is the one that a shell would use.
-fn spawn_error(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
+fn explain_spawn_error(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
     let errno = Errno::from_io_error(error);
     match errno {
         Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE) => ExitError::new(

@@ -75,9 +75,9 @@ impl EventLog {
     pub(super) fn report_exit(&self, result: &RunResult) {
         self.report("exit", |object| {
             let object = object
-                .number("status", result.process_end.status())
+                .number("status", result.process_exit.status())
                 .text("reason", result.reason);
-            match result.process_end.signal() {
+            match result.process_exit.signal() {
                 None => object,
                 Some(signal) => object.text("signal", &signals::short_name(signal)),
             }

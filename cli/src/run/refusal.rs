@@ -129,7 +129,7 @@ impl Refusal {
                 false => object,
             }
         });
-        Ok(result_after_refusal(args))
+        Ok(lock_refused_result(args))
     }
 }
 
@@ -146,7 +146,7 @@ pub(super) fn report_nested_run(
     );
     print_refusal(args, messages, &text);
     event_log.report("refused", |object| object.boolean("nested", true));
-    result_after_refusal(args)
+    lock_refused_result(args)
 }
 
 /// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and `Some(None)` if it is free.
@@ -169,9 +169,9 @@ fn print_refusal(args: &RunArgs, messages: &Messages, text: &str) {
     }
 }
 
-fn result_after_refusal(args: &RunArgs) -> RunResult {
+fn lock_refused_result(args: &RunArgs) -> RunResult {
     RunResult {
-        process_end: ProcessExit::Status(args.conflict_exit_code),
+        process_exit: ProcessExit::Status(args.conflict_exit_code),
         reason: "refused",
         should_lead_again: false,
     }

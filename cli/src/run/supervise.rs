@@ -45,7 +45,7 @@ pub(super) struct Supervisor<'a> {
 
 /// How a command ended.
 struct FinishedCommand {
-    process_end: ProcessExit,
+    process_exit: ProcessExit,
     /// Whether the command was started. A signal or the loss of a lock can prevent the start.
     was_started: bool,
     /// The locks that were already reported as lost.
@@ -155,7 +155,7 @@ impl Supervisor<'_> {
                 RunEvent::Signal(signal) => {
                     return Ok(FinishedCommand {
                         was_started: false,
-                        process_end: ProcessExit::Signal(signal),
+                        process_exit: ProcessExit::Signal(signal),
                         lost_lock_names: Vec::new(),
                         shutdown_requested: true,
                     });
@@ -164,7 +164,7 @@ impl Supervisor<'_> {
                     self.report_loss(&name, &lost, None, "the command was not started");
                     return Ok(FinishedCommand {
                         was_started: false,
-                        process_end: ProcessExit::Status(self.args.lost_exit_code),
+                        process_exit: ProcessExit::Status(self.args.lost_exit_code),
                         lost_lock_names: vec![name],
                         shutdown_requested: false,
                     });
@@ -195,7 +195,7 @@ impl Supervisor<'_> {
             killed_at: None,
         };
         Ok(FinishedCommand {
-            process_end: running.supervise(),
+            process_exit: running.supervise(),
             was_started: true,
             lost_lock_names: running.lost_lock_names,
             shutdown_requested: running.shutdown_requested,
@@ -205,7 +205,7 @@ impl Supervisor<'_> {
     /// Releases the locks, reports the result, and returns how the run ended.
     fn release_locks(self, finished: FinishedCommand) -> RunResult {
         let FinishedCommand {
-            process_end,
+            process_exit,
             was_started,
             lost_lock_names,
             shutdown_requested,
@@ -260,15 +260,15 @@ impl Supervisor<'_> {
         }
         if lock_was_lost || found_loss_at_release {
             return RunResult {
-                process_end: ProcessExit::Status(args.lost_exit_code),
+                process_exit: ProcessExit::Status(args.lost_exit_code),
                 reason: "lost",
                 // If `tenure` did not notice the loss until it released the lock, the command had already finished. Do not restart it.
                 should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
             };
         }
         RunResult {
-            process_end,
-            reason: match process_end.signal() {
+            process_exit,
+            reason: match process_exit.signal() {
                 None => "command",
                 Some(_) => "signal",
             },
@@ -314,10 +314,10 @@ impl RunningCommand<'_> {
     /// other processes of the group have ended.
     fn supervise(&mut self) -> ProcessExit {
         loop {
-            if let Some(process_end) = self.command_exit_status
+            if let Some(process_exit) = self.command_exit_status
                 && self.can_stop_waiting_for_process_group()
             {
-                return process_end;
+                return process_exit;
             }
             match self.next_event() {
                 Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_status_changes(),
@@ -372,14 +372,14 @@ impl RunningCommand<'_> {
     fn handle_child_status_changes(&mut self) {
         while let Some(change) = command::next_change(self.command) {
             match change {
-                ProcessChange::Ended(process, process_end) if process == self.command => {
-                    let process_end = self.choose_how_to_exit(process_end);
-                    self.command_exit_status = Some(process_end);
+                ProcessChange::Ended(process, process_exit) if process == self.command => {
+                    let process_exit = self.choose_how_to_exit(process_exit);
+                    self.command_exit_status = Some(process_exit);
                     self.shutdown_requested |=
-                        matches!(process_end, ProcessExit::KeyboardSignal(_));
+                        matches!(process_exit, ProcessExit::KeyboardSignal(_));
                     // If Ctrl-C or a signal from `tenure` killed the command, terminate the rest of its process group too. The other
                     // processes received the same signal, but may have ignored it.
-                    let ended_on_request = match process_end {
+                    let ended_on_request = match process_exit {
                         ProcessExit::Signal(signal) => self.sent_signals.contains(&signal),
                         ProcessExit::KeyboardSignal(_) => true,
                         ProcessExit::Status(_) => false,
@@ -406,16 +406,16 @@ impl RunningCommand<'_> {
         }
     }
 
-    /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as the command (`process_end`). There are
+    /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as the command (`process_exit`). There are
     /// two exceptions:
     ///
     /// - If a signal from the keyboard (such as Ctrl-C) ended the command, `tenure` also sends that signal to `tenure`'s own process group.
     /// - If `tenure` sent INT to the command and later had to end the command with KILL, then `tenure` terminates itself with INT.
-    fn choose_how_to_exit(&self, process_end: ProcessExit) -> ProcessExit {
+    fn choose_how_to_exit(&self, process_exit: ProcessExit) -> ProcessExit {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
         let command_has_terminal = terminal.is_some_and(Terminal::is_given_to_command);
-        match process_end {
+        match process_exit {
             ProcessExit::Signal(SIGINT) if command_has_terminal && !was_sent(SIGINT) => {
                 ProcessExit::KeyboardSignal(Signal::INT)
             }
@@ -425,7 +425,7 @@ impl RunningCommand<'_> {
             ProcessExit::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
                 ProcessExit::Signal(SIGINT)
             }
-            _ => process_end,
+            _ => process_exit,
         }
     }
 

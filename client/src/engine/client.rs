@@ -71,7 +71,7 @@ pub(super) struct EngineClient<E: Engine> {
     settings: RedisConfig,
     connection: EngineState,
     /// How many times in a row the store could not be opened or used.
-    failures: u32,
+    consecutive_failures: u32,
     /// Results and events that have not been reported yet.
     unreported_events: VecDeque<MachineEvent>,
     /// The latest result of [`Engine::polling_settings`].
@@ -112,7 +112,7 @@ impl<E: Engine> EngineClient<E> {
             jobs,
             settings,
             connection: EngineState::Closed(Tick::ZERO),
-            failures: 0,
+            consecutive_failures: 0,
             unreported_events: VecDeque::new(),
             polling_settings: PollingSettings::default(),
             waiters_in_backoff: HashSet::new(),
@@ -155,7 +155,7 @@ impl<E: Engine> EngineClient<E> {
             }
         }
         // If the connection to the store has failed, hold back the queries until the client has reconnected.
-        while self.connection == EngineState::Open || self.failures == 0 {
+        while self.connection == EngineState::Open || self.consecutive_failures == 0 {
             let Some(id) = self.queries.next_ready_query() else {
                 break;
             };
@@ -275,7 +275,7 @@ impl<E: Engine> EngineClient<E> {
                 }
             }
             JobResult::QueryFinished(_, Ok(apply)) => {
-                self.failures = 0;
+                self.consecutive_failures = 0;
                 apply(now, &mut self.queries, &mut self.leases);
             }
             JobResult::QueryFinished(id, Err(error)) => {
@@ -297,7 +297,7 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, mut reply: Reply<'static>) {
-        self.failures = 0;
+        self.consecutive_failures = 0;
         if let (Reply::Granted { .. }, Some(lease)) = (&reply, self.leases.lease(op.id)) {
             let give_up_after = lease.timing().give_up_after();
             if !self.leases.holds_any_lock() || give_up_after < self.shortest_give_up_after {
@@ -356,10 +356,10 @@ impl<E: Engine> EngineClient<E> {
         }
         let was_open = self.connection == EngineState::Open;
         let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
-        let delay = FIRST_REOPEN_DELAY * (1 << self.failures.min(10));
+        let delay = FIRST_REOPEN_DELAY * (1 << self.consecutive_failures.min(10));
         // Limit the delay, so that held locks are renewed soon after the store is available again.
         let delay = delay.min(FIRST_REOPEN_DELAY.max(self.leases.shortest_reply_timeout() / 4));
-        self.failures += 1;
+        self.consecutive_failures += 1;
         self.connection = EngineState::Closed(now + delay.min(self.settings.max_reconnect_delay));
         let is_command_or_query = |job: &Job<E>| matches!(job, Job::Execute(..) | Job::Query(..));
         for (job, _) in self.jobs.withdraw(is_command_or_query) {

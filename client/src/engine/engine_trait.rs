@@ -27,7 +27,7 @@ pub trait Engine: Send + 'static {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError>;
 
     /// Returns the maximum number of commands that the client passes to one call of [`execute`](Engine::execute). Default: 1.
-    fn max_batch(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         1
     }
 

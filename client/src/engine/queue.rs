@@ -207,8 +207,8 @@ impl<E: Engine> JobQueue<E> {
             }
             Job::Execute(op, command) => {
                 let mut commands = vec![(op, command)];
-                if engine.max_batch() > 1 {
-                    self.fill_batch(&mut commands, engine.max_batch(), timeout);
+                if engine.max_batch_size() > 1 {
+                    self.fill_batch(&mut commands, engine.max_batch_size(), timeout);
                 }
                 JobResult::Executed(self.execute(engine, &commands, timeout))
             }

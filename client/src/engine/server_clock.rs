@@ -80,24 +80,24 @@ impl ClockOffset {
 mod tests {
     use super::*;
 
-    const HOUR: i64 = 3_600_000_000;
+    const HOUR_US: i64 = 3_600_000_000;
 
     #[test]
     fn rule_s12_slow_replies_are_not_mistaken_for_a_clock_change() {
         // The three measurements have round-trip times of 50 ms, 1 ms and 1 s.
-        let mut offset = ClockOffset::default().with_measurement((HOUR, HOUR + 50_000));
+        let mut offset = ClockOffset::default().with_measurement((HOUR_US, HOUR_US + 50_000));
         let estimate = offset.estimate;
         for bounds in [
-            (HOUR + 9_000, HOUR + 10_000),
-            (HOUR - 900_000, HOUR + 100_000),
+            (HOUR_US + 9_000, HOUR_US + 10_000),
+            (HOUR_US - 900_000, HOUR_US + 100_000),
         ] {
             offset = offset.with_measurement(bounds);
             assert_eq!(offset.estimate, estimate);
         }
-        for set_to in [3 * HOUR, HOUR] {
+        for set_to in [3 * HOUR_US, HOUR_US] {
             let was = offset;
             offset = offset.with_measurement((set_to + 9_000, set_to + 10_000));
-            assert!((offset.estimate - was.estimate).abs() >= 2 * HOUR - 2_000);
+            assert!((offset.estimate - was.estimate).abs() >= 2 * HOUR_US - 2_000);
         }
     }
 }

@@ -167,7 +167,7 @@ impl<S: Session> SessionLocks<S> {
                     .any(|attempt| self.attempt_may_hold_lock(command_with_name, *attempt))
                 {
                     true => None,
-                    false => Some(released_reply(false)),
+                    false => Some(release_reply(false)),
                 }
             }
             _ => Some(Reply::Refused(match locked {
@@ -299,7 +299,7 @@ impl<S: Session> SessionLocks<S> {
             });
         let was_held: Vec<bool> = was_held.collect();
         match self.unlock(&names(commands_with_names), timeout) {
-            Ok(()) => was_held.into_iter().map(released_reply).map(Ok).collect(),
+            Ok(()) => was_held.into_iter().map(release_reply).map(Ok).collect(),
             Err(error) => self.handle_failed_statement(commands_with_names, error),
         }
     }
@@ -456,7 +456,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         Ok(())
     }
 
-    fn max_batch(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         MAX_NAMES_PER_STATEMENT
     }
 
@@ -623,7 +623,7 @@ fn token_for_display(label: &str) -> Vec<u8> {
     Token::new(&label, 0, &[0; 16], 0).as_bytes().to_vec()
 }
 
-fn released_reply(was_held: bool) -> Reply<'static> {
+fn release_reply(was_held: bool) -> Reply<'static> {
     Reply::Released {
         was_held,
         force_release_marker: None,

@@ -26,7 +26,7 @@ const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 /// How long the client waits at shutdown for the server to confirm the next release.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
 /// At shutdown, how long the client waits in total for the server to confirm all releases.
-const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
+const MAX_SHUTDOWN_WAIT: Duration = Duration::from_secs(5);
 /// The shortest and the longest pause while the client polls for replies at shutdown. The pause doubles after each check.
 const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
 
@@ -46,7 +46,7 @@ const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Durati
 pub struct Driver {
     /// The driver of the main connection.
     main_driver: Pin<Box<dyn Future<Output = ()> + Send>>,
-    has_main_driver_ended: bool,
+    is_main_driver_done: bool,
     /// The driver of the second connection. The client uses that connection only for locks that replicas must confirm.
     replicated_lock_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// The waker with which `replicated_lock_driver` was last polled.
@@ -62,7 +62,7 @@ impl Driver {
     ) -> Driver {
         Driver {
             main_driver: create_driver_future(shared),
-            has_main_driver_ended: false,
+            is_main_driver_done: false,
             replicated_lock_driver: shared_state_for_replicated_locks.map(create_driver_future),
             replicated_lock_driver_waker: None,
             blocking_reader,
@@ -79,20 +79,20 @@ impl Future for Driver {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.has_main_driver_ended {
-            self.has_main_driver_ended = self.main_driver.as_mut().poll(cx).is_ready();
+        if !self.is_main_driver_done {
+            self.is_main_driver_done = self.main_driver.as_mut().poll(cx).is_ready();
         }
         // The second connection is only for locks that wait for replicas, so most clients never use it. If the connection is unused, poll
         // `replicated_lock_driver` only when the waker has changed or the main driver has ended.
         let is_used = &self.blocking_reader.uses_second_connection;
         let last_waker = self.replicated_lock_driver_waker.as_ref();
         let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));
-        if is_used.load(Ordering::Acquire) || self.has_main_driver_ended || !has_current_waker {
+        if is_used.load(Ordering::Acquire) || self.is_main_driver_done || !has_current_waker {
             self.replicated_lock_driver_waker = Some(cx.waker().clone());
             self.replicated_lock_driver
                 .take_if(|driver| driver.as_mut().poll(cx).is_ready());
         }
-        match self.has_main_driver_ended && self.replicated_lock_driver.is_none() {
+        match self.is_main_driver_done && self.replicated_lock_driver.is_none() {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }
@@ -266,7 +266,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         let Some(job_runner) = &self.job_runner else {
             return;
         };
-        let overall_deadline = Instant::now() + MAX_TOTAL_WAIT;
+        let overall_deadline = Instant::now() + MAX_SHUTDOWN_WAIT;
         let has_releases = || !self.lock().machine.leases().is_empty();
         while has_releases() && Instant::now() < overall_deadline && job_runner.run_one_job(true) {
             self.receive();
@@ -279,7 +279,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
     /// running could take the reply first.
     pub(super) fn wait_for_releases(&self) {
-        let overall_deadline = Instant::now() + MAX_TOTAL_WAIT;
+        let overall_deadline = Instant::now() + MAX_SHUTDOWN_WAIT;
         let (mut awaited, mut give_up_at) = (None, overall_deadline);
         let [mut pause, longest_pause] = REPLY_POLL_DELAY_RANGE;
         loop {

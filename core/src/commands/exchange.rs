@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use super::{
     Capabilities, CommandForm, ParsedReply, Script, ScriptForm, Tracking, confirm, failure_reply,
-    refused_reply, released_reply,
+    refusal_reply, release_reply,
 };
 use crate::connection::Response;
 use crate::error::{Failure, ServerError};
@@ -83,7 +83,7 @@ pub struct PartialReply {
 #[derive(Clone, Copy, Debug, Default)]
 struct ReplyDetails {
     /// The number of release commands that the server has answered so far.
-    release_reply_count: u8,
+    answered_release_count: u8,
     /// Whether the request still held the lock when it was released.
     was_held: bool,
     error: Option<ServerError>,
@@ -386,7 +386,7 @@ impl Exchange {
             (CommandForm::Set, Value::Null) if is_acquire => {
                 // This user is not allowed to read the key, so the server will send no notifications about it.
                 capabilities.tracking = Tracking::Off;
-                refused_reply(KeyHolder::Unknown)
+                refusal_reply(KeyHolder::Unknown)
             }
             (CommandForm::Set, Value::Null) if is_renewal(op.kind) => {
                 self.guess_holder_after_mismatch(leases)
@@ -395,7 +395,7 @@ impl Exchange {
                 CommandForm::Script(_) | CommandForm::CheckSharedHolder,
                 Value::Null | Value::Bool(false),
             ) if op.shared => self.guess_holder_after_mismatch(leases),
-            (CommandForm::ReadKeyType, Value::Simple(b"none")) => refused_reply(KeyHolder::Nobody),
+            (CommandForm::ReadKeyType, Value::Simple(b"none")) => refusal_reply(KeyHolder::Nobody),
             // A sorted set means that the lock is shared. Join the queue, because otherwise a steady stream of new shared holders could
             // keep this request waiting forever.
             (CommandForm::ReadKeyType, Value::Simple(b"zset")) if op.waits && !op.fair => {
@@ -404,18 +404,18 @@ impl Exchange {
             }
             // The key has a type that locks use: a string or a sorted set. Assume that an unknown client holds the lock.
             (CommandForm::ReadKeyType, Value::Simple(b"zset" | b"string")) => {
-                refused_reply(KeyHolder::Unknown)
+                refusal_reply(KeyHolder::Unknown)
             }
             (CommandForm::ReadKeyType, _) => {
                 failure_reply(Failure::Server(ServerError::WrongType), false)
             }
             (CommandForm::CheckSharedHolder, Value::Int(_)) => {
-                refused_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
+                refusal_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
             }
             (CommandForm::ReadAndSubscribe, Value::Bulk(token))
                 if self.expects_token(token, leases) =>
             {
-                refused_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
+                refusal_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
             }
             // The key no longer contains this request's token. Read the key again, and also check for a forced release.
             (CommandForm::ReadAndSubscribe, _) => ParsedReply::Resend(CommandForm::CheckForLoss),
@@ -427,7 +427,7 @@ impl Exchange {
                 match capabilities.is_tracking() {
                     true => ParsedReply::Resend(CommandForm::ReadAndSubscribe),
                     false => {
-                        refused_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
+                        refusal_reply(KeyHolder::KnownToken(attempt_of_expected_token(op.kind)))
                     }
                 }
             }
@@ -435,7 +435,7 @@ impl Exchange {
             (CommandForm::Script(_), Value::Int(0)) if is_acquire => {
                 ParsedReply::Resend(CommandForm::ReadKeyType)
             }
-            (CommandForm::Script(_), Value::Int(0)) => refused_reply(KeyHolder::Unknown),
+            (CommandForm::Script(_), Value::Int(0)) => refusal_reply(KeyHolder::Unknown),
             (CommandForm::Script(_), Value::Int(-1)) => {
                 ParsedReply::Reply(FenceFault::FenceAboveTooHigh.into())
             }
@@ -462,12 +462,12 @@ impl Exchange {
                 | CommandForm::ReadToken
                 | CommandForm::CheckForLoss,
                 Value::Bulk(token),
-            ) => refused_reply(self.identify_holder(token, leases)),
+            ) => refusal_reply(self.identify_holder(token, leases)),
             // If a script returns `false`, the reply is null in RESP2, and null or `false` in RESP3.
             (_, Value::Null | Value::Bool(false))
                 if !is_acquire || form == CommandForm::ReadToken =>
             {
-                refused_reply(KeyHolder::Nobody)
+                refusal_reply(KeyHolder::Nobody)
             }
             // The reply has an unexpected type, so the client cannot tell whether the server executed the command.
             _ => failure_reply(Failure::Server(ServerError::Other), self.writes()),
@@ -490,7 +490,7 @@ impl Exchange {
                 let is_token_of_held_lock = || {
                     let lease = leases.lease(op.id)?;
                     Some(
-                        usize::from(details.release_reply_count)
+                        usize::from(details.answered_release_count)
                             < lease.attempts_to_clean_up().holder_token_attempts().len(),
                     )
                 };
@@ -501,10 +501,10 @@ impl Exchange {
             }
             (text, _) => details.error = Some(text.map_or(ServerError::Other, ServerError::of)),
         }
-        details.release_reply_count += 1;
+        details.answered_release_count += 1;
         match details.error {
             _ if reply.remaining_replies > 0 => None,
-            None => Some(released_reply(details.was_held)),
+            None => Some(release_reply(details.was_held)),
             // One command failed, but another one may have released the lock. In that case, `was_held` is `true`. Report it along with the
             // error. Otherwise the client would retry the release, find no key, and wrongly conclude that the lock was lost.
             Some(error) => Some(capabilities.handle_error(form, &op, error, details.was_held)),
@@ -521,7 +521,7 @@ impl Exchange {
     ) -> ParsedReply {
         let mut parsed_reply = match earlier_reply {
             Some((parsed_reply, _)) => parsed_reply,
-            None => refused_reply(KeyHolder::KnownToken(None)),
+            None => refusal_reply(KeyHolder::KnownToken(None)),
         };
         let error = ttl.error().map(ServerError::of);
         if error == Some(ServerError::NoPerm) {
@@ -579,7 +579,8 @@ impl Exchange {
             // The key may have changed between the refused attempt and this `GET`. The waiter needs to react only if the key is now gone
             // or contains one of the waiter's own tokens.
             let is_own_token = token.is_some_and(|token| {
-                tokens.waiter_token().as_bytes() == token || tokens.attempt_of(token).is_some()
+                tokens.waiter_token().as_bytes() == token
+                    || tokens.own_attempt_number(token).is_some()
             });
             details.key_changed_after_write &= is_own_token || value.is_null();
             outcome = Some(Outcome::Refused {
@@ -629,7 +630,7 @@ impl Exchange {
     /// away. It cannot do so later, because `token` points into the receive buffer, which will be overwritten.
     fn identify_holder(&self, token: &[u8], leases: &mut LeaseTable) -> KeyHolder<'static> {
         let tokens = leases.tokens(self.op.id);
-        let own_attempt = tokens.and_then(|tokens| tokens.attempt_of(token));
+        let own_attempt = tokens.and_then(|tokens| tokens.own_attempt_number(token));
         if own_attempt.is_none() {
             leases.handle_reply_part(self.op.id, ReplyPart::KeyHolder(token));
         }
@@ -644,7 +645,7 @@ impl Exchange {
         let rotated_attempt = leases
             .lease(self.op.id)
             .and_then(Lease::oldest_unanswered_token_rotation);
-        refused_reply(
+        refusal_reply(
             rotated_attempt.map_or(KeyHolder::Nobody, |rotated_attempt| {
                 KeyHolder::KnownToken(Some(rotated_attempt))
             }),

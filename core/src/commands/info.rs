@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_append_only_file_is_a_risk() {
+    fn server_without_an_append_only_file_is_a_risk() {
         let risk = |section_text: &str| {
             InfoSection::Persistence.risk(&Value::Bulk(section_text.as_bytes()))
         };

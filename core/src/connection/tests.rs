@@ -118,7 +118,7 @@ fn handshake_falls_back_to_resp2_if_hello_is_refused() {
 }
 
 #[test]
-fn refused_client_name_is_ignored_but_a_refused_database_is_an_error() {
+fn handshake_tolerates_a_rejected_client_name_but_not_a_rejected_database() {
     let (steps, info) = handshake(
         config(None, None, 4, Some("me")),
         &[
@@ -186,7 +186,7 @@ fn authentication_errors_in_the_handshake_are_permanent() {
 }
 
 #[test]
-fn too_many_clients_is_always_a_temporary_error() {
+fn max_clients_error_is_always_temporary() {
     let too_many_clients = "-ERR max number of clients reached\r\n";
     let (_, info) = handshake(config(None, None, 0, None), &[too_many_clients]);
     assert_eq!(info, Err(ConnectionFault::Closed));

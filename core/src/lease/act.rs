@@ -317,7 +317,9 @@ impl Lease {
             LeaseAction::ReportSlowReplies => {
                 self.end_with_event(LeaseEvent::Failed(Failure::SlowReplies))
             }
-            LeaseAction::ReportClosed => self.end_with_event(LeaseEvent::Failed(Failure::Closed)),
+            LeaseAction::ReportClientClosed => {
+                self.end_with_event(LeaseEvent::Failed(Failure::Closed))
+            }
             LeaseAction::ReportLoss => self.report_loss(from, input, now),
             LeaseAction::RememberToken => {
                 self.attempts_to_clean_up
@@ -342,7 +344,7 @@ impl Lease {
             }
             LeaseAction::ReportUnconfirmedRelease => {
                 let (cause, stop_by) = (Cause::Gone, now);
-                self.end_event = Some(match self.hold().and_then(|hold| hold.key_loss) {
+                self.final_event = Some(match self.hold().and_then(|hold| hold.key_loss) {
                     Some(_) => LeaseEvent::Lost(Loss { cause, stop_by }),
                     None => LeaseEvent::Released { confirmed: false },
                 });
@@ -373,6 +375,6 @@ impl Lease {
 
     pub(super) fn end_with_event(&mut self, event: LeaseEvent) {
         self.next_action_at = None;
-        self.end_event = Some(event);
+        self.final_event = Some(event);
     }
 }

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_restored_from_its_compact_form_behaves_as_before() {
+    fn compacting_and_restoring_a_lease_preserves_its_behavior() {
         let start = START;
         let lease = granted_lease(1);
         let compact = lease.to_compact().expect("nothing is going on");

@@ -131,7 +131,7 @@ impl Lease {
             _ => LeaseEvent::Renewed { valid_until },
         });
         self.last_failure = None;
-        self.watch.handle_key_written(hold.validity_start);
+        self.watch.handle_key_write(hold.validity_start);
         let interval = self.timing().renew_every();
         // Shorten the interval by a random amount. This spreads out the renewals of locks that were acquired at the same time.
         self.next_action_at = interval.map(|interval| {

@@ -129,10 +129,10 @@ pub struct Lease {
     rotation: TokenRotation,
     watch: KeyWatch,
     /// The next event for the driver. While this field is set, `report` discards new events. The final event has its own field,
-    /// `end_event`, so it is never discarded.
+    /// `final_event`, so it is never discarded.
     next_event: Option<LeaseEvent>,
     /// The final event, which reports how the request or the held lock has ended. `None` after the driver has taken the event.
-    end_event: Option<LeaseEvent>,
+    final_event: Option<LeaseEvent>,
     rng: Rng,
 }
 
@@ -171,7 +171,7 @@ impl Lease {
             rotation: TokenRotation::Off,
             watch: KeyWatch::default(),
             next_event: None,
-            end_event: None,
+            final_event: None,
             rng: Rng::new(seed),
         }
     }
@@ -381,12 +381,12 @@ impl Lease {
 
     /// Returns whether [`poll_event`](Lease::poll_event) has an event.
     pub fn has_events(&self) -> bool {
-        self.next_event.is_some() || self.end_event.is_some()
+        self.next_event.is_some() || self.final_event.is_some()
     }
 
     /// Returns the next event. Call this until it returns `None`.
     pub fn poll_event(&mut self) -> Option<LeaseEvent> {
-        self.next_event.take().or_else(|| self.end_event.take())
+        self.next_event.take().or_else(|| self.final_event.take())
     }
 
     /// Returns an operation that was cancelled after the driver received it from `poll_op`.
@@ -454,7 +454,7 @@ impl Lease {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
         // The caller can no longer receive events.
-        (self.next_event, self.end_event) = (None, None);
+        (self.next_event, self.final_event) = (None, None);
     }
 
     /// Call this when the client closes. If the request is still waiting, it fails. If the request holds the lock, the lock is reported as

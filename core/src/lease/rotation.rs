@@ -42,7 +42,7 @@ impl Lease {
     /// Returns the attempt numbers of the holder's tokens. If the key contains any of these tokens, the holder still has the lock. The
     /// first number belongs to the token that the server confirmed last. The others belong to renewals that sent a new token but got no
     /// reply. The oldest renewal comes first. With replicas, the last number can belong to an earlier token that a failover may bring back.
-    pub fn own_token_attempts(&self) -> impl Iterator<Item = u32> + '_ {
+    pub fn own_token_attempt_numbers(&self) -> impl Iterator<Item = u32> + '_ {
         let unanswered_rotations = self
             .attempts_to_clean_up
             .holder_token_attempts()
@@ -55,7 +55,7 @@ impl Lease {
     /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation is a renewal that writes a new token.
     /// The server may have executed that renewal, so the key may contain the new token.
     pub fn oldest_unanswered_token_rotation(&self) -> Option<u32> {
-        self.own_token_attempts()
+        self.own_token_attempt_numbers()
             .nth(1)
             .filter(|_| self.state.is_held())
     }

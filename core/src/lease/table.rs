@@ -144,7 +144,7 @@ pub enum LeaseAction {
     /// Reports that the server's replies are too slow for the length of the lease.
     ReportSlowReplies,
     /// Reports that the client was closed.
-    ReportClosed,
+    ReportClientClosed,
     /// Reports why the lock was lost. This sends nothing to the server.
     ReportLoss,
     /// Remembers that the token of the lock may still be on the server.
@@ -202,7 +202,7 @@ pub const RULES: &[Rule] = rules! {
     Queued Ready Backoff: FinalFailure => ReportFailure, CleaningUp;
     Queued Ready Backoff: WaitEnded => ReportTimeout, CleaningUp;
     Queued Ready Backoff: Drop => Nothing, CleaningUp;
-    Queued Ready Backoff: Close => ReportClosed, CleaningUp;
+    Queued Ready Backoff: Close => ReportClientClosed, CleaningUp;
 
     // The lock is not held yet, and the client is waiting for a reply from the store.
     Acquiring ReplacingOldToken RenewingBeforeGrant: Granted => ReportAcquisition, Held;
@@ -219,7 +219,7 @@ pub const RULES: &[Rule] = rules! {
     RenewingBeforeGrant: FinalFailure => MarkAttemptForCleanUp ReportFailure, CleaningUp;
     Acquiring ReplacingOldToken RenewingBeforeGrant: WaitEnded => MarkAttemptForCleanUp ReportTimeout, CleaningUp;
     Acquiring ReplacingOldToken RenewingBeforeGrant: Drop => MarkAttemptForCleanUp, CleaningUp;
-    Acquiring ReplacingOldToken RenewingBeforeGrant: Close => MarkAttemptForCleanUp ReportClosed, CleaningUp;
+    Acquiring ReplacingOldToken RenewingBeforeGrant: Close => MarkAttemptForCleanUp ReportClientClosed, CleaningUp;
 
     // A lock that is held.
     Held: KeyChanged => ReadKey, Checking;
@@ -252,11 +252,11 @@ pub const RULES: &[Rule] = rules! {
 };
 
 /// Maps a state and an input to the position of their rule in [`RULES`], counted from 1. Zero means that the input is ignored.
-static RULE_POSITIONS: [[u8; INPUT_COUNT]; STATE_COUNT] = build_table();
+static RULE_LOOKUP_TABLE: [[u8; INPUT_COUNT]; STATE_COUNT] = build_table();
 
 /// Returns the rule for this state and input, or `None` if the input is ignored.
 pub fn rule(state: State, input: Input) -> Option<&'static Rule> {
-    let position_plus_one = RULE_POSITIONS[state as usize][input as usize];
+    let position_plus_one = RULE_LOOKUP_TABLE[state as usize][input as usize];
     RULES.get(usize::from(position_plus_one).checked_sub(1)?)
 }
 

@@ -8,7 +8,7 @@ use crate::error::Failure;
 use crate::time::{Tick, micros};
 
 /// The longest delay before the second attempt. This limit doubles with each attempt, up to `MAX_BACKOFF`. The actual delay is random.
-const INITIAL_MAX_BACKOFF: Duration = Duration::from_millis(20);
+const INITIAL_BACKOFF_LIMIT: Duration = Duration::from_millis(20);
 /// The longest delay between two attempts of a waiter that gets no notifications.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// The shortest delay between two attempts.
@@ -27,8 +27,8 @@ enum TimeLimit {
     /// The request makes only one attempt. The value is the deadline for the reply.
     SingleAttempt(Tick),
     /// The request waits until `end`. Its last attempt is due shortly before `end`, so that the reply can arrive in time. That attempt is
-    /// never due before `halfway`, the middle of the wait.
-    Wait { halfway: Tick, end: Tick },
+    /// never due before `midpoint`, the middle of the wait.
+    Wait { midpoint: Tick, end: Tick },
     /// The request has no time limit.
     NoLimit,
 }
@@ -74,7 +74,7 @@ impl Waiting {
             time_limit: match wait {
                 Wait::Forever => TimeLimit::NoLimit,
                 Wait::For(wait) if micros(wait) > 0 => TimeLimit::Wait {
-                    halfway: now + wait / 2,
+                    midpoint: now + wait / 2,
                     end: now + wait,
                 },
                 Wait::For(_) | Wait::Now => TimeLimit::SingleAttempt(now + single_attempt_timeout),
@@ -102,8 +102,8 @@ impl Waiting {
     fn last_attempt_at(&self) -> Tick {
         match self.time_limit {
             TimeLimit::SingleAttempt(_) | TimeLimit::NoLimit => Tick::MAX,
-            TimeLimit::Wait { halfway, end } => {
-                (end - MIN_TIME_FOR_LAST_ATTEMPT.max(self.round_trip_time() * 4)).max(halfway)
+            TimeLimit::Wait { midpoint, end } => {
+                (end - MIN_TIME_FOR_LAST_ATTEMPT.max(self.round_trip_time() * 4)).max(midpoint)
             }
         }
     }
@@ -175,7 +175,7 @@ impl Lease {
         let holder = wait.holder;
         let max_delay = match holder.change_detection {
             ChangeDetection::Polling => {
-                (INITIAL_MAX_BACKOFF * (1 << failed_attempts.min(5))).min(MAX_BACKOFF)
+                (INITIAL_BACKOFF_LIMIT * (1 << failed_attempts.min(5))).min(MAX_BACKOFF)
             }
             _ => Duration::from_millis(u64::from(self.settings.max_poll_interval_ms)),
         };

@@ -62,7 +62,7 @@ impl KeyWatch {
     }
 
     /// Remembers that an operation has written the key. The store sends no notification about the key until the key is read again.
-    pub(super) fn handle_key_written(&mut self, sent_at: Tick) {
+    pub(super) fn handle_key_write(&mut self, sent_at: Tick) {
         match self.key_read_schedule {
             KeyReadSchedule::DueAfterWrite => self.schedule_read(sent_at + FIRST_READ_DELAY),
             _ => {

@@ -131,7 +131,7 @@ impl LeaseTable {
     /// Handles a notification that all keys were deleted, in this database or in another one on the same server.
     pub fn handle_database_flush(&mut self, now: Tick) {
         self.all_keys_deleted_at = Some(self.advance_clock(now));
-        self.update_all(now, Lease::handle_key_changed);
+        self.update_all_leases(now, Lease::handle_key_changed);
     }
 
     /// Tells the waiters that their keys may have expired (see [`Lease::handle_possible_key_expiry`]). Call this after a command such as

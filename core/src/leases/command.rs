@@ -118,7 +118,7 @@ impl LeaseTable {
             ReplyPart::ForceReleaseMarker(force_release_marker) => {
                 self.record_force_release(id, force_release_marker)
             }
-            ReplyPart::ErrorText(text) => self.record_error_text(id, text),
+            ReplyPart::ErrorText(text) => self.set_error_text(id, text),
         }
     }
 
@@ -162,7 +162,7 @@ impl LeaseTable {
                 maybe_executed,
             } => {
                 if !text.is_empty() {
-                    self.record_error_text(id, &text);
+                    self.set_error_text(id, &text);
                 }
                 Outcome::Failed {
                     failure,
@@ -219,7 +219,7 @@ impl LeaseTable {
             store::KeyHolder::Token(token) => {
                 let own_attempt = self
                     .tokens(op.id)
-                    .and_then(|tokens| tokens.attempt_of(token));
+                    .and_then(|tokens| tokens.own_attempt_number(token));
                 if own_attempt.is_none() {
                     self.remember_holder(op.id, token);
                 }
@@ -321,7 +321,7 @@ impl LeaseTable {
         let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
             return;
         };
-        let mut released_by = lease.own_token_attempts().find_map(|attempt| {
+        let mut released_by = lease.own_token_attempt_numbers().find_map(|attempt| {
             force_released_by(force_release_marker, tokens.token(attempt).as_bytes()).map(Box::from)
         });
         if released_by.is_none() && self.slot(id).is_some_and(|slot| slot.sharing().is_shared()) {
@@ -335,7 +335,7 @@ impl LeaseTable {
     }
 
     /// Stores the text of an error reply until the failure is reported. If `text` is empty, clears the stored text.
-    pub(super) fn record_error_text(&mut self, id: LeaseId, text: &[u8]) {
+    pub(super) fn set_error_text(&mut self, id: LeaseId, text: &[u8]) {
         if !text.is_empty() {
             let text = escape_text(text).into_boxed_str();
             if let Some(last_seen) = self.last_seen(id) {

@@ -413,12 +413,12 @@ impl LeaseTable {
 
     /// Handles a new connection. Every held lock is renewed or checked immediately. Every waiting request retries immediately.
     pub fn handle_connection_up(&mut self, now: Tick) {
-        self.update_all(now, Lease::handle_connection_up);
+        self.update_all_leases(now, Lease::handle_connection_up);
     }
 
     /// Handles the loss of the connection. Call this after you have passed in the outcomes of all operations on this connection.
     pub fn handle_connection_down(&mut self, now: Tick) {
-        self.update_all(now, Lease::handle_connection_down);
+        self.update_all_leases(now, Lease::handle_connection_down);
     }
 
     /// Handles a failed attempt to connect. A temporary failure ends only the requests that make a single attempt. A permanent failure ends
@@ -427,10 +427,10 @@ impl LeaseTable {
         for index in 0..self.slots.len() as u32 {
             let slot = &self.slots[index as usize];
             if slot.state != State::Done && !slot.lease.state().is_held() {
-                self.record_error_text(self.id(index), text);
+                self.set_error_text(self.id(index), text);
             }
         }
-        self.update_all(now, |lease, now| {
+        self.update_all_leases(now, |lease, now| {
             lease.handle_connection_failed(now, failure)
         });
     }
@@ -508,7 +508,7 @@ impl LeaseTable {
     }
 
     /// Calls the closure `input` on every lease that is not `Done`. After each call, updates the table to match the lease's new state.
-    fn update_all(&mut self, now: Tick, mut input: impl FnMut(&mut Lease, Tick)) {
+    fn update_all_leases(&mut self, now: Tick, mut input: impl FnMut(&mut Lease, Tick)) {
         let now = self.advance_clock(now);
         for index in 0..self.slots.len() {
             if self.slots[index].state != State::Done {

@@ -142,7 +142,7 @@ impl LeaseTable {
     /// so keep the driver running until [`is_empty`](LeaseTable::is_empty) returns `true`.
     pub fn close(&mut self, now: Tick) {
         self.closed = true;
-        self.update_all(now, Lease::close);
+        self.update_all_leases(now, Lease::close);
     }
 
     /// Returns whether at least `max_waiters` requests of this process wait in the queue.

@@ -96,7 +96,7 @@ impl Slot {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);
             rotation.secrets.retain(|(attempt, _)| {
                 lease
-                    .own_token_attempts()
+                    .own_token_attempt_numbers()
                     .any(|own_attempt| own_attempt == *attempt)
             });
             let secret = rotation.next_secret.take().unwrap_or(self.secret);

@@ -212,7 +212,7 @@ fn shortest_reply_timeout_considers_only_held_locks() {
 }
 
 #[test]
-fn rule_s10_debug_shows_no_secret() {
+fn rule_s10_debug_output_contains_no_secret() {
     let mut leases = leases();
     acquire(&mut leases, START, b"a", Wait::Forever);
     let debug_output = std::format!("{leases:?}");

@@ -73,12 +73,12 @@ impl fmt::Display for NoNotifications {
 
 /// Reports why the server sends no notifications, unless the last report gave the same reason.
 pub(super) fn report_notifications_unavailable(
-    last_reported: &mut Option<NoNotifications>,
+    last_reported_reason: &mut Option<NoNotifications>,
     events: &mut VecDeque<ConnectionEvent>,
     reason: NoNotifications,
 ) {
-    if last_reported.as_ref() != Some(&reason) {
-        *last_reported = Some(reason.clone());
+    if last_reported_reason.as_ref() != Some(&reason) {
+        *last_reported_reason = Some(reason.clone());
         events.push_back(ConnectionEvent::NoNotifications(reason));
     }
 }

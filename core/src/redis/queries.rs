@@ -13,7 +13,7 @@ use crate::time::Tick;
 pub(super) enum RequestTag {
     Lease(Exchange),
     Query(QueryExchange),
-    Check(InfoSection),
+    ServerCheck(InfoSection),
 }
 
 impl RedisClient {

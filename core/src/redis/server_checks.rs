@@ -42,7 +42,7 @@ impl RedisClient {
     fn submit_info_command(&mut self, section: InfoSection) {
         let timeout = self.config.reply_timeout;
         self.connection
-            .submit(RequestTag::Check(section), timeout, |out| {
+            .submit(RequestTag::ServerCheck(section), timeout, |out| {
                 encode_to(&section.command(), out);
                 1
             });

@@ -282,7 +282,7 @@ fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
     // The fast path for strings of 10 to 99 bytes, which covers nearly all keys and tokens. Their header is always five bytes long, so one
     // bounds check is enough.
     let (target, rest) = out.split_at_mut_checked(5 + len + 2)?;
-    let [tens, ones] = TWO_DIGITS[len];
+    let [tens, ones] = DIGIT_PAIRS[len];
     target[..5].copy_from_slice(&[b'$', tens, ones, b'\r', b'\n']);
     target[5..5 + len].copy_from_slice(bytes);
     target[5 + len..].copy_from_slice(b"\r\n");
@@ -313,7 +313,7 @@ fn put_header(out: &mut [u8], type_byte: u8, count: usize) -> Option<&mut [u8]> 
     match count {
         0..10 => put_bytes(out, &[type_byte, b'0' + count as u8, b'\r', b'\n']),
         10..100 => {
-            let [tens, ones] = TWO_DIGITS[count];
+            let [tens, ones] = DIGIT_PAIRS[count];
             put_bytes(out, &[type_byte, tens, ones, b'\r', b'\n'])
         }
         _ => put_long_header(out, type_byte, count),
@@ -321,7 +321,7 @@ fn put_header(out: &mut [u8], type_byte: u8, count: usize) -> Option<&mut [u8]> 
 }
 
 /// The two digits of each number below 100.
-const TWO_DIGITS: [[u8; 2]; 100] = {
+const DIGIT_PAIRS: [[u8; 2]; 100] = {
     let mut digits = [[b'0'; 2]; 100];
     let mut number = 0;
     while number < 100 {

@@ -8,7 +8,7 @@ use tenure_core::config::Sharing;
 use tenure_core::store::Waiter;
 
 use crate::connection::BEGIN;
-use crate::table::{DAY, Hex, MySqlKeyRow, MySqlTable, NOW, clamp, columns, list, micros};
+use crate::table::{DAY_US, Hex, MySqlKeyRow, MySqlTable, NOW, clamp, columns, list, micros};
 
 /// A request to acquire a lock, with the values for its statements.
 pub(crate) struct AttemptParameters<'a> {
@@ -75,7 +75,7 @@ pub(crate) fn acquire(
         None => ("fence".to_owned(), "true".to_owned()),
         Some(floor) => (
             format!("if(@grants, greatest(fence + 1, @us, {floor} + 1), fence)"),
-            format!("greatest(@fence, {floor}) <= @us + {DAY}"),
+            format!("greatest(@fence, {floor}) <= @us + {DAY_US}"),
         ),
     };
     let came = request.came();

@@ -15,7 +15,7 @@ use tenure_core::store::Waiter;
 
 use crate::fair::{AttemptParameters, MySqlAttemptOutcome, first, join, lock};
 use crate::table::{
-    DAY, Hex, MySqlKeyRow, MySqlRenewal, MySqlTable, NOW, begin_renewal, bytes, clamp, column,
+    DAY_US, Hex, MySqlKeyRow, MySqlRenewal, MySqlTable, NOW, begin_renewal, bytes, clamp, column,
     columns, list, micros, ttl_by_token,
 };
 
@@ -44,7 +44,7 @@ pub(crate) fn acquire(
             let common = format!("(@holders > 0 and length(@token) > 1 and @fence > {floor})");
             (
                 format!("if({common}, fence, greatest(fence + 1, @us, {floor} + 1))"),
-                format!("({common} or greatest(@fence, {floor}) <= @us + {DAY})"),
+                format!("({common} or greatest(@fence, {floor}) <= @us + {DAY_US})"),
                 "concat('*', fence)",
             )
         }

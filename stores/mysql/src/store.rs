@@ -323,7 +323,7 @@ impl Engine for MySql {
         prepared
     }
 
-    fn max_batch(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         BATCH
     }
 

@@ -53,7 +53,7 @@ insert ignore into tenure_transactions
 pub(crate) const NOW: &str = "timestampdiff(microsecond,'1970-01-01',utc_timestamp(6))";
 
 /// By how much a fencing token may be ahead of the clock: a day, in microseconds.
-pub(crate) const DAY: u64 = 86_400_000_000;
+pub(crate) const DAY_US: u64 = 86_400_000_000;
 
 /// Session settings that the statements rely on. A statement waits up to 1 s for a locked row, a locked table or a backup.
 ///
@@ -203,8 +203,8 @@ impl MySqlTable<'_> {
             ),
             Some(floor) => format!(
                 "insert into tenure_locks (name, token, until_us, fence)
-                select {name}, {new}, {NOW} + {ttl}, greatest({NOW}, {floor} + 1) from dual where {floor} <= {NOW} + {DAY}
-                on duplicate key update token = if(until_us <= {NOW} and fence <= {NOW} + {DAY}, {new}, token),
+                select {name}, {new}, {NOW} + {ttl}, greatest({NOW}, {floor} + 1) from dual where {floor} <= {NOW} + {DAY_US}
+                on duplicate key update token = if(until_us <= {NOW} and fence <= {NOW} + {DAY_US}, {new}, token),
                   fence = if(token = {new}, greatest(fence + 1, {NOW}, {floor} + 1), fence),
                   until_us = if(token = {new}, greatest(until_us, {NOW} + {ttl}), until_us)"
             ),
@@ -225,7 +225,7 @@ impl MySqlTable<'_> {
             None => Default::default(),
             Some(floor) => (
                 format!(", fence = greatest(fence + 1, {NOW}, {floor} + 1)"),
-                format!(" and greatest(fence, {floor}) <= {NOW} + {DAY}"),
+                format!(" and greatest(fence, {floor}) <= {NOW} + {DAY_US}"),
             ),
         };
         self.state(format!(
@@ -354,8 +354,8 @@ impl MySqlTable<'_> {
     pub(crate) fn sweep(&mut self) -> Result<(), StoreError> {
         let sql = format!(
             "delete from tenure_queue where alive_us <= {NOW};
-            delete from tenure_holders where until_us < {NOW} - {DAY};
-            delete from tenure_locks where greatest(until_us, fence, note_until_us) < {NOW} - {DAY}"
+            delete from tenure_holders where until_us < {NOW} - {DAY_US};
+            delete from tenure_locks where greatest(until_us, fence, note_until_us) < {NOW} - {DAY_US}"
         );
         self.query(sql).map(drop)
     }

@@ -169,7 +169,7 @@ fn simultaneous_renewals_share_one_statement() {
         // Each lock has another lease, and every second lock is shared.
         let acquire = |number: u32| {
             let request = locks.lock(number.to_string()).lease(LONG * (10 + number));
-            let request = if number % 2 == 0 {
+            let request = if number.is_multiple_of(2) {
                 request
             } else {
                 request.shared()

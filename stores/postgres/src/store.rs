@@ -327,7 +327,7 @@ impl Engine for Postgres {
         self.table(timeout).map(drop)
     }
 
-    fn max_batch(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         BATCH
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use tenure_client::engine::{Action, AfterRelease, Bytes, Command};
 use tenure_core::config::Sharing;
-use tenure_core::fence::DAY;
+use tenure_core::fence::DAY_US;
 use tenure_core::names::ALL_HOLDERS;
 use tenure_core::record::{HolderEntry, QueueEntry, Record};
 
@@ -284,7 +284,7 @@ impl SqliteTable {
     pub(crate) fn sweep(&self, conn: &Connection, now: Now) -> Result<()> {
         // Keep rows for a day. After that, the clock yields a higher fencing token than the deleted one. Besides, a lease that seems to
         // have ended may still be renewed if only the clock was set.
-        let day_ago = Now::of(now.us.saturating_sub(DAY));
+        let day_ago = Now::of(now.us.saturating_sub(DAY_US));
         let swept = [
             ("tenure_locks", "key", "until_ms"),
             ("tenure_holders", "key, value", "until_ms"),

@@ -613,7 +613,7 @@ impl History {
                 if self.ledger.rotates(request) {
                     let own = leases
                         .lease(active.id)
-                        .and_then(|lease| lease.own_token_attempts().next());
+                        .and_then(|lease| lease.own_token_attempt_numbers().next());
                     let token = own
                         .and_then(|own| leases.tokens(active.id).map(|tokens| tokens.token(own)));
                     // Only a token from a rotation counts. Both clones may have written a token with the original secret.

@@ -130,7 +130,7 @@ impl CallerReader<'_> {
             self.delay = None;
         }
         self.permit.take_if(|permit| {
-            !blocking_reader.read_available(*permit, &mut ReusableBuffers::default())
+            !blocking_reader.read_available_data(*permit, &mut ReusableBuffers::default())
         });
         Poll::Ready(())
     }

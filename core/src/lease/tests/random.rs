@@ -217,7 +217,7 @@ impl LeaseUnderTest {
             OpKind::Renew { attempt } | OpKind::Read { attempt } => {
                 assert!(
                     self.lease
-                        .own_token_attempts()
+                        .own_token_attempt_numbers()
                         .any(|own_attempt| own_attempt == attempt)
                 );
                 assert!(!self.cleaned_up_attempts.contains(&attempt), "S5b");

@@ -557,7 +557,7 @@ fn rule_s9_grant_needs_a_renewal_if_less_than_half_of_its_validity_remains() {
 }
 
 #[test]
-fn rule_s9_next_attempt_comes_shortly_after_the_holders_lease_ends() {
+fn rule_s9_waiter_retries_shortly_after_the_current_lease_expires() {
     let mut lease = lease_before_first_attempt(Wait::Forever);
     let (mut now, mut attempts_after_expiry) = (START, 0);
     for _ in 0..200 {

@@ -80,7 +80,7 @@ fn redis_renews_with_a_script_and_releases_with_delex() {
 }
 
 #[test]
-fn valkey_releases_with_delifeq() {
+fn lock_is_released_with_delifeq_on_valkey() {
     let (acquire, renew, release, _) = acquire_renew_release(Server::valkey());
     assert_eq!(
         (acquire, renew, release),
@@ -143,7 +143,7 @@ fn commands_newer_than_the_reported_server_version_are_not_tried() {
 }
 
 #[test]
-fn wrong_version_reported_by_a_proxy_costs_one_round_trip() {
+fn release_falls_back_to_a_script_if_a_proxy_reports_the_wrong_version() {
     let (_, _, release, _) = acquire_renew_release(Server {
         hello_reply: Some(("redis", "8.6.0")),
         ..Server::valkey()
@@ -264,7 +264,7 @@ fn on_old_servers_a_script_replaces_the_token_of_an_unanswered_attempt() {
 }
 
 #[test]
-fn rule_s5_key_written_by_a_failed_script_is_deleted() {
+fn rule_s5_key_is_deleted_if_a_script_fails_after_writing_it() {
     let mut world = World::new(Server::old_redis());
     world.run(ms(30));
     let earlier_lock = world.acquire_and_assert_held("warm", timing(ms(30_000)));

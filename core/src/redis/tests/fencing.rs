@@ -8,7 +8,7 @@ use super::server::{Server, StoredValue};
 use super::world::{World, ms, timing};
 use crate::config::Wait;
 use crate::error::{ConfigError, Failure, ServerError};
-use crate::fence::{DAY, FenceFault, MAX_FENCE};
+use crate::fence::{DAY_US, FenceFault, MAX_FENCE};
 use crate::leases::{EventKind, LeaseId};
 use crate::names::Names;
 use crate::redis::RedisConfig;
@@ -133,7 +133,7 @@ fn rule_s14_fence_still_grows_after_the_server_clock_steps_back() {
     // The fence counter has a TTL of more than a day. Even after the counter has expired, the next fence is larger than the last one.
     let now = world.now.as_micros();
     let counter_lifetime_us = world.server.keys[FENCE_COUNTER_KEY.as_bytes()].1.unwrap() - now;
-    assert!(counter_lifetime_us > DAY + HOUR_US - 60_000_000);
+    assert!(counter_lifetime_us > DAY_US + HOUR_US - 60_000_000);
     world.server.keys.remove(FENCE_COUNTER_KEY.as_bytes());
     world.server.start_time_us += counter_lifetime_us;
     assert!(acquire_and_release(&mut world, 0) > fence_after);
@@ -156,9 +156,9 @@ fn rule_s14_fence_continues_from_the_server_clock_after_data_loss() {
 }
 
 #[test]
-fn rule_s14_nothing_is_written_if_the_counter_or_the_fence_above_option_is_invalid() {
+fn rule_s14_nothing_is_written_if_the_fence_counter_or_the_lower_bound_is_invalid() {
     for (fence_above, counter, expected) in [
-        (DAY * 2, None, FenceFault::FenceAboveTooHigh),
+        (DAY_US * 2, None, FenceFault::FenceAboveTooHigh),
         (
             0,
             Some(StoredValue::Text(b"9007199254740991".to_vec())),
@@ -193,7 +193,7 @@ fn rule_s14_nothing_is_written_if_the_counter_or_the_fence_above_option_is_inval
 }
 
 #[test]
-fn rule_s14_too_large_fence_above_value_is_refused_without_sending_a_command() {
+fn rule_s14_too_high_lower_bound_for_the_fence_is_refused_without_sending_a_command() {
     let mut world = World::new(Server::redis());
     let request = crate::leases::LeaseRequest {
         name: b"a",

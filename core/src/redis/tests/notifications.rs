@@ -78,7 +78,7 @@ fn rule_s9_notified_waiter_gets_a_freed_lock_within_one_and_a_half_round_trips()
 }
 
 #[test]
-fn rule_s9_waiter_notices_a_release_just_before_it_subscribes() {
+fn rule_s9_waiter_notices_a_release_made_just_before_it_subscribes() {
     for command in ["SET", "CLIENT", "PTTL"] {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         config.max_poll_interval = Duration::MAX;
@@ -126,7 +126,7 @@ fn rule_s9_waiter_is_notified_again_after_another_client_takes_the_lock_first() 
         let expires_at = world.now + LEASE * 100;
         world
             .server
-            .change_keys(|server| give_lock_to_other_client(server, expires_at));
+            .change_keys_and_notify(|server| give_lock_to_other_client(server, expires_at));
         world.run(ms(200));
         assert_eq!(acquired_at(&world, id), None);
     }
@@ -144,7 +144,7 @@ fn rule_s9_waiter_sends_three_commands_each_time_the_holder_renews() {
         let expires_at = world.now + LEASE * 200;
         world
             .server
-            .change_keys(|server| give_lock_to_other_client(server, expires_at));
+            .change_keys_and_notify(|server| give_lock_to_other_client(server, expires_at));
         world.run(ms(1_000));
         assert_eq!(world.server.log.len() - log_len, 3);
     }
@@ -391,7 +391,7 @@ fn holder_learns_who_replaced_its_key() {
     let replaced_at = world.now;
     world
         .server
-        .change_keys(|server| give_lock_to_other_client(server, replaced_at + LEASE));
+        .change_keys_and_notify(|server| give_lock_to_other_client(server, replaced_at + LEASE));
     world.run(ms(100));
     let reported_at = replaced_at + world.latency * 3;
     assert_eq!(
@@ -426,7 +426,7 @@ fn notification_about_an_unchanged_token_does_not_end_the_lock() {
     let id = hold_and_subscribe(&mut world, timing(LEASE));
     for _ in 0..5 {
         // Another client extends the TTL of the key. The token stays the same.
-        world.server.change_keys(|server| {
+        world.server.change_keys_and_notify(|server| {
             let entry = server.keys.get_mut(KEY.as_bytes()).unwrap();
             entry.1 = entry.1.map(|expires_at| expires_at + 1_000_000);
         });
@@ -446,7 +446,7 @@ fn notification_about_an_unchanged_token_does_not_end_the_lock() {
 fn lock_is_lost_if_its_key_changes_type() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = hold_and_subscribe(&mut world, timing(LEASE));
-    world.server.change_keys(|server| {
+    world.server.change_keys_and_notify(|server| {
         server.keys.insert(KEY.into(), (StoredValue::List, None));
     });
     world.run(ms(10));
@@ -470,7 +470,7 @@ fn lock_without_renewals_is_checked_after_a_reconnect() {
 fn renew_now_works_while_the_key_is_being_checked() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = hold_and_subscribe(&mut world, timing(LEASE));
-    world.server.change_keys(|server| {
+    world.server.change_keys_and_notify(|server| {
         let entry = server.keys.get_mut(KEY.as_bytes()).unwrap();
         entry.1 = entry.1.map(|expires_at| expires_at + 1_000_000);
     });
@@ -619,7 +619,7 @@ fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
     let id = world.acquire_and_assert_held("a", config.build().unwrap());
     world.run(ms(24_000));
     let renewal_count = world.server.count_commands_containing("SET");
-    world.server.change_keys(|server| {
+    world.server.change_keys_and_notify(|server| {
         let entry = server.keys.get_mut(KEY.as_bytes()).unwrap();
         entry.1 = entry.1.map(|expires_at| expires_at + 1_000);
     });
@@ -850,7 +850,7 @@ fn rule_s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     assert!(reasons_for_polling(&world).is_empty());
     // Now change only the TTLs of the keys. The client gets notifications, but finds the same tokens. No key has expired and there was no
     // flush, so the client concludes that the server has no room to track more keys. It starts to poll.
-    world.server.change_keys(|server| {
+    world.server.change_keys_and_notify(|server| {
         for (_, expires_at) in server.keys.values_mut() {
             *expires_at = expires_at.map(|expires_at| expires_at + 1);
         }
@@ -922,7 +922,7 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
         let lost_lock = world.acquire_and_assert_held("d", timing(LEASE));
         world
             .server
-            .change_keys(|server| server.put("lock:d", &std::vec![b'x'; 300_000], None));
+            .change_keys_and_notify(|server| server.put("lock:d", &std::vec![b'x'; 300_000], None));
         world.client.renew_now(world.now, lost_lock);
         world.run(ms(100));
         assert_eq!(reported_loss(&world, lost_lock).1, Cause::Replaced);
@@ -933,7 +933,7 @@ const KEY_C: &str = "lock:c";
 
 /// The key of a shared lock is a sorted set. The client cannot read this key as a string, so it does not know the holder.
 #[test]
-fn shared_lock_counts_as_held_for_an_exclusive_request() {
+fn exclusive_request_treats_a_shared_lock_as_held() {
     for is_fenced in [false, true] {
         for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
             let mut world = World::with_notifications(server, 1);

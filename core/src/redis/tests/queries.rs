@@ -195,7 +195,7 @@ fn truncated_list_says_that_there_are_more_locks() {
 }
 
 #[test]
-fn list_needs_few_scans_even_with_many_unrelated_keys() {
+fn listing_locks_needs_few_scans_even_with_many_unrelated_keys() {
     let mut world = connected_world(Server::redis());
     for at in 0..20_000 {
         put(&mut world, &format!("other:{at}"), b"x", None);
@@ -279,7 +279,7 @@ fn rule_s8_holder_learns_who_force_released_its_lock_even_if_it_is_taken_again()
         let id = world.acquire_and_assert_held("a", timing(LEASE));
         let expires_at = Some((world.now + LEASE * 9).as_micros());
         let now = world.now.as_micros();
-        world.server.change_keys(|server| {
+        world.server.change_keys_and_notify(|server| {
             server.force_release(now, b"lock:a", b"lock:{lock:a}:forced", b"root", None);
             server.put("lock:a", &token_of("them"), expires_at);
         });
@@ -469,7 +469,7 @@ fn each_query_fails_exactly_once_when_the_client_closes() {
 }
 
 #[test]
-fn server_info_takes_one_round_trip_and_lists_refused_commands() {
+fn server_info_takes_one_round_trip_and_reports_which_commands_were_refused() {
     let mut world = connected_world(Server::redis());
     world.server.memory_info = "# Memory\r\nmaxmemory:0\r\n";
     world.server.persistence_info = "-NOPERM no";

@@ -10,7 +10,7 @@ use crate::lease::Cause;
 use crate::leases::{EventKind, Holder};
 
 #[test]
-fn rule_s8_cleanup_continues_after_a_release_times_out() {
+fn rule_s8_cleanup_continues_if_a_release_times_out() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;

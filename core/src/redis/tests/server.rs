@@ -158,7 +158,7 @@ impl Server {
     }
 
     /// Changes keys, as another client would. The client under test is notified of changes to its subscribed keys.
-    pub(super) fn change_keys(&mut self, change: impl FnOnce(&mut Server)) {
+    pub(super) fn change_keys_and_notify(&mut self, change: impl FnOnce(&mut Server)) {
         let keys_before = self.keys.clone();
         change(self);
         let has_changed = |key: &Vec<u8>| keys_before.get(key) != self.keys.get(key);
@@ -187,14 +187,14 @@ impl Server {
     }
 
     pub(super) fn remove(&mut self, key: &str) {
-        self.change_keys(|server| {
+        self.change_keys_and_notify(|server| {
             server.keys.remove(key.as_bytes()).expect("the key");
         });
     }
 
     /// Deletes the keys that have expired.
     pub(super) fn delete_expired_keys(&mut self, now: u64) {
-        self.change_keys(|server| {
+        self.change_keys_and_notify(|server| {
             let keys = &mut server.keys;
             keys.retain(|_, (_, expires_at)| expires_at.is_none_or(|expires_at| now < expires_at));
         });

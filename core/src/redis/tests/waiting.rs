@@ -182,7 +182,7 @@ fn rule_s9_waiter_sends_no_command_while_its_own_process_holds_the_lock() {
 }
 
 #[test]
-fn rule_s9_lock_granted_after_the_timeout_is_released() {
+fn rule_s9_lock_is_released_if_it_is_granted_after_the_timeout() {
     // The timeout of the request is shorter than a round trip.
     let mut world = World::new(Server::redis());
     world.latency = ms(20);
@@ -569,7 +569,7 @@ fn dropped_request_receives_no_events() {
 }
 
 #[test]
-fn lock_without_renewals_ends_after_one_lease_unless_renewed_explicitly() {
+fn lock_without_automatic_renewal_ends_after_one_lease_unless_renewed_explicitly() {
     let timing = LeaseConfig::new(ms(3_000)).no_renew().build().unwrap();
     let mut world = World::new(Server::valkey());
     let id = world.acquire("a", timing, Wait::Forever);
@@ -590,7 +590,7 @@ fn lock_without_renewals_ends_after_one_lease_unless_renewed_explicitly() {
 }
 
 #[test]
-fn lock_is_lost_before_the_maximum_hold_time_ends() {
+fn lock_is_lost_shortly_before_reaching_its_maximum_hold_time() {
     let timing = LeaseConfig::new(ms(3_000))
         .max_hold(ms(10_000))
         .build()

@@ -131,7 +131,7 @@ pub(super) struct World {
     late_commands: VecDeque<(Tick, Vec<u8>)>,
     /// The time at which the attempt to connect ends, and whether it succeeds.
     connect_attempt: Option<(Tick, bool)>,
-    last_secret: u8,
+    last_token_secret: u8,
 }
 
 impl World {
@@ -175,7 +175,7 @@ impl World {
             connection: None,
             late_commands: VecDeque::new(),
             connect_attempt: None,
-            last_secret: 0,
+            last_token_secret: 0,
         }
     }
 
@@ -205,12 +205,12 @@ impl World {
         timing: Timing,
         wait: Wait,
     ) -> LeaseId {
-        self.last_secret += 1;
+        self.last_token_secret += 1;
         let request = LeaseRequest {
             name: name.as_bytes(),
             timing,
             wait,
-            secret: [self.last_secret; 16],
+            secret: [self.last_token_secret; 16],
             options,
             requested_at_ms: 7,
         };
@@ -228,7 +228,7 @@ impl World {
         let mut clone = World::with_config(config, self.server.clone(), 2);
         clone.now = self.now;
         clone.client = self.client.clone();
-        clone.last_secret = self.last_secret;
+        clone.last_token_secret = self.last_token_secret;
         clone.client.handle_disconnected(clone.now);
         clone
     }

@@ -6,7 +6,7 @@ use tenure_client::engine::{
     Action, AfterRelease, Bytes, Command, QueueOptions, TokenFactory, Waiter,
 };
 use tenure_core::config::Sharing;
-use tenure_core::fence::DAY;
+use tenure_core::fence::DAY_US;
 use tenure_core::names::Names;
 use tenure_core::rng::Rng;
 
@@ -97,8 +97,8 @@ impl Generator {
             0..=9 => None,
             10..=15 => Some(0),
             16 => Some(5),
-            17 => Some(now + DAY / 2),
-            18 => Some(now + 2 * DAY),
+            17 => Some(now + DAY_US / 2),
+            18 => Some(now + 2 * DAY_US),
             _ => Some(u64::MAX),
         }
     }

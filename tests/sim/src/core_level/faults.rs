@@ -268,7 +268,7 @@ impl History {
             let Some(lease) = leases.lease(active.id) else {
                 continue;
             };
-            let known = lease.own_token_attempts().chain([lease.attempt()]);
+            let known = lease.own_token_attempt_numbers().chain([lease.attempt()]);
             let tokens =
                 known.filter_map(|own| leases.tokens(active.id).map(|tokens| tokens.token(own)));
             self.cloned_tokens
