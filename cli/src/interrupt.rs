@@ -1,8 +1,9 @@
-//! Handles INT and TERM in subcommands that run until they are interrupted.
+//! Installs signal handlers, and handles INT and TERM in subcommands that run until they are interrupted.
 
 use std::io;
 use std::thread;
 
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -14,7 +15,7 @@ use crate::exit::{ExitError, OS_ERROR};
 /// Fails if the system cannot start a thread.
 pub(crate) fn on_interrupt(mut handler: impl FnMut() + Send + 'static) -> Result<(), ExitError> {
     let result = (|| {
-        let mut signals = Signals::new([SIGINT, SIGTERM])?;
+        let mut signals = with_signals_blocked(|| Signals::new([SIGINT, SIGTERM]))?;
         let thread = thread::Builder::new().name("tenure-signals".to_owned());
         thread.spawn(move || signals.forever().for_each(|_| handler()))
     })();
@@ -22,4 +23,18 @@ pub(crate) fn on_interrupt(mut handler: impl FnMut() + Send + 'static) -> Result
         let text = format!("cannot start a thread: {error}");
         ExitError::new(OS_ERROR, "no-process", text)
     })
+}
+
+/// Blocks signals on this thread while `action` runs. A thread that `action` starts keeps them blocked.
+///
+/// `signal-hook` drops a signal that arrives while it installs the handler. To delay such a signal, use this function to install the
+/// handler, and to start any earlier thread.
+pub(crate) fn with_signals_blocked<T>(action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let mut blocked = SigSet::all();
+    // Blocking TTOU would let a background job write to a terminal that forbids it.
+    blocked.remove(Signal::SIGTTOU);
+    let previous_mask = blocked.thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    let result = action();
+    previous_mask.thread_set_mask()?;
+    result
 }

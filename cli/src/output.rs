@@ -8,6 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{SigSet, Signal};
 
+use crate::interrupt::with_signals_blocked;
+
 /// Writes lines on a separate thread, so that a slow reader does not block the caller.
 pub(crate) struct LineWriter {
     commands: Sender<WriterCommand>,
@@ -29,9 +31,8 @@ pub(crate) struct Timestamp(pub(crate) SystemTime);
 impl LineWriter {
     pub(crate) fn start(out: impl Write + Send + 'static) -> io::Result<LineWriter> {
         let (commands, received) = channel();
-        thread::Builder::new()
-            .name("tenure-lines".to_owned())
-            .spawn(move || execute_commands(out, &received))?;
+        let thread = thread::Builder::new().name("tenure-lines".to_owned());
+        with_signals_blocked(|| thread.spawn(move || execute_commands(out, &received)))?;
         Ok(LineWriter { commands })
     }
 

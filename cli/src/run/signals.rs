@@ -13,6 +13,7 @@ use signal_hook::consts::{
 use signal_hook::iterator::Signals;
 
 use super::RunEvent;
+use crate::interrupt::with_signals_blocked;
 
 /// The signals that `tenure` forwards to the command. If no command is running, these signals end or suspend `tenure` itself.
 const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
@@ -27,7 +28,7 @@ pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::R
         .into_iter()
         .filter(|signal| !ignored.contains(signal));
     let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT]).collect();
-    let mut signals = Signals::new(&handled)?;
+    let mut signals = with_signals_blocked(|| Signals::new(&handled))?;
     // `tenure` inherits its parent's signal mask, so unblock the signals that it handles. For example, if SIGCHLD stayed blocked, `tenure`
     // would never notice that the command has ended.
     let to_unblock = handled
