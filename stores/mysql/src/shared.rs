@@ -216,10 +216,12 @@ pub(crate) fn renew(
     let among = format!(
         "({pairs}) and (select left(l.token, 1) = '*' from tenure_locks l where l.name = tenure_holders.name)"
     );
+    // Each lock has its own subquery, because the server finds a maximum in the index only if the name is a constant.
+    let last_ends = keys().map(|key| format!("when {} then {} ", Hex(key), last(key)));
+    let last_ends: String = last_ends.collect();
     let rows = table.query(format!(
         "{begin}update tenure_holders set until_us = {NOW} + {ttl} where {among};
-        update tenure_locks set until_us = ifnull((select max(h.until_us) from tenure_holders h where h.name = tenure_locks.name), 0)
-          where name in ({names}) and left(token, 1) = '*';
+        update tenure_locks set until_us = case name {last_ends}end where name in ({names}) and left(token, 1) = '*';
         select token from tenure_holders where {among};commit",
         ttl = ttl_by_token(places),
     ))?;

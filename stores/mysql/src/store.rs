@@ -189,33 +189,22 @@ impl MySql {
         })
     }
 
-    /// Renews the exclusive locks in one transaction, and the shared locks in another. Returns the tokens of those that are still held.
+    /// Renews several locks, which are either all shared or all exclusive. Returns the tokens of those that are still held.
     fn renew(
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
     ) -> Result<HashSet<Bytes>, StoreError> {
-        let renewals = |is_shared| -> Vec<MySqlRenewal> {
-            let chosen = commands
-                .iter()
-                .filter(|command| command.sharing.is_shared() == is_shared);
-            let renewals = chosen.map(|command| MySqlRenewal {
-                key: command.key.into(),
-                token: new_token(command),
-                ttl: command.ttl,
-            });
-            renewals.collect()
-        };
-        let (exclusive, shared) = (renewals(false), renewals(true));
-        self.query(timeout, true, |table| {
-            let mut renewed = HashSet::new();
-            if !exclusive.is_empty() {
-                renewed = table.renew(&exclusive)?;
-            }
-            if !shared.is_empty() {
-                renewed.extend(shared::renew(table, &shared)?);
-            }
-            Ok(renewed)
+        let renewals = commands.iter().map(|command| MySqlRenewal {
+            key: command.key.into(),
+            token: new_token(command),
+            ttl: command.ttl,
+        });
+        let renewals: Vec<MySqlRenewal> = renewals.collect();
+        let is_shared = commands.iter().any(|command| command.sharing.is_shared());
+        self.query(timeout, true, |table| match is_shared {
+            true => shared::renew(table, &renewals),
+            false => table.renew(&renewals),
         })
     }
 
@@ -223,8 +212,7 @@ impl MySql {
         &mut self,
         group: &[Command<'_>],
         timeout: Duration,
-        replies: &mut Vec<Result<Reply<'static>, StoreError>>,
-    ) {
+    ) -> Vec<Result<Reply<'static>, StoreError>> {
         // A renewal must wait long enough to tell a locked row from a broken connection, even if its lease is short.
         let timeout = match group.iter().all(is_renewal) {
             true => timeout.max(MAX_ROW_WAIT),
@@ -235,15 +223,14 @@ impl MySql {
             _ => self.renew(group, timeout),
         };
         match renewed {
-            Ok(renewed) => replies.extend(
-                group
-                    .iter()
-                    .map(|command| self.reply_after_batch(command, &renewed, timeout)),
-            ),
-            Err(error) if error.fault == StoreFault::Busy => {
-                replies.extend(self.renew_unlocked_rows(group, timeout, &error))
+            Ok(renewed) => {
+                let reply = |command| self.reply_after_batch(command, &renewed, timeout);
+                group.iter().map(reply).collect()
             }
-            Err(error) => replies.extend(group.iter().map(|_| Err(error.clone()))),
+            Err(error) if error.fault == StoreFault::Busy => {
+                self.renew_unlocked_rows(group, timeout, &error)
+            }
+            Err(error) => vec![Err(error); group.len()],
         }
     }
 
@@ -345,7 +332,15 @@ impl Engine for MySql {
             is_renewal(one) && is_renewal(other) && keys.insert(other.key.to_vec())
         };
         for group in commands.chunk_by(joins) {
-            self.execute_group(group, timeout, &mut replies);
+            // Shared locks use another table. Renew them separately, so that a problem with that table does not cost exclusive locks.
+            let is_shared = |command: &Command<'_>| command.sharing.is_shared();
+            let (shared, exclusive): (Vec<_>, Vec<_>) = group.iter().copied().partition(is_shared);
+            let mut exclusive = self.execute_group(&exclusive, timeout).into_iter();
+            let mut shared = self.execute_group(&shared, timeout).into_iter();
+            replies.extend(group.iter().filter_map(|command| match is_shared(command) {
+                true => shared.next(),
+                false => exclusive.next(),
+            }));
         }
         replies
     }
