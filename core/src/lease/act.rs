@@ -24,7 +24,7 @@ impl Lease {
                 ..
             } if self.was_written_by_this_holder(kind, seen_attempt) => {
                 // The key contains a token that this holder wrote. So that write succeeded, although the client never saw a confirmation.
-                self.set_current_token(seen_attempt);
+                self.set_current_token(now, seen_attempt);
                 Input::FoundOwnToken
             }
             Outcome::Refused {
@@ -69,8 +69,8 @@ impl Lease {
                 Input::FinalFailure
             }
             Outcome::Gone => {
-                // The key does not exist, so there is no holder to report. Record a failure, because `last_failure == None` would mean that
-                // the server has reported a holder.
+                // Nobody holds the lock. If the wait ends now, it must not report a timeout, which would mean that the lock is taken. The
+                // wait reports a timeout only if `last_failure` is `None`.
                 self.last_failure = Some(Failure::NoReply);
                 self.handle_refused(KeyLoss::Gone, Some(now), false)
             }
@@ -228,8 +228,8 @@ impl Lease {
         table::transitions::count(self.state, input);
         self.cancel_current_op(input, rule.next);
         let from = replace(&mut self.state, rule.next);
-        for act in rule.actions {
-            self.perform_action(*act, (from, input), now);
+        for action in rule.actions {
+            self.perform_action(*action, (from, input), now);
         }
         if self.state == State::CleaningUp {
             self.schedule_cleanup_or_finish(now);
@@ -265,9 +265,9 @@ impl Lease {
         }
     }
 
-    fn perform_action(&mut self, act: LeaseAction, (from, input): (State, Input), now: Tick) {
+    fn perform_action(&mut self, action: LeaseAction, (from, input): (State, Input), now: Tick) {
         let (confirmed_attempt, new_attempt) = (self.confirmed_attempt, self.attempt + 1);
-        match act {
+        match action {
             // Cancel the timer for the next attempt. Otherwise the client would wait for the timer before deleting this request's tokens.
             LeaseAction::Nothing if self.state == State::CleaningUp => self.next_action_at = None,
             LeaseAction::Nothing => {}
@@ -284,7 +284,7 @@ impl Lease {
                 })
             }
             LeaseAction::ReportAcquisition | LeaseAction::ReportRenewal => {
-                self.report_success_and_schedule_renewal(act)
+                self.report_success_and_schedule_renewal(action)
             }
             LeaseAction::RenewLease => {
                 self.next_action_at = None;

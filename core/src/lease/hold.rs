@@ -123,10 +123,10 @@ impl Lease {
     }
 
     /// Reports that the lock was acquired or renewed, and schedules the next renewal.
-    pub(super) fn report_success_and_schedule_renewal(&mut self, act: LeaseAction) {
+    pub(super) fn report_success_and_schedule_renewal(&mut self, action: LeaseAction) {
         let Some(&hold) = self.hold() else { return };
         let valid_until = hold.validity_start + self.timing().validity();
-        self.report(match act {
+        self.report(match action {
             LeaseAction::ReportAcquisition => LeaseEvent::Acquired { valid_until },
             _ => LeaseEvent::Renewed { valid_until },
         });

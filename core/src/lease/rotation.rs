@@ -3,7 +3,8 @@
 
 use core::mem::replace;
 
-use super::{CurrentOp, Lease, OpKind};
+use super::{CurrentOp, Lease, OpKind, State};
+use crate::time::Tick;
 
 /// Whether every renewal writes a new token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,14 +96,19 @@ impl Lease {
 
     /// Makes the token of `seen_attempt` the holder's current token. The holder wrote it earlier, but did not know that the write had
     /// succeeded.
-    pub(super) fn set_current_token(&mut self, seen_attempt: u32) {
+    pub(super) fn set_current_token(&mut self, now: Tick, seen_attempt: u32) {
         let previous_attempt = replace(&mut self.confirmed_attempt, seen_attempt);
         self.attempts_to_clean_up.remove(seen_attempt);
-        if self.settings.has_replicas && seen_attempt > previous_attempt {
+        let is_rotating = matches!(self.rotation, TokenRotation::On | TokenRotation::Paused);
+        if self.settings.has_replicas && is_rotating {
             // The replicas may not have the new token yet, so a failover can bring back the previous one.
             self.attempts_to_clean_up
                 .push_unanswered_token_rotation(previous_attempt);
             self.rotation = TokenRotation::AwaitingReplicas;
+        }
+        if self.state == State::Checking {
+            // If the store does not return the token, `seen_attempt` is only a guess. Read the key again to check it.
+            self.watch.schedule_read(now);
         }
     }
 
@@ -141,6 +147,13 @@ impl Lease {
             OpKind::Renew { .. } if self.rotation == TokenRotation::AwaitingReplicas => {
                 self.rotation = TokenRotation::On;
                 self.attempts_to_clean_up.remove_holder_token_attempts();
+            }
+            OpKind::Renew { .. }
+                if self.rotates_tokens() && self.attempts_to_clean_up.is_full() =>
+            {
+                // Make room, or no renewal would write a new token again. The oldest unanswered command is the least likely to arrive late.
+                let oldest = self.attempts_to_clean_up.as_slice().iter().copied().min();
+                self.attempts_to_clean_up.remove(oldest.unwrap_or_default());
             }
             OpKind::Renew { .. } | OpKind::Read { .. } | OpKind::Release => {}
         }

@@ -44,7 +44,7 @@ fn generate_state_machine_docs() -> String {
         let actions = rule
             .actions
             .iter()
-            .map(|act| camel_case_to_words(&format!("{act:?}")));
+            .map(|action| camel_case_to_words(&format!("{action:?}")));
         let actions = actions.collect::<Vec<_>>().join(", ");
         let input = format!("{input:?}");
         match rows

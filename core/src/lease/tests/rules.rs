@@ -46,6 +46,45 @@ fn held_lease() -> Lease {
 }
 
 #[test]
+fn assumption_a5_token_rotation_resumes_after_many_lost_replies() {
+    let mut lease = held_lease().with_token_rotation(true);
+    lease.renew_now(START);
+    let mut op = next_op(&mut lease);
+    while matches!(op.kind, OpKind::RotateToken { .. }) {
+        lease.handle_outcome(START, op.seq, no_reply(true));
+        op = next_op(&mut lease);
+    }
+    lease.handle_outcome(START, op.seq, granted(START));
+    lease.renew_now(START);
+    let kind = next_op(&mut lease).kind;
+    assert!(matches!(kind, OpKind::RotateToken { .. }), "{kind:?}");
+}
+
+/// For a shared lock, the store does not return the token, so the client guesses that its unanswered renewal has succeeded.
+#[test]
+fn rule_s8_holder_reads_the_key_again_after_it_has_guessed_its_token() {
+    let mut lease = held_lease().with_token_rotation(true);
+    lease.renew_now(START);
+    let op = next_op(&mut lease);
+    let failed = Outcome::Failed {
+        failure: Failure::Server(ServerError::Other),
+        maybe_executed: true,
+    };
+    lease.handle_outcome(START, op.seq, failed);
+    lease.handle_key_changed(START);
+    let op = next_op(&mut lease);
+    assert_eq!(op.kind, OpKind::Read { attempt: 1 });
+    let guess = Outcome::Refused {
+        own_attempt: Some(2),
+        remaining: None,
+        will_notify: false,
+    };
+    lease.handle_outcome(START, op.seq, guess);
+    lease.handle_timeout(START);
+    assert_eq!(next_op(&mut lease).kind, OpKind::Read { attempt: 2 });
+}
+
+#[test]
 fn rule_s1_lock_is_held_until_exactly_the_end_of_its_validity() {
     let lease = held_lease();
     let valid_until = START + MS * 900;
