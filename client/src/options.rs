@@ -385,8 +385,8 @@ impl LockOptions {
     /// Requires the server and the replicas to save the lock to disk each time it is granted or renewed. Use this together with
     /// [`replicas`](LockOptions::replicas).
     ///
-    /// For this option, the client sends the command `WAITAOF`. Each server must run Redis 7.2 or Valkey, with its append-only file
-    /// enabled. A replica reports its disk writes only once per second, so pass a timeout of more than one second to `replicas`.
+    /// For this option, the client sends the command `WAITAOF`. Each server must run Valkey, or Redis 7.2 or newer, with its append-only
+    /// file enabled. A replica reports its disk writes only once per second, so pass a timeout of more than one second to `replicas`.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;

@@ -172,7 +172,7 @@ pub enum Reply<'a> {
         /// Whether the request still held the lock when the store executed the release. This is `false` if the key only contained the token
         /// of an attempt whose reply never arrived.
         was_held: bool,
-        /// A note that says which client released the lock by force. [`KeyState::force_release_marker`] describes the format.
+        /// A marker that says which client released the lock by force. [`KeyState::force_release_marker`] describes the format.
         force_release_marker: Option<Cow<'a, [u8]>>,
     },
     /// The store returned an error.
@@ -202,8 +202,8 @@ pub struct KeyState<'a> {
     pub remaining: Option<Duration>,
     /// Whether the store sends a notification for the next change of the key.
     pub will_notify: bool,
-    /// The note that a forced release has left in the store, if any. The format is `LABEL.TOKEN`, where `LABEL` identifies the client that
-    /// forced the release, and `TOKEN` is the removed token.
+    /// The marker that a forced release has left in the store, if any. The format is `LABEL.TOKEN`, where `LABEL` identifies the client
+    /// that forced the release, and `TOKEN` is the removed token.
     pub force_release_marker: Option<Cow<'a, [u8]>>,
 }
 
@@ -229,7 +229,7 @@ pub enum KeyHolder<'a> {
 pub enum ReplyPart<'a> {
     /// The key has this token.
     KeyHolder(&'a [u8]),
-    /// A note that says which client released the lock by force. [`KeyState::force_release_marker`] describes the format.
+    /// A marker that says which client released the lock by force. [`KeyState::force_release_marker`] describes the format.
     ForceReleaseMarker(&'a [u8]),
     /// The text of an error reply. Empty if there was no error.
     ErrorText(&'a [u8]),

@@ -335,7 +335,7 @@ fn unknown_names(root: &Path) -> Result<Vec<String>, String> {
                 let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == mark;
                 name.contains(mark) && name.chars().all(is_allowed)
             };
-            // These stand for several files or functions, as in `tests/{first,second}.rs` and `s7_`.
+            // These stand for several files or functions, as in `tests/{first,second}.rs` and `rule_s7_`.
             let is_pattern = name.contains(['*', '{', ' '])
                 || name.contains("NAME")
                 || name.ends_with(['_', ':']);
@@ -644,16 +644,11 @@ mod tests {
 
     #[test]
     fn a_test_belongs_to_the_rule_in_its_name() {
-        assert!(
-            is_named_after("s5_one", "S5")
-                && is_named_after("s5a_c1_two", "S5")
-                && is_named_after("s15_x", "S15")
-        );
-        assert!(
-            !is_named_after("s15_one", "S1")
-                && !is_named_after("s5_one", "S15")
-                && !is_named_after("single_attempt", "S1")
-        );
+        assert!(is_named_after("rule_s5_one", "S5"));
+        assert!(is_named_after("rule_s15_one", "S15"));
+        assert!(!is_named_after("rule_s15_one", "S1"));
+        assert!(!is_named_after("rule_s5_one", "S15"));
+        assert!(!is_named_after("single_attempt", "S1"));
     }
 
     #[test]

@@ -35,10 +35,10 @@ pub(super) enum WaitResult {
 
 /// The delay before `tenure` prints the message "waiting for NAME".
 const WAITING_MESSAGE_DELAY: Duration = Duration::from_millis(50);
-/// The suffix for the name of a test lock. If a request keeps waiting although its lock is free, the store may be refusing all writes.
+/// The suffix for the name of a probe lock. If a request keeps waiting although its lock is free, the store may be refusing all writes.
 /// `tenure` then tries to acquire `NAME:probe`, to get the store's error message.
 const PROBE_LOCK_SUFFIX: &[u8] = b":probe";
-/// The lease of the test lock.
+/// The lease of the probe lock.
 const PROBE_LOCK_LEASE: Duration = Duration::from_secs(5);
 /// How often to ask the store who holds the lock.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -234,11 +234,11 @@ fn start_polling_for_holder(
                     .inspect(name.as_bytes())
                     .and_then(|inspection| match inspection {
                         Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free. Do not request the test lock below, because its name would be too long.
+                        // The lock is free. Do not request the probe lock below, because its name would be too long.
                         None if name.len() + PROBE_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
                             Ok(None)
                         }
-                        // The lock is free, yet our request is still waiting. The store may be refusing all writes. Request a test lock to
+                        // The lock is free, yet our request is still waiting. The store may be refusing all writes. Request a probe lock to
                         // see which error the store returns.
                         None => {
                             let probe_lock_name = [name.as_bytes(), PROBE_LOCK_SUFFIX].concat();

@@ -163,10 +163,7 @@ impl<E: Engine> EngineClient<E> {
                 self.jobs.push(Job::Query(id, job), self.job_timeout());
             }
         }
-        if self
-            .next_poll_for_changes_at()
-            .is_some_and(|due| due <= now)
-        {
+        if self.change_poll_due_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
             self.jobs.push(Job::CheckForChanges, self.job_timeout());
         }
@@ -205,7 +202,7 @@ impl<E: Engine> EngineClient<E> {
     }
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
-    fn next_poll_for_changes_at(&self) -> Option<Tick> {
+    fn change_poll_due_at(&self) -> Option<Tick> {
         // If `poll_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
         // `Engine::changes` even if notifications are disabled.
         let is_enabled = self.settings.notifications || self.polling_settings.poll_while_idle;
@@ -544,7 +541,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         };
         let leases = self.leases.timer().at(now);
         let queries = self.queries.timer().at(now);
-        let times = [reopen_at, self.next_poll_for_changes_at(), leases, queries];
+        let times = [reopen_at, self.change_poll_due_at(), leases, queries];
         times.into_iter().flatten().min()
     }
 

@@ -65,7 +65,7 @@ pub(super) struct FinishedJob {
     /// Three clock readings, taken just before the call to the store. In order: the runtime's clock, the store's clock, and the runtime's
     /// clock again.
     pub(super) clock_readings: (Tick, u64, Tick),
-    /// How often to check the store for changes. The value is read from [`Engine::polling_settings`] when the call has finished.
+    /// How often to check the store for changes. This is what [`Engine::polling_settings`] returned after the job.
     pub(super) polling_settings: PollingSettings,
 }
 

@@ -17,8 +17,8 @@ pub(super) const DATABASE_PARAMETERS: &str =
 pub(crate) struct UrlQuery<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> UrlQuery<'a> {
-    /// Parses the parameters. Fails if a parameter is unknown or occurs twice, so that typos are noticed. `known[0]` lists the allowed
-    /// names. For a server URL, `known[1]` lists the names that are allowed only with TLS.
+    /// Parses the parameters. Fails if a parameter is unknown or occurs twice, so that typos are noticed. `allowed_lists[0]` lists the
+    /// allowed names. For a server URL, `allowed_lists[1]` lists the names that are allowed only with TLS.
     ///
     /// If a password contains an unescaped `?`, the rest of the password looks like an unknown parameter. To keep the password secret, the
     /// error message normally gives only the position of an unknown parameter. It shows the parameter's name only if the parameter has the

@@ -75,7 +75,7 @@ pub(crate) struct MySqlKeyRow {
     pub(crate) token: Option<Bytes>,
     pub(crate) until_us: i64,
     pub(crate) fence: i64,
-    /// The note of a forced release.
+    /// The marker of a forced release, from the column `note`.
     pub(crate) note: Option<Bytes>,
     /// The time of the server's clock.
     pub(crate) now_us: i64,

@@ -133,7 +133,7 @@ pub(crate) fn acquire(
 }
 
 /// Releases the lock of these attempts, and leaves the queue. Then the first waiter gets the lock, or all waiters that can share it with
-/// the other holders. Returns which of the attempts held the lock, and the note of a forced release.
+/// the other holders. Returns which of the attempts held the lock, and the marker of a forced release.
 pub(crate) fn release(
     connection: &PostgresConnection,
     timeout: Duration,

@@ -267,7 +267,7 @@ pub(crate) struct PostgresKeyRow {
     pub(crate) token: Option<Bytes>,
     pub(crate) until_us: i64,
     pub(crate) fence: i64,
-    /// The note of a forced release.
+    /// The marker of a forced release, from the column `note`.
     pub(crate) note: Option<Bytes>,
     /// The time of the server's clock.
     pub(crate) now_us: i64,
@@ -454,8 +454,8 @@ impl PostgresTable<'_> {
         Ok(self.query(RENEW, params)?.iter().map(key_of).collect())
     }
 
-    /// Releases the keys that have one of the tokens. Returns each released key, whether its token belonged to a holder, and the note of a
-    /// forced release.
+    /// Releases the keys that have one of the tokens. Returns each released key, whether its token belonged to a holder, and the marker of
+    /// a forced release.
     pub(crate) fn release(
         &self,
         releases: &[TokenToRelease],

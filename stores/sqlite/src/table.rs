@@ -4,7 +4,7 @@
 //! - `tenure_holders` contains the holders of shared locks. Meanwhile the row in `tenure_locks` contains `*` and their common fencing
 //!   token. So clients that know only exclusive locks see the lock as taken.
 //! - `tenure_fences` contains the last fencing token of a lock.
-//! - `tenure_forced` contains the notes of locks that were released by force.
+//! - `tenure_forced` contains the markers of locks that were released by force.
 //! - `tenure_queue` contains the waiters.
 
 use std::time::Duration;
@@ -318,7 +318,8 @@ pub(crate) fn all_forced(conn: &Connection, now: Now) -> Result<Vec<Bytes>> {
     all(conn, get, params![now.ms], |row| bytes(row, 0))
 }
 
-/// Returns the statement that selects the holder of a lock, its note and its last fencing token. A join would take ten times as long.
+/// Returns the statement that selects the holder of a lock, its force-release marker and its last fencing token. A join would take ten
+/// times as long.
 fn load(holder: &str) -> String {
     format!(
         "select 'holder', {holder} union all select 'note', note, until_ms from tenure_forced where key = ?1

@@ -128,7 +128,7 @@ fn lock_is_inspected_in_one_round_trip() {
 }
 
 #[test]
-fn inspection_warns_about_foreign_keys_and_keys_without_expiry() {
+fn inspection_warns_about_keys_of_other_programs_and_keys_without_expiry() {
     let mut world = connected_world(Server::redis());
     let summary = |lock: Option<LockInfo>| {
         let lock = lock.expect("something");
