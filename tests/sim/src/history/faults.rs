@@ -184,7 +184,8 @@ pub(super) fn start(
         history.clone(),
         Arc::clone(fault_counts),
     );
-    let max_gap = history.up_to(1_500);
+    // Without a gap, faults that take no time would follow each other forever, and the clock would stand still.
+    let max_gap = history.up_to(1_500).max(Duration::from_millis(1));
     history.world.clone().spawn(async move {
         let _busy = busy;
         if history.world.chance(500) {
