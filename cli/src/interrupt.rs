@@ -27,8 +27,8 @@ pub(crate) fn on_interrupt(mut handler: impl FnMut() + Send + 'static) -> Result
 
 /// Blocks signals on this thread while `action` runs. A thread that `action` starts keeps them blocked.
 ///
-/// `signal-hook` drops a signal that arrives while it installs the handler. To delay such a signal, use this function to install the
-/// handler, and to start any earlier thread.
+/// `signal-hook` drops a signal that arrives while it installs the handler. So install handlers inside this function, which delays the
+/// signal. Threads that start earlier must also start inside this function, or they would receive the signal instead.
 pub(crate) fn with_signals_blocked<T>(action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let mut blocked = SigSet::all();
     // Blocking TTOU would let a background job write to a terminal that forbids it.

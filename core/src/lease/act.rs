@@ -187,8 +187,7 @@ impl Lease {
         match kind {
             OpKind::Release => self.attempts_to_clean_up.may_have_been_removed |= maybe_executed,
             OpKind::RotateToken { attempt, .. } if maybe_executed => {
-                self.attempts_to_clean_up
-                    .push_unanswered_token_rotation(attempt);
+                self.attempts_to_clean_up.push_holder_token_attempt(attempt);
             }
             // The primary has replaced the old token, although the replicas have not confirmed this write. So the client no longer has to
             // delete the old token.
@@ -245,8 +244,7 @@ impl Lease {
         }
         if let CurrentOp::Dispatched(kind) = self.current_op {
             if let OpKind::RotateToken { attempt, .. } = kind {
-                self.attempts_to_clean_up
-                    .push_unanswered_token_rotation(attempt);
+                self.attempts_to_clean_up.push_holder_token_attempt(attempt);
             }
             let seq = self.seq;
             self.cancelled_op = Some(LeaseOp { seq, kind });

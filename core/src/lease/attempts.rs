@@ -65,9 +65,9 @@ impl AttemptsToCleanUp {
         self.insert(0, attempt);
     }
 
-    /// Records that a renewal tried to write a new token, but got no reply. Appends the renewal's attempt number to
+    /// Adds an attempt whose token may be in the key instead of the holder's current token. The attempt becomes the last entry of
     /// [`holder_token_attempts`](AttemptsToCleanUp::holder_token_attempts).
-    pub(super) fn push_unanswered_token_rotation(&mut self, attempt: u32) {
+    pub(super) fn push_holder_token_attempt(&mut self, attempt: u32) {
         self.insert(usize::from(self.holder_token_count), attempt);
     }
 

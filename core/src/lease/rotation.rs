@@ -103,7 +103,7 @@ impl Lease {
         if self.settings.has_replicas && is_rotating {
             // The replicas may not have the new token yet, so a failover can bring back the previous one.
             self.attempts_to_clean_up
-                .push_unanswered_token_rotation(previous_attempt);
+                .push_holder_token_attempt(previous_attempt);
             self.rotation = TokenRotation::AwaitingReplicas;
         }
         if self.state == State::Checking {
