@@ -10,10 +10,8 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Waker;
 
 use crate::debug::opaque_debug;
-use crate::lock_state::LockState;
 
 /// Lets threads other than the driver's thread read replies. Only runtime crates need this type. It can still change before version 1.0.
 ///
@@ -40,13 +38,6 @@ pub struct BlockingReader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketReadPermit(u64);
 
-/// Buffers that a thread reuses for each call of [`BlockingReader::read_available_data`], to avoid allocations.
-#[derive(Debug, Default)]
-pub struct ReusableBuffers {
-    pub(crate) wakers: Vec<Waker>,
-    pub(crate) ended_locks: Vec<Arc<LockState>>,
-}
-
 impl BlockingReader {
     /// Returns a `SocketReadPermit`, which allows the calling thread to read the reply to its next command directly from the socket.
     /// Returns `None` if a command is already in flight, or if another thread has a permit.
@@ -70,12 +61,8 @@ impl BlockingReader {
     /// Reads and processes the data that has already arrived. This method does not wait for more data, and unlocks the client's mutex
     /// before calling any wakers. Returns `true` if the caller should keep waiting on the socket. Otherwise, the caller loses its
     /// permission to wait on the socket (`permit`).
-    pub fn read_available_data(
-        &self,
-        permit: SocketReadPermit,
-        reusable_buffers: &mut ReusableBuffers,
-    ) -> bool {
-        self.shared.read_available_data(permit, reusable_buffers)
+    pub fn read_available_data(&self, permit: SocketReadPermit) -> bool {
+        self.shared.read_available_data(permit)
     }
 
     /// Gives back `permit`, which lets the calling thread take over the socket from the driver and wait for a reply. Call this when the
@@ -98,11 +85,7 @@ opaque_debug! { BlockingReader }
 /// A type-erased view of the client's shared state.
 pub(crate) trait SharedReader: Send + Sync {
     fn may_keep_reading(&self, permit: SocketReadPermit) -> bool;
-    fn read_available_data(
-        &self,
-        permit: SocketReadPermit,
-        reusable_buffers: &mut ReusableBuffers,
-    ) -> bool;
+    fn read_available_data(&self, permit: SocketReadPermit) -> bool;
     fn acquire_read_permit(&self) -> Option<SocketReadPermit>;
     fn return_read_permit(&self, permit: SocketReadPermit);
     fn pause_reading(&self) -> bool;

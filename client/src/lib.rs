@@ -39,9 +39,8 @@
 //!
 //! - [`engine`] lets you store locks in another database or service.
 //! - [`runtime`] lets you run a client on another async runtime. [`system`] provides the clock and the random bytes that a runtime needs.
-//! - [`store`] is the internal interface between [`Locks`] and every store.
 //!
-//! These four modules may change before version 1.0.
+//! These three modules may change before version 1.0.
 
 mod blocking_reader;
 mod clock_comparison;
@@ -69,7 +68,7 @@ mod redis;
 mod run;
 pub mod runtime;
 mod shared_state;
-pub mod store;
+mod store;
 #[cfg(feature = "system")]
 pub mod system;
 #[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]

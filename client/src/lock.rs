@@ -12,8 +12,9 @@ use crate::debug::opaque_debug;
 use crate::error::{Error, Lost};
 use crate::lock_state::LockState;
 use crate::process::OwnerProcess;
-use crate::store::{EndAction, Store};
+use crate::store::{EndAction, Handle};
 use crate::token::OwnerToken;
+use crate::watchers::WatcherId;
 
 /// The guard of an acquired lock. You hold the lock until you release it, lose it, or drop the guard.
 ///
@@ -54,7 +55,7 @@ pub struct Lock {
 #[derive(Clone)]
 pub struct Held {
     lock_state: Arc<LockState>,
-    store: Arc<dyn Store>,
+    pub(crate) handle: Arc<Handle>,
 }
 
 /// The result of a release.
@@ -67,9 +68,9 @@ pub struct Released {
 }
 
 impl Lock {
-    pub(crate) fn new(lock_state: Arc<LockState>, store: Arc<dyn Store>) -> Lock {
+    pub(crate) fn new(lock_state: Arc<LockState>, handle: Arc<Handle>) -> Lock {
         Lock {
-            held: Held { lock_state, store },
+            held: Held { lock_state, handle },
             has_ended: false,
         }
     }
@@ -92,38 +93,30 @@ impl Lock {
         Release(self)
     }
 
-    pub(crate) fn store(&self) -> &Arc<dyn Store> {
-        &self.held.store
-    }
-
     /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold), so that another client can acquire it at once.
     /// Call this only if you did no work under the lock.
     ///
     /// This method does not report whether the release succeeded. If the process is about to exit, [close](crate::Locks::close) the client
     /// to wait for the release.
     pub fn release_unused(mut self) {
-        self.has_ended = true;
-        let _ = self
-            .held
-            .store
-            .end(&self.held.lock_state, EndAction::Cancel);
+        self.end(EndAction::Cancel);
     }
 
     /// Stops renewing the lock, but does not release it. No other client can acquire the lock until its lease expires.
     pub fn abandon(mut self) {
-        self.has_ended = true;
-        let _ = self
-            .held
-            .store
-            .end(&self.held.lock_state, EndAction::Abandon);
+        self.end(EndAction::Abandon);
+    }
+
+    fn end(&mut self, end_action: EndAction) {
+        if !std::mem::replace(&mut self.has_ended, true) {
+            self.handle.end(&self.lock_state, end_action);
+        }
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        if !self.has_ended {
-            let _ = self.held.store.end(&self.held.lock_state, EndAction::Drop);
-        }
+        self.end(EndAction::Drop);
     }
 }
 
@@ -148,7 +141,7 @@ impl Held {
     /// always `false`.
     pub fn is_held(&self) -> bool {
         let until = self.lock_state.valid_until();
-        until.is_some_and(|until| self.store.now() < until)
+        until.is_some_and(|until| self.handle.now() < until)
     }
 
     /// Checks that the lock is held now.
@@ -157,10 +150,7 @@ impl Held {
     /// Returns [`Error::Lost`] with the cause if the lock was lost, and [`Error::NotHeld`] if it was released or abandoned. Returns
     /// [`Error::Forked`] in a forked process, which holds no locks.
     pub fn check(&self) -> Result<(), Error> {
-        match self.store.error_if_forked() {
-            Some(error) => Err(error),
-            None => self.lock_state.check(self.store.now()),
-        }
+        self.lock_state.check(self.handle.store()?.now())
     }
 
     /// Reads the clock, and returns why the lock is no longer held. Returns `None` if it is held.
@@ -176,7 +166,7 @@ impl Held {
     ///
     /// If renewals keep failing, the client reports the lock as lost before the lease expires. This gives the work time to stop.
     pub fn remaining(&self) -> Duration {
-        let (now, until) = (self.store.now(), self.lock_state.valid_until());
+        let (now, until) = (self.handle.now(), self.lock_state.valid_until());
         until.map_or(Duration::ZERO, |until| until.saturating_since(now))
     }
 
@@ -219,13 +209,13 @@ impl Held {
     /// # Ok(()) }
     /// ```
     pub fn token(&self) -> Option<OwnerToken> {
-        self.store.token(&self.lock_state)
+        self.handle.store().ok()?.token(&self.lock_state)
     }
 
     /// Returns how much time is left to stop the work after a loss. During this time, no other client can acquire the lock, unless its key
     /// was deleted or replaced on the server.
     pub fn stop_window(&self, lost: &Lost) -> Duration {
-        lost.stop_by.saturating_since(self.store.now())
+        lost.stop_by.saturating_since(self.handle.now())
     }
 
     /// Waits until the lock is lost, and returns the cause.
@@ -245,11 +235,7 @@ impl Held {
     /// - If the server sends no notifications: the client detects the loss at the next renewal.
     /// - If one of this client's own commands causes the server to evict the key: the client detects the loss at the next renewal.
     pub fn lost(&self) -> WaitLost {
-        WaitLost {
-            lock_state: Arc::clone(&self.lock_state),
-            watcher_id: None,
-            owner_process: (self.store.error_if_forked().is_none()).then(OwnerProcess::current),
-        }
+        WaitLost(self.watcher(Arc::clone(&self.lock_state)))
     }
 
     /// Renews the lock now, and waits for the reply of the server.
@@ -261,38 +247,46 @@ impl Held {
     /// # Cancellation
     /// Dropping the future does not cancel the renewal.
     pub async fn renew_now(&self) -> Result<(), Error> {
-        let renewal_count_at_start = self.lock_state.finished_renewal_count();
-        self.store.renew(&self.lock_state);
-        let mut watch = RenewalWakerGuard {
-            held: self,
-            watcher_id: None,
-        };
-        let is_waiting_for_reply =
-            || self.lock_state.finished_renewal_count() == renewal_count_at_start;
-        std::future::poll_fn(|cx| {
-            match self.store.try_read_own_reply(&is_waiting_for_reply, cx)? {
+        let (lock_state, mut is_sent) = (&*self.lock_state, false);
+        let count_at_start = lock_state.finished_renewal_count();
+        let mut watcher = self.watcher(lock_state);
+        let renewal = std::future::poll_fn(|cx| {
+            let store = self.handle.store()?;
+            let is_waiting = lock_state.finished_renewal_count() == count_at_start;
+            let is_reading = match std::mem::replace(&mut is_sent, true) {
+                false => store.renew(lock_state, cx),
+                true => is_waiting && store.try_read_own_reply(cx),
+            };
+            match is_reading {
                 true => Poll::Pending,
-                false => {
-                    self.lock_state
-                        .poll_renewed(renewal_count_at_start, &mut watch.watcher_id, cx)
-                }
+                false => lock_state.poll_renewed(count_at_start, &mut watcher.id, cx),
             }
-        })
-        .await
+        });
+        renewal.await
+    }
+
+    fn watcher<L: Deref<Target = LockState>>(&self, lock_state: L) -> LockWatcher<L> {
+        LockWatcher {
+            lock_state,
+            id: None,
+            owner_process: self.handle.owner_process.clone(),
+        }
     }
 }
 
-/// Unregisters the waker when the future returned by [`Held::renew_now`] is dropped.
-struct RenewalWakerGuard<'a> {
-    held: &'a Held,
-    watcher_id: Option<u32>,
+/// Registers a future's waker with a lock. Dropping this value unregisters the waker.
+struct LockWatcher<L: Deref<Target = LockState>> {
+    lock_state: L,
+    id: WatcherId,
+    /// The process that created the client. A forked process must not use `lock_state`: if its mutex was locked during the fork, it stays
+    /// locked forever.
+    owner_process: OwnerProcess,
 }
 
-impl Drop for RenewalWakerGuard<'_> {
+impl<L: Deref<Target = LockState>> Drop for LockWatcher<L> {
     fn drop(&mut self) {
-        // Do not call `unwatch` in a forked process. It needs a mutex, and a mutex that was locked during the fork stays locked forever.
-        if self.watcher_id.is_some() && self.held.store.error_if_forked().is_none() {
-            self.held.lock_state.unwatch(self.watcher_id);
+        if self.id.is_some() && self.owner_process.is_current() {
+            self.lock_state.unwatch(self.id);
         }
     }
 }
@@ -306,11 +300,12 @@ impl Future for Release {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Lock { held, has_ended } = &mut self.0;
-        let Held { lock_state, store } = held;
-        if !std::mem::replace(has_ended, true) {
-            store.end(lock_state, EndAction::Release)?;
-        }
-        if store.try_read_own_reply(&|| lock_state.is_releasing(), cx)? {
+        let (lock_state, store) = (&held.lock_state, held.handle.store()?);
+        let is_reading = match std::mem::replace(has_ended, true) {
+            false => store.release(lock_state, cx),
+            true => lock_state.is_releasing() && store.try_read_own_reply(cx),
+        };
+        if is_reading {
             return Poll::Pending;
         }
         let result = lock_state.poll_released(cx).map_err(Error::Lost);
@@ -320,54 +315,25 @@ impl Future for Release {
 
 impl Drop for Release {
     fn drop(&mut self) {
-        let Held { lock_state, store } = &self.0.held;
-        // A forked process must not use `lock_state`. If a thread held its mutex at the time of the fork, the mutex stays locked forever.
-        if self.0.has_ended && store.error_if_forked().is_none() && lock_state.is_releasing() {
-            store.flush();
+        match self.0.handle.store() {
+            Ok(store) if self.0.has_ended && self.0.lock_state.is_releasing() => store.flush(),
+            _ => {}
         }
     }
 }
 
 /// The future returned by [`Held::lost`].
 #[must_use = "futures do nothing unless polled"]
-pub struct WaitLost {
-    lock_state: Arc<LockState>,
-    watcher_id: Option<u32>,
-    /// The process that created the client. `None` if this future was created in a forked process.
-    owner_process: Option<OwnerProcess>,
-}
-
-impl WaitLost {
-    /// Returns whether this is a forked process. A forked process must not use `lock_state`: if its mutex was locked during the fork, it
-    /// stays locked forever.
-    fn is_forked(&self) -> bool {
-        !self
-            .owner_process
-            .as_ref()
-            .is_some_and(OwnerProcess::is_current)
-    }
-}
+pub struct WaitLost(LockWatcher<Arc<LockState>>);
 
 impl Future for WaitLost {
     type Output = Lost;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Lost> {
-        if self.is_forked() {
-            return Poll::Ready(Lost::closed());
-        }
-        let WaitLost {
-            lock_state,
-            watcher_id,
-            ..
-        } = &mut *self;
-        lock_state.poll_lost(watcher_id, cx)
-    }
-}
-
-impl Drop for WaitLost {
-    fn drop(&mut self) {
-        if self.watcher_id.is_some() && !self.is_forked() {
-            self.lock_state.unwatch(self.watcher_id);
+        let watcher = &mut self.0;
+        match watcher.owner_process.is_current() {
+            true => watcher.lock_state.poll_lost(&mut watcher.id, cx),
+            false => Poll::Ready(Lost::closed()),
         }
     }
 }

@@ -1,17 +1,16 @@
 //! The state of one request and its lock. The store updates this state, and the caller's futures wait for its changes.
 
-use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use tenure_core::lease::Cause;
+use tenure_core::lease::{Cause, Loss};
 use tenure_core::leases::{EventKind, Holder, LeaseId};
 use tenure_core::time::Tick;
 
 use crate::error::{Error, Lost};
-use crate::observer::{LockDetails, ObservedLock};
-use crate::watchers::{self, WaitReason, Watchers};
+use crate::observer::LockDetails;
+use crate::watchers::{self, WaitReason, Wakers, WatcherId, Watchers};
 
 /// The value that `LockState::id` has until the lease table assigns an id to the request.
 const NO_ID: u64 = u64::MAX;
@@ -21,7 +20,7 @@ const NO_FENCE: u64 = 0;
 const NOT_HELD: u64 = 0;
 
 /// The state of one request and, once it is granted, of its lock. Both the store and the caller have access to this state.
-pub struct LockState {
+pub(crate) struct LockState {
     name: Box<[u8]>,
     id: AtomicU64,
     /// The time until which the lock is valid, in microseconds. Stored as time + 1, because zero means `NOT_HELD`.
@@ -57,8 +56,12 @@ impl MutableLockState {
         self.extras.get_or_insert_default()
     }
 
+    fn watchers(&mut self) -> &mut Watchers {
+        &mut self.extras().watchers
+    }
+
     /// Takes the waker of each future that waits for `reason`, and adds it to `wakers`.
-    fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Vec<Waker>) {
+    fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Wakers) {
         if let Some(extras) = &mut self.extras {
             extras.watchers.take_wakers(reason, wakers);
         }
@@ -66,7 +69,6 @@ impl MutableLockState {
 }
 
 /// The phase of a request or lock. Large variants are boxed to reduce the memory that each lock needs.
-#[derive(Clone, Debug)]
 enum LockPhase {
     Pending,
     Refused(Box<Holder>),
@@ -81,23 +83,13 @@ enum LockPhase {
     Abandoned,
 }
 
-/// The effect of an event on a lock.
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub struct Transition {
-    /// If the lock was acquired before this event, the time at which it was acquired. Otherwise, the time at which the request started.
-    pub began_at: Tick,
-    /// Whether the request or lock has ended. If `true`, the store can drop the [`LockState`].
-    pub has_ended: bool,
-}
-
 /// The result of [`LockState::begin_release`]: the phase that the request or lock was in before the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PhaseBeforeRelease {
-    /// The request was still waiting for the lock. Contains the start time of the request.
-    Request(Tick),
-    /// The lock was held. Contains the time at which it was granted.
-    Lock(Tick),
+    /// The request was still waiting for the lock.
+    Request,
+    /// The lock was held.
+    Lock,
     /// The lock was already lost.
     Lost,
     /// There was nothing to release, for example because the request had failed or the lock was already released.
@@ -106,7 +98,7 @@ pub(crate) enum PhaseBeforeRelease {
 
 impl LockState {
     /// Creates the state of a request for `name`.
-    pub fn new(name: Box<[u8]>) -> LockState {
+    pub(crate) fn new(name: Box<[u8]>) -> LockState {
         LockState {
             name,
             id: AtomicU64::new(NO_ID),
@@ -127,25 +119,18 @@ impl LockState {
         self.inner().extras().details = Some(Arc::new(details));
     }
 
-    /// Calls `report` with an [`ObservedLock`] for this lock. Does nothing if there are no observers.
-    pub(crate) fn with_observed_lock(&self, report: impl FnOnce(ObservedLock<'_>)) {
-        let details = self
-            .inner()
-            .extras
-            .as_ref()
-            .and_then(|extras| extras.details.clone());
-        if let Some(details) = details {
-            report(ObservedLock::new(&self.name, &details));
-        }
+    /// Returns the information that observers receive about this lock. Returns `None` if there are no observers.
+    pub(crate) fn details(&self) -> Option<Arc<LockDetails>> {
+        self.inner().extras.as_ref()?.details.clone()
     }
 
     /// Returns the name of the lock.
-    pub fn name(&self) -> &[u8] {
+    pub(crate) fn name(&self) -> &[u8] {
         &self.name
     }
 
     /// Returns the ID of the lease in the store's lease table, or `None` if the store has not accepted the request yet.
-    pub fn id(&self) -> Option<LeaseId> {
+    pub(crate) fn id(&self) -> Option<LeaseId> {
         match self.id.load(Ordering::Acquire) {
             NO_ID => None,
             bits => Some(LeaseId::from_bits(bits)),
@@ -153,112 +138,99 @@ impl LockState {
     }
 
     /// Records the ID that the `LeaseTable` has assigned to this request. Also records `now` as the start time of the request.
-    pub fn set_id(&self, id: LeaseId, now: Tick) {
+    pub(crate) fn set_id(&self, id: LeaseId, now: Tick) {
         self.inner().began_at = now;
         self.id.store(id.to_bits(), Ordering::Release);
     }
 
-    /// Ends a request that the store has not accepted. The caller gets `error`.
-    pub fn fail(&self, error: Error) {
-        let waker = {
-            let mut inner = self.inner();
-            if !matches!(inner.phase, LockPhase::Pending) {
-                return;
-            }
-            inner.phase = LockPhase::Failed(Box::new(error));
-            inner.caller_waker.take()
-        };
-        waker.into_iter().for_each(Waker::wake);
-    }
-
-    /// Updates the state after an event. Adds the wakers of the affected futures to `wakers`. The store must unlock its mutexes before it
-    /// calls the wakers.
-    pub fn handle_event(&self, kind: &EventKind, now: Tick, wakers: &mut Vec<Waker>) -> Transition {
+    /// Updates the state after an event, and adds the wakers of the affected futures to `wakers`.
+    ///
+    /// Returns the time at which the lock was acquired if that was before this event, and the start time of the request otherwise. Also
+    /// returns whether the request or lock has ended, so that the store can drop this state.
+    pub(crate) fn handle_event(
+        &self,
+        kind: &EventKind,
+        now: Tick,
+        wakers: &mut Wakers,
+    ) -> (Tick, bool) {
         let mut inner = self.inner();
-        let began_at = inner.began_at;
-        let transition = |has_ended| Transition {
-            began_at,
-            has_ended,
-        };
-        match kind {
+        let (began_at, was_held) = (inner.began_at, matches!(inner.phase, LockPhase::Held));
+        inner.phase = match kind {
             EventKind::Acquired { valid_until, fence } => {
-                inner.phase = LockPhase::Held;
                 inner.began_at = now;
                 self.fence
                     .store(fence.unwrap_or(NO_FENCE), Ordering::Release);
-                self.set_valid_until(*valid_until);
-                wakers.extend(inner.caller_waker.take());
-                return transition(false);
+                self.set_valid_until(Some(*valid_until));
+                LockPhase::Held
             }
-            EventKind::HeldByOther(holder) => {
-                inner.phase = LockPhase::Refused(Box::new(holder.clone()))
-            }
+            EventKind::HeldByOther(holder) => LockPhase::Refused(Box::new(holder.clone())),
             EventKind::TimedOut(holder) => {
-                inner.phase = LockPhase::Failed(Box::new(Error::TimedOut {
-                    holder: holder.clone(),
-                }))
+                let holder = holder.clone();
+                LockPhase::Failed(Box::new(Error::TimedOut { holder }))
             }
-            EventKind::Failed(fault) => {
-                inner.phase = LockPhase::Failed(Box::new(fault.clone().into()))
-            }
+            EventKind::Failed(report) => LockPhase::Failed(Box::new(report.clone().into())),
+            // The reply to a renewal can arrive after the release has begun. Ignore such a reply, or the lock would appear held again.
+            EventKind::Renewed { .. } if !was_held => return (began_at, false),
             EventKind::Renewed { valid_until } => {
-                // The reply to a renewal can arrive after the release has begun. Ignore such a reply, or the lock would appear held again.
-                if matches!(inner.phase, LockPhase::Held) {
-                    self.set_valid_until(*valid_until);
-                    self.finished_renewal_count.fetch_add(1, Ordering::Release);
-                    if let Some(extras) = &mut inner.extras {
-                        extras.renewal_error = None;
-                    }
-                    inner.take_wakers(WaitReason::Renewal, wakers);
+                self.set_valid_until(Some(*valid_until));
+                if let Some(extras) = &mut inner.extras {
+                    extras.renewal_error = None;
                 }
-                return transition(false);
+                self.finish_renewal(&mut inner, wakers);
+                return (began_at, false);
             }
-            EventKind::RenewalFailed(fault) => {
-                inner.extras().renewal_error = Some(fault.clone().into());
-                self.finished_renewal_count.fetch_add(1, Ordering::Release);
-                inner.take_wakers(WaitReason::Renewal, wakers);
-                return transition(false);
+            EventKind::RenewalFailed(report) => {
+                inner.extras().renewal_error = Some(report.clone().into());
+                self.finish_renewal(&mut inner, wakers);
+                return (began_at, false);
             }
             // Make `is_held` return `false` at once. The phase stays `Held` until the `Lost` event arrives with the cause of the loss.
             EventKind::NoLongerHeld => {
-                self.valid_until.store(NOT_HELD, Ordering::Release);
-                return transition(false);
+                self.set_valid_until(None);
+                return (began_at, false);
             }
             EventKind::Lost { lost, by } => {
-                self.valid_until.store(NOT_HELD, Ordering::Release);
-                // If the phase is `Held`, the caller still has the guard. The client must keep this `LockState` until the guard is dropped.
-                let has_ended = !matches!(inner.phase, LockPhase::Held);
-                inner.phase = LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())));
-                wakers.extend(inner.caller_waker.take());
+                self.set_valid_until(None);
                 inner.take_wakers(WaitReason::End, wakers);
-                return transition(has_ended);
+                LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())))
             }
-            EventKind::Released { confirmed } => {
-                inner.phase = LockPhase::Released {
-                    confirmed: *confirmed,
-                };
-            }
-            EventKind::Abandoned => inner.phase = LockPhase::Abandoned,
+            &EventKind::Released { confirmed } => LockPhase::Released { confirmed },
+            EventKind::Abandoned => LockPhase::Abandoned,
+        };
+        if let Some(waker) = inner.caller_waker.take() {
+            wakers.push(waker);
         }
-        wakers.extend(inner.caller_waker.take());
-        transition(true)
+        let has_ended = match inner.phase {
+            LockPhase::Held => false,
+            // If the lock was held, the caller still has the guard. The client must keep this `LockState` until the guard is dropped.
+            LockPhase::Lost(_) => !was_held,
+            _ => true,
+        };
+        (began_at, has_ended)
     }
 
-    /// Marks the lock as no longer held, and returns its previous phase. Call this when the user releases or drops the lock.
-    pub(crate) fn begin_release(&self, wakers: &mut Vec<Waker>) -> PhaseBeforeRelease {
+    fn finish_renewal(&self, inner: &mut MutableLockState, wakers: &mut Wakers) {
+        self.finished_renewal_count.fetch_add(1, Ordering::Release);
+        inner.take_wakers(WaitReason::Renewal, wakers);
+    }
+
+    /// Marks the lock as no longer held. Call this when the user releases or drops the lock. Returns the previous phase, and the time at
+    /// which the lock was acquired or the request started.
+    pub(crate) fn begin_release(&self, wakers: &mut Wakers) -> (PhaseBeforeRelease, Tick) {
         let mut inner = self.inner();
-        self.valid_until.store(NOT_HELD, Ordering::Release);
-        match inner.phase {
-            LockPhase::Pending => PhaseBeforeRelease::Request(inner.began_at),
+        self.set_valid_until(None);
+        let phase = match inner.phase {
+            LockPhase::Pending => PhaseBeforeRelease::Request,
             LockPhase::Held => {
                 inner.phase = LockPhase::Releasing;
                 // Wake any pending `renew_now` calls. They would otherwise wait forever, because a released lock is not renewed.
                 inner.take_wakers(WaitReason::Renewal, wakers);
-                PhaseBeforeRelease::Lock(inner.began_at)
+                PhaseBeforeRelease::Lock
             }
             LockPhase::Lost(_) => PhaseBeforeRelease::Lost,
             _ => PhaseBeforeRelease::Nothing,
-        }
+        };
+        (phase, inner.began_at)
     }
 
     /// Returns whether the request has no result yet.
@@ -272,11 +244,9 @@ impl LockState {
     }
 
     /// Returns the time until which the lock is valid, or `None` if the lock is not held.
-    pub fn valid_until(&self) -> Option<Tick> {
-        match self.valid_until.load(Ordering::Acquire) {
-            NOT_HELD => None,
-            micros => Some(Tick::from_micros(micros - 1)),
-        }
+    pub(crate) fn valid_until(&self) -> Option<Tick> {
+        let micros = self.valid_until.load(Ordering::Acquire);
+        (micros != NOT_HELD).then(|| Tick::from_micros(micros - 1))
     }
 
     /// Returns the fencing token of the lock.
@@ -320,45 +290,30 @@ impl LockState {
 
     /// Checks that the lock is held at `now`. If not, the error gives the reason.
     pub(crate) fn check(&self, now: Tick) -> Result<(), Error> {
-        let inner = self.inner();
-        match (&inner.phase, self.valid_until()) {
-            (LockPhase::Lost(lost), _) => Err(Error::Lost(Lost::clone(lost))),
-            (LockPhase::Held, Some(until)) if now < until => Ok(()),
+        let (cause, stop_by) = match (&self.inner().phase, self.valid_until()) {
+            (LockPhase::Lost(lost), _) => return Err(Error::Lost(Lost::clone(lost))),
+            (LockPhase::Held, Some(until)) if now < until => return Ok(()),
             // The lock has expired, but the driver has not reported the expiry yet.
             (LockPhase::Held, Some(until)) => {
                 let late_by = now.saturating_since(until);
-                Err(Error::Lost(Lost {
-                    cause: Cause::Expired { late_by },
-                    by: None,
-                    stop_by: until,
-                }))
+                (Cause::Expired { late_by }, until)
             }
             // The key was deleted or replaced on the server. The exact cause arrives later, in the `Lost` event. Until then, report
             // `Cause::Gone`.
-            (LockPhase::Held, None) => Err(Error::Lost(Lost {
-                cause: Cause::Gone,
-                by: None,
-                stop_by: now,
-            })),
-            _ => Err(Error::NotHeld),
-        }
+            (LockPhase::Held, None) => (Cause::Gone, now),
+            _ => return Err(Error::NotHeld),
+        };
+        Err(Error::Lost(Lost::new(Loss { cause, stop_by }, None)))
     }
 
-    /// Waits until the lock is lost. `watcher_id` identifies the waiting future from one poll to the next.
-    pub(crate) fn poll_lost(
-        &self,
-        watcher_id: &mut Option<u32>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Lost> {
+    /// Waits until the lock is lost.
+    pub(crate) fn poll_lost(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<Lost> {
         let _dropped_after_unlock;
         let mut inner = self.inner();
         if let LockPhase::Lost(lost) = &inner.phase {
             return Poll::Ready(Lost::clone(lost));
         }
-        _dropped_after_unlock = inner
-            .extras()
-            .watchers
-            .watch(watcher_id, WaitReason::End, cx);
+        _dropped_after_unlock = inner.watchers().watch(id, WaitReason::End, cx);
         Poll::Pending
     }
 
@@ -372,7 +327,7 @@ impl LockState {
     pub(crate) fn poll_renewed(
         &self,
         renewal_count_at_start: u32,
-        watcher_id: &mut Option<u32>,
+        id: &mut WatcherId,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Error>> {
         let _dropped_after_unlock;
@@ -385,41 +340,24 @@ impl LockState {
                 Poll::Ready(error.map_or(Ok(()), Err))
             }
             LockPhase::Held => {
-                _dropped_after_unlock =
-                    inner
-                        .extras()
-                        .watchers
-                        .watch(watcher_id, WaitReason::Renewal, cx);
+                _dropped_after_unlock = inner.watchers().watch(id, WaitReason::Renewal, cx);
                 Poll::Pending
             }
             _ => Poll::Ready(Err(Error::NotHeld)),
         }
     }
 
-    pub(crate) fn unwatch(&self, watcher_id: Option<u32>) {
-        let mut inner = self.inner();
-        let extras = inner.extras.as_mut();
-        let waker = extras.and_then(|extras| extras.watchers.remove(watcher_id));
-        drop(inner);
-        drop(waker);
+    pub(crate) fn unwatch(&self, id: WatcherId) {
+        let _dropped_after_unlock = self.inner().watchers().remove(id);
     }
 
-    fn set_valid_until(&self, tick: Tick) {
-        let micros = tick.as_micros().saturating_add(1);
+    fn set_valid_until(&self, tick: Option<Tick>) {
+        let micros = tick.map_or(NOT_HELD, |tick| tick.as_micros().saturating_add(1));
         self.valid_until.store(micros, Ordering::Release);
     }
 
     fn inner(&self) -> MutexGuard<'_, MutableLockState> {
         // No code panics halfway through a change, so the state is valid even if the mutex is poisoned.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Debug for LockState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LockState")
-            .field("name", &self.name.escape_ascii().to_string())
-            .field("phase", &self.inner().phase)
-            .finish_non_exhaustive()
     }
 }

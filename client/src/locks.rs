@@ -19,8 +19,9 @@ use crate::options::LockOptions;
 use crate::queries::{
     DEFAULT_LIST_LIMIT, ForceRelease, GetStoreInfo, Inspect, List, OwnedQuery, QueryFuture,
 };
-use crate::store::{EndAction, Store};
+use crate::store::{EndAction, Handle};
 use crate::token::OwnerToken;
+use crate::watchers::WatcherId;
 
 /// Acquires locks by name. `Locks` is the entry point of a client.
 ///
@@ -55,8 +56,8 @@ use crate::token::OwnerToken;
 /// ```
 #[derive(Clone)]
 pub struct Locks {
-    store: Arc<dyn Store>,
-    defaults: LockOptions,
+    pub(crate) handle: Arc<Handle>,
+    pub(crate) defaults: LockOptions,
 }
 
 /// The result of a single attempt to acquire a lock.
@@ -70,16 +71,6 @@ pub enum Attempt<L = Lock> {
 }
 
 impl Locks {
-    /// Creates a client of this store.
-    ///
-    /// Programs usually call the `connect` function of a runtime crate instead.
-    pub fn new(store: Arc<dyn Store>) -> Locks {
-        Locks {
-            store,
-            defaults: LockOptions::new(),
-        }
-    }
-
     /// Sets the default options for the requests of this `Locks`. Clones that you create afterwards inherit the options. Existing clones
     /// keep their own options.
     #[must_use]
@@ -93,7 +84,7 @@ impl Locks {
     }
 
     pub(crate) fn now(&self) -> Tick {
-        self.store.now()
+        self.handle.now()
     }
 
     /// Makes one attempt to acquire the lock, and does not wait for the lock if it is taken.
@@ -134,7 +125,7 @@ impl Locks {
     /// [`lead`](Request::lead).
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Request {
         Request {
-            store: Arc::clone(&self.store),
+            handle: Arc::clone(&self.handle),
             name: name.as_ref().into(),
             options: self.defaults.clone(),
         }
@@ -163,7 +154,7 @@ impl Locks {
     /// `docs/operations.md` lists the permissions that the user needs on the server.
     pub fn inspect(&self, name: impl AsRef<[u8]>) -> Inspect {
         Inspect(QueryFuture::new(
-            &self.store,
+            &self.handle,
             OwnedQuery::Inspect(name.as_ref().into()),
         ))
     }
@@ -191,7 +182,7 @@ impl Locks {
     /// not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
         List(QueryFuture::new(
-            &self.store,
+            &self.handle,
             OwnedQuery::List(start.as_ref().into(), DEFAULT_LIST_LIMIT),
         ))
     }
@@ -223,7 +214,7 @@ impl Locks {
     /// released.
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> ForceRelease {
         ForceRelease(QueryFuture::new(
-            &self.store,
+            &self.handle,
             OwnedQuery::ForceRelease(name.as_ref().into()),
         ))
     }
@@ -253,7 +244,7 @@ impl Locks {
     pub fn release_by_token(&self, name: impl AsRef<[u8]>, token: &OwnerToken) -> ForceRelease {
         let token = token.as_str().as_bytes().into();
         ForceRelease(QueryFuture::new(
-            &self.store,
+            &self.handle,
             OwnedQuery::ReleaseByToken(name.as_ref().into(), token),
         ))
     }
@@ -275,7 +266,7 @@ impl Locks {
     /// Returns the same errors as [`inspect`](Locks::inspect). If the server refuses to report some of the information, the query still
     /// succeeds.
     pub fn store_info(&self) -> GetStoreInfo {
-        GetStoreInfo(QueryFuture::new(&self.store, OwnedQuery::StoreInfo))
+        GetStoreInfo(QueryFuture::new(&self.handle, OwnedQuery::StoreInfo))
     }
 
     /// Waits until the client is connected, or the first attempt to connect has failed.
@@ -284,7 +275,7 @@ impl Locks {
     /// Returns the most recent connection error if the client has never connected. The client keeps trying to connect in the background.
     /// Once it has connected, this method no longer returns connection errors.
     pub fn ready(&self) -> Ready {
-        Ready(WakerRegistration::new(&self.store))
+        Ready(WakerRegistration::new(&self.handle))
     }
 
     /// Closes this client and all its clones, and waits until all locks are released.
@@ -298,8 +289,8 @@ impl Locks {
     ///
     /// The client starts to close as soon as you call this method, and continues even if you drop the future.
     pub fn close(&self) -> Close {
-        self.store.close();
-        Close(WakerRegistration::new(&self.store))
+        self.handle.close();
+        Close(WakerRegistration::new(&self.handle))
     }
 
     /// Closes this client like [`close`](Locks::close), but waits no longer than `limit`.
@@ -324,7 +315,7 @@ impl Locks {
         &self,
         limit: Duration,
     ) -> impl Future<Output = bool> + Send + Unpin + use<> {
-        let mut timeout = Timeout::new(&self.store, limit);
+        let mut timeout = Timeout::new(&self.handle, limit);
         let Close(mut closing) = self.close();
         std::future::poll_fn(move |cx| {
             loop {
@@ -334,12 +325,12 @@ impl Locks {
                 if let Poll::Ready(all_released) = closing.poll_closed(cx) {
                     return Poll::Ready(all_released);
                 }
-                if Arc::ptr_eq(&timeout.registration.store, &closing.store) {
+                if Arc::ptr_eq(&timeout.registration.handle, &closing.handle) {
                     return timed_out.map(|()| false);
                 }
                 // The main connection has closed, so its driver no longer runs the timer. The second connection (for locks that wait for
                 // replicas) is still closing, so register the timeout with its driver.
-                timeout.registration = WakerRegistration::new(&closing.store);
+                timeout.registration = WakerRegistration::new(&closing.handle);
             }
         })
     }
@@ -378,7 +369,7 @@ impl<L> Attempt<L> {
 #[derive(Clone)]
 #[must_use = "a request does nothing without a verb: acquire, try_acquire or run"]
 pub struct Request {
-    store: Arc<dyn Store>,
+    handle: Arc<Handle>,
     name: Box<[u8]>,
     options: LockOptions,
 }
@@ -430,7 +421,7 @@ pub struct TryAcquire {
     /// The request to send. `None` after the first poll.
     request: Option<Request>,
     /// The state of the request, from the first poll until the result is known.
-    pending: Option<(Arc<LockState>, Arc<dyn Store>)>,
+    pending: Option<(Arc<LockState>, Arc<Handle>)>,
 }
 
 impl Future for Acquire {
@@ -457,39 +448,50 @@ impl Future for TryAcquire {
     type Output = Result<Attempt, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(request) = self.request.take() {
-            let (store, options) = (request.store, request.options);
-            let store = match options.options.replicas {
-                Some(_) => store.store_for_replicated_locks().unwrap_or(store),
-                None => store,
-            };
-            let lock_state = Arc::new(LockState::new(request.name));
-            store.acquire(&options, &lock_state);
-            self.pending = Some((lock_state, store));
-        }
-        let Some((lock_state, store)) = self.pending.take() else {
+        let is_reading = match (self.request.take(), &self.pending) {
+            (
+                Some(Request {
+                    handle,
+                    name,
+                    options,
+                }),
+                _,
+            ) => {
+                let second_connection = options
+                    .options
+                    .replicas
+                    .and_then(|_| handle.for_replicated_locks());
+                let handle = second_connection.unwrap_or(handle);
+                let lock_state = Arc::new(LockState::new(name));
+                let is_reading = handle.store()?.acquire(&options, &lock_state, cx)?;
+                self.pending = Some((lock_state, handle));
+                is_reading
+            }
+            (None, Some((lock_state, handle))) => {
+                let store = handle.store()?;
+                lock_state.is_pending() && store.try_read_own_reply(cx)
+            }
             // The caller has polled the future again after it completed, which is not allowed.
-            return Poll::Ready(Err(Error::NotHeld));
+            (None, None) => return Poll::Ready(Err(Error::NotHeld)),
         };
-        let result = match store.try_read_own_reply(&|| lock_state.is_pending(), cx)? {
-            true => Poll::Pending,
-            false => lock_state.poll_acquired(cx),
-        };
-        let Poll::Ready(result) = result else {
-            self.pending = Some((lock_state, store));
+        let Some((lock_state, _)) = self.pending.as_ref().filter(|_| !is_reading) else {
             return Poll::Pending;
         };
-        Poll::Ready(result.map(|holder| match holder {
-            Some(holder) => Attempt::Held(holder),
-            None => Attempt::Acquired(Lock::new(lock_state, store)),
-        }))
+        let holder = ready!(lock_state.poll_acquired(cx));
+        let lock = self.pending.take().ok_or(Error::NotHeld);
+        Poll::Ready(match holder? {
+            Some(holder) => Ok(Attempt::Held(holder)),
+            None => {
+                lock.map(|(lock_state, handle)| Attempt::Acquired(Lock::new(lock_state, handle)))
+            }
+        })
     }
 }
 
 impl Drop for TryAcquire {
     fn drop(&mut self) {
-        if let Some((lock_state, store)) = &self.pending {
-            let _ = store.end(lock_state, EndAction::Cancel);
+        if let Some((lock_state, handle)) = &self.pending {
+            handle.end(lock_state, EndAction::Cancel);
         }
     }
 }
@@ -504,14 +506,14 @@ pub struct Close(WakerRegistration);
 
 /// Registers a future's waker with a store. Dropping this value unregisters the waker.
 struct WakerRegistration {
-    store: Arc<dyn Store>,
-    watcher_id: Option<u32>,
+    handle: Arc<Handle>,
+    watcher_id: WatcherId,
 }
 
 impl WakerRegistration {
-    fn new(store: &Arc<dyn Store>) -> WakerRegistration {
+    fn new(handle: &Arc<Handle>) -> WakerRegistration {
         WakerRegistration {
-            store: Arc::clone(store),
+            handle: Arc::clone(handle),
             watcher_id: None,
         }
     }
@@ -519,10 +521,13 @@ impl WakerRegistration {
     /// Waits until both the main store and the store for replicated locks (if there is one) are closed. Returns whether all locks were
     /// released.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        let all_released = ready!(self.store.poll_closed(&mut self.watcher_id, cx));
-        match self.store.store_for_replicated_locks() {
-            Some(store_for_replicated_locks) if all_released => {
-                *self = WakerRegistration::new(&store_for_replicated_locks);
+        let Ok(store) = self.handle.store() else {
+            return Poll::Ready(false);
+        };
+        let all_released = ready!(store.poll_closed(&mut self.watcher_id, cx));
+        match self.handle.for_replicated_locks() {
+            Some(second_connection) if all_released => {
+                *self = WakerRegistration::new(&second_connection);
                 self.poll_closed(cx)
             }
             _ => Poll::Ready(all_released),
@@ -532,7 +537,9 @@ impl WakerRegistration {
 
 impl Drop for WakerRegistration {
     fn drop(&mut self) {
-        self.store.unwatch(self.watcher_id);
+        if let (Some(_), Ok(store)) = (self.watcher_id, self.handle.store()) {
+            store.unwatch(self.watcher_id);
+        }
     }
 }
 
@@ -543,16 +550,19 @@ pub(crate) struct Timeout {
 }
 
 impl Timeout {
-    pub(crate) fn new(store: &Arc<dyn Store>, limit: Duration) -> Timeout {
+    pub(crate) fn new(handle: &Arc<Handle>, limit: Duration) -> Timeout {
         Timeout {
-            registration: WakerRegistration::new(store),
-            deadline: store.now() + limit,
+            registration: WakerRegistration::new(handle),
+            deadline: handle.now() + limit,
         }
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let WakerRegistration { store, watcher_id } = &mut self.registration;
-        store.poll_deadline(self.deadline, watcher_id, cx)
+        let WakerRegistration { handle, watcher_id } = &mut self.registration;
+        let store = handle.store();
+        store.map_or(Poll::Ready(()), |store| {
+            store.poll_deadline(self.deadline, watcher_id, cx)
+        })
     }
 }
 
@@ -560,8 +570,8 @@ impl Future for Ready {
     type Output = Result<(), Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let WakerRegistration { store, watcher_id } = &mut self.0;
-        store.poll_ready(watcher_id, cx)
+        let WakerRegistration { handle, watcher_id } = &mut self.0;
+        handle.store()?.poll_ready(watcher_id, cx)
     }
 }
 

@@ -10,40 +10,38 @@ use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
 use crate::clock_comparison::ClockStep;
-use crate::store::EndAction;
 
 /// The state machine of a client. It contains the client's leases and the connection to the store. There are three implementations: for
 /// Redis, for the in-memory store, and for stores that implement [`Engine`](crate::engine::Engine).
 pub(crate) trait Machine: Send + 'static {
     fn leases(&self) -> &LeaseTable;
+
+    fn leases_mut(&mut self) -> &mut LeaseTable;
+    /// Adds a request to the lease table. Fails if the request is invalid, or has an option that this store does not support.
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError>;
-    fn end(&mut self, now: Tick, id: LeaseId, end_action: EndAction);
-    fn renew_now(&mut self, now: Tick, id: LeaseId);
     fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError>;
     fn cancel_query(&mut self, id: QueryId);
     fn close(&mut self, now: Tick);
     fn handle_timeout(&mut self, now: Tick);
-    /// Returns the time by which the driver must run again.
-    fn deadline(&self, now: Tick) -> Option<Tick>;
-    /// Returns whether the next command needs a new random token.
-    fn needs_random_bytes(&self) -> bool;
-    /// Provides the random bytes for the new token. `random_bytes` is `None` if the system could not provide any.
-    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>);
+    /// Returns the time by which the driver must run again, or `Tick::MAX` if there is none.
+    fn deadline(&self, now: Tick) -> Tick;
+    /// Returns whether commands can be sent now.
+    fn is_connected(&self) -> bool;
     /// Sends or executes commands until there is an event to return. Never blocks. Returns `None` if there is nothing more to do for now.
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent>;
-    /// Processes received data, and registers the current task to be woken when more data arrives.
-    fn poll_receive(&mut self, cx: &mut Context<'_>) -> ReceiveResult {
-        let _ = cx;
-        self.receive()
-    }
-    /// Processes received data like `poll_receive`, but does not register a waker.
-    fn receive(&mut self) -> ReceiveResult {
+    /// Processes received data. If `cx` is given, its task is woken when more data arrives. Only the driver passes its `cx`.
+    fn receive(&mut self, _cx: Option<&mut Context<'_>>) -> ReceiveResult {
         ReceiveResult::default()
     }
-    /// Lets the calling task read its own reply from the socket. If the reply has not arrived yet, the task is woken when data arrives.
-    /// Returns `None` if only the driver may read, for example because more than one command is in flight.
-    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<ReceiveResult> {
-        let _ = cx;
+    /// Returns whether the calling task may read its own reply from the socket. Returns `false` if only the driver may read, for example
+    /// because more than one command is in flight.
+    fn caller_may_read(&self) -> bool {
+        false
+    }
+
+    /// Reads once from the socket, and returns the time at which the data was processed. If nothing has arrived, returns `None`, and the
+    /// task is woken when data arrives.
+    fn read_once(&mut self, _cx: &mut Context<'_>) -> Option<Tick> {
         None
     }
     /// Returns the number of commands that still wait for a reply, or `None` if there is no connection.
@@ -51,8 +49,7 @@ pub(crate) trait Machine: Send + 'static {
         None
     }
     /// Waits until the socket accepts more data, so that sending can continue.
-    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let _ = cx;
+    fn poll_send(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
     /// Returns whether there is unsent data that only the driver can send.
@@ -99,15 +96,4 @@ pub(crate) enum MachineEvent {
     Query(QueryResult),
     Connection(ConnectionEvent),
     ClockStepped(ClockStep),
-}
-
-/// Ends a request or a lock in the lease table. Used by the in-memory store, and by all stores that implement
-/// [`Engine`](crate::engine::Engine).
-pub(crate) fn end_lease(leases: &mut LeaseTable, now: Tick, id: LeaseId, end_action: EndAction) {
-    match end_action {
-        EndAction::Release => leases.release(now, id),
-        EndAction::Abandon => leases.abandon(now, id),
-        EndAction::Drop => leases.drop_guard(now, id),
-        EndAction::Cancel => leases.cancel(now, id),
-    }
 }

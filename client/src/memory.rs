@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_core::error::ConfigError;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::memory::MemoryStore;
-use tenure_core::names::Names;
+
 use tenure_core::queries::{Queries, Query, QueryId};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
@@ -14,12 +14,11 @@ use tenure_core::time::Tick;
 use crate::config::Config;
 use crate::error::Error;
 use crate::locks::Locks;
-use crate::machine::{Machine, MachineEvent, end_lease};
+use crate::machine::{Machine, MachineEvent};
 use crate::open::open;
 use crate::runtime::Runtime;
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
-use crate::store::EndAction;
 
 /// Creates a client that stores its locks in memory and uses the clock of `runtime`. The caller must run the returned driver, which handles
 /// renewals and timeouts.
@@ -30,7 +29,13 @@ use crate::store::EndAction;
 /// Returns [`Error::Misconfigured`] if the prefix, the label or a default option is invalid.
 pub fn memory_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Driver), Error> {
     let names = config.names()?;
-    let shared = create_shared_state(Arc::new(runtime), config, |seed| Memory::new(names, seed))?;
+    let shared = create_shared_state(Arc::new(runtime), config, |seed| Memory {
+        // Every query gets its reply immediately, so queries need no timeout.
+        queries: Queries::new(names.clone(), Duration::MAX),
+        leases: LeaseTable::new(names, seed),
+        store: MemoryStore::default(),
+        was_connection_reported: false,
+    })?;
     open(config, shared, None)
 }
 
@@ -44,21 +49,13 @@ pub(crate) struct Memory {
     was_connection_reported: bool,
 }
 
-impl Memory {
-    fn new(names: Names, seed: u64) -> Memory {
-        Memory {
-            // Every query gets its reply immediately, so queries need no timeout.
-            queries: Queries::new(names.clone(), Duration::MAX),
-            leases: LeaseTable::new(names, seed),
-            store: MemoryStore::default(),
-            was_connection_reported: false,
-        }
-    }
-}
-
 impl Machine for Memory {
     fn leases(&self) -> &LeaseTable {
         &self.leases
+    }
+
+    fn leases_mut(&mut self) -> &mut LeaseTable {
+        &mut self.leases
     }
 
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError> {
@@ -70,14 +67,6 @@ impl Machine for Memory {
         self.leases.acquire(now, request)
     }
 
-    fn end(&mut self, now: Tick, id: LeaseId, end_action: EndAction) {
-        end_lease(&mut self.leases, now, id, end_action);
-    }
-
-    fn renew_now(&mut self, now: Tick, id: LeaseId) {
-        self.leases.renew_now(now, id);
-    }
-
     fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
         self.queries.start_query(now, query)
     }
@@ -86,12 +75,8 @@ impl Machine for Memory {
         self.queries.cancel_query(id, false);
     }
 
-    fn needs_random_bytes(&self) -> bool {
-        self.leases.needs_random_bytes()
-    }
-
-    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>) {
-        self.leases.provide_random_bytes(random_bytes);
+    fn is_connected(&self) -> bool {
+        true
     }
 
     fn close(&mut self, now: Tick) {
@@ -102,15 +87,14 @@ impl Machine for Memory {
         self.leases.handle_timeout(now);
     }
 
-    fn deadline(&self, now: Tick) -> Option<Tick> {
-        self.leases.timer().at(now)
+    fn deadline(&self, now: Tick) -> Tick {
+        self.leases.timer().at(now).unwrap_or(Tick::MAX)
     }
 
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
         if !std::mem::replace(&mut self.was_connection_reported, true) {
-            return Some(MachineEvent::Connection(ConnectionEvent::Up(
-                Default::default(),
-            )));
+            let event = ConnectionEvent::Up(Default::default());
+            return Some(MachineEvent::Connection(event));
         }
         loop {
             while let Some(op) = self.leases.poll_op(now) {

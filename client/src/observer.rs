@@ -79,8 +79,8 @@ pub type LockContext = Arc<dyn Any + Send + Sync>;
 /// The lock that an event is about. `Display` shows the name of the lock.
 #[derive(Clone, Copy)]
 pub struct ObservedLock<'a> {
-    name: &'a [u8],
-    details: &'a LockDetails,
+    pub(crate) name: &'a [u8],
+    pub(crate) details: &'a LockDetails,
 }
 
 /// The information that observers receive about a lock, in addition to its name.
@@ -91,10 +91,6 @@ pub(crate) struct LockDetails {
 }
 
 impl<'a> ObservedLock<'a> {
-    pub(crate) fn new(name: &'a [u8], details: &'a LockDetails) -> ObservedLock<'a> {
-        ObservedLock { name, details }
-    }
-
     /// The name of the lock. Do not use the name as a metric label: with names such as `order:42`, there would be a new time series for
     /// every order.
     pub fn name(&self) -> &'a [u8] {

@@ -4,134 +4,144 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_core::leases::EventKind;
+use tenure_core::config::Timing;
+use tenure_core::leases::{EventKind, Holder};
 use tenure_core::redis::ConnectionEvent;
+use tenure_core::time::Tick;
 
 use crate::clock_comparison::ClockStep;
 use crate::error::{Error, Lost};
 use crate::lock_state::LockState;
-use crate::observer::{Event, LockContext, ObservedLock, Observer};
+use crate::observer::{Event, LockDetails, ObservedLock, Observer};
 
 /// One queued event.
 pub(crate) enum ObserverEvent {
     Connection(ConnectionEvent),
     ClockStepped(ClockStep),
-    /// An event from the lease table. The duration is the waiting time of a request, or the hold time of a lock.
-    Lease(Arc<LockState>, EventKind, Duration),
-    Renewed {
-        lock_state: Arc<LockState>,
-        delay: Duration,
-        interval: Duration,
-    },
-    /// A request failed before the client could start it.
-    Failed(Arc<LockState>, Error),
-    /// A guard was dropped. Contains how long the lock was held.
-    Dropped(Arc<LockState>, Duration),
-    /// The future of a request was dropped. Contains how long the request waited.
-    Cancelled(Arc<LockState>, Duration),
+    /// An event about a lock. The duration is the waiting time of a request, or the hold time of a lock.
+    Lock(Arc<LockState>, LockChange, Duration),
 }
 
-/// Calls [`Observer::request_started`]. Returns `None` if the observer panics.
-pub(crate) fn request_started(
-    observer: &dyn Observer,
-    lock: &ObservedLock<'_>,
-) -> Option<LockContext> {
-    catch_unwind(AssertUnwindSafe(|| observer.request_started(lock))).unwrap_or_default()
+/// What has happened to a request or a lock.
+pub(crate) enum LockChange {
+    Acquired,
+    HeldByOther(Holder),
+    Failed(Error),
+    Cancelled,
+    Renewed { delay: Duration, interval: Duration },
+    RenewalFailed(Error),
+    Lost(Lost),
+    Released { confirmed: bool },
+    Dropped,
+    Abandoned,
+}
+
+/// Calls [`Observer::request_started`] on each observer, and attaches the results to `lock_state`. Catches any panic.
+pub(crate) fn report_request_start(
+    observers: &[Arc<dyn Observer>],
+    mut details: LockDetails,
+    lock_state: &LockState,
+) {
+    for observer in observers {
+        let lock = ObservedLock {
+            name: lock_state.name(),
+            details: &details,
+        };
+        let context = catch_unwind(AssertUnwindSafe(|| observer.request_started(&lock)));
+        details.contexts.extend(context.unwrap_or_default());
+    }
+    lock_state.set_details(details);
 }
 
 impl ObserverEvent {
     /// Delivers the event to each observer, and catches any panic. An uncaught panic would stop the driver, or abort the process if the
     /// thread is already panicking. Rust still prints the panic message.
     pub(crate) fn notify(&self, observers: &[Arc<dyn Observer>]) {
-        let deliver = |event: Event<'_>| {
-            for observer in observers {
-                let _ = catch_unwind(AssertUnwindSafe(|| observer.event(&event)));
-            }
-        };
-        match self {
-            ObserverEvent::Connection(event) => deliver(match event {
+        let details;
+        let event = match self {
+            ObserverEvent::Connection(event) => match event {
                 ConnectionEvent::Up(info) => Event::Connected(info),
                 ConnectionEvent::Down(fault) => Event::Disconnected(*fault),
-                ConnectionEvent::ConnectFailed { fault, text } => Event::ConnectFailed {
-                    fault: *fault,
-                    text: text.as_deref(),
-                },
+                &ConnectionEvent::ConnectFailed { fault, ref text } => {
+                    let text = text.as_deref();
+                    Event::ConnectFailed { fault, text }
+                }
                 ConnectionEvent::NoNotifications(why) => Event::NoNotifications(why),
                 ConnectionEvent::Risk(risk) => Event::Risk(risk),
                 _ => return,
-            }),
-            ObserverEvent::ClockStepped(step) => deliver(Event::ClockStepped(step)),
-            ObserverEvent::Lease(lock_state, kind, duration) => {
-                lock_state
-                    .with_observed_lock(|lock| deliver_lease_event(lock, kind, *duration, deliver));
+            },
+            ObserverEvent::ClockStepped(step) => Event::ClockStepped(step),
+            ObserverEvent::Lock(lock_state, change, duration) => {
+                details = lock_state.details();
+                let Some(details) = &details else { return };
+                let name = lock_state.name();
+                change.to_event(ObservedLock { name, details }, *duration)
             }
-            ObserverEvent::Renewed {
-                lock_state,
+        };
+        for observer in observers {
+            let _ = catch_unwind(AssertUnwindSafe(|| observer.event(&event)));
+        }
+    }
+}
+
+impl LockChange {
+    /// Converts an event of the lease table. Returns `None` for a renewal, which [`LockChange::renewal`] describes, and for
+    /// `NoLongerHeld`, which is followed by `Lost`.
+    pub(crate) fn of(kind: EventKind) -> Option<LockChange> {
+        Some(match kind {
+            EventKind::Acquired { .. } => LockChange::Acquired,
+            EventKind::HeldByOther(holder) => LockChange::HeldByOther(holder),
+            EventKind::TimedOut(holder) => LockChange::Failed(Error::TimedOut { holder }),
+            EventKind::Failed(report) => LockChange::Failed(report.into()),
+            EventKind::RenewalFailed(report) => LockChange::RenewalFailed(report.into()),
+            EventKind::Renewed { .. } | EventKind::NoLongerHeld => return None,
+            EventKind::Lost { lost, by } => LockChange::Lost(Lost::new(lost, by)),
+            EventKind::Released { confirmed } => LockChange::Released { confirmed },
+            EventKind::Abandoned => LockChange::Abandoned,
+        })
+    }
+
+    /// Describes a renewal that was confirmed at `now`. Before this renewal, the lock was valid until `was_valid_until`.
+    pub(crate) fn renewal(timing: &Timing, was_valid_until: Tick, now: Tick) -> LockChange {
+        // The previous validity period began with the grant or with the previous renewal.
+        let elapsed = now.saturating_since(was_valid_until - timing.validity());
+        let interval = timing.renew_every();
+        LockChange::Renewed {
+            // If the lock is not renewed automatically, no renewal can be late.
+            delay: elapsed.saturating_sub(interval.unwrap_or(Duration::MAX)),
+            interval: interval.unwrap_or_default(),
+        }
+    }
+
+    fn to_event<'a>(&'a self, lock: ObservedLock<'a>, duration: Duration) -> Event<'a> {
+        let (waited, held) = (duration, duration);
+        match *self {
+            LockChange::Acquired => Event::Acquired { lock, waited },
+            LockChange::HeldByOther(ref holder) => Event::HeldByOther {
+                lock,
+                holder,
+                waited,
+            },
+            LockChange::Failed(ref error) => Event::Failed {
+                lock,
+                error,
+                waited,
+            },
+            LockChange::Cancelled => Event::Cancelled { lock, waited },
+            LockChange::Renewed { delay, interval } => Event::Renewed {
+                lock,
                 delay,
                 interval,
-            } => lock_state.with_observed_lock(|lock| {
-                deliver(Event::Renewed {
-                    lock,
-                    delay: *delay,
-                    interval: *interval,
-                });
-            }),
-            ObserverEvent::Failed(lock_state, error) => {
-                lock_state
-                    .with_observed_lock(|lock| deliver(failure_event(lock, error, Duration::ZERO)));
-            }
-            &ObserverEvent::Dropped(ref lock_state, held) => {
-                lock_state.with_observed_lock(|lock| deliver(Event::Dropped { lock, held }));
-            }
-            &ObserverEvent::Cancelled(ref lock_state, waited) => {
-                lock_state.with_observed_lock(|lock| deliver(Event::Cancelled { lock, waited }));
-            }
+            },
+            LockChange::RenewalFailed(ref error) => Event::RenewalFailed { lock, error },
+            LockChange::Lost(ref lost) => Event::Lost { lock, lost, held },
+            LockChange::Released { confirmed } => Event::Released {
+                lock,
+                confirmed,
+                held,
+            },
+            LockChange::Dropped => Event::Dropped { lock, held },
+            LockChange::Abandoned => Event::Abandoned { lock, held },
         }
-    }
-}
-
-fn deliver_lease_event(
-    lock: ObservedLock<'_>,
-    kind: &EventKind,
-    duration: Duration,
-    deliver: impl Fn(Event<'_>),
-) {
-    let (waited, held) = (duration, duration);
-    match kind {
-        EventKind::Acquired { .. } => deliver(Event::Acquired { lock, waited }),
-        EventKind::HeldByOther(holder) => deliver(Event::HeldByOther {
-            lock,
-            holder,
-            waited,
-        }),
-        EventKind::TimedOut(holder) => {
-            let holder = holder.clone();
-            deliver(failure_event(lock, &Error::TimedOut { holder }, waited));
-        }
-        EventKind::Failed(fault) => deliver(failure_event(lock, &fault.clone().into(), waited)),
-        EventKind::RenewalFailed(fault) => {
-            let error = &fault.clone().into();
-            deliver(Event::RenewalFailed { lock, error });
-        }
-        // Ignore these two events. `ObserverEvent::Renewed` already tells observers about renewals, and `EventKind::Lost` about losses.
-        EventKind::Renewed { .. } | EventKind::NoLongerHeld => {}
-        EventKind::Lost { lost, by } => {
-            let lost = &Lost::new(*lost, by.clone());
-            deliver(Event::Lost { lock, lost, held });
-        }
-        &EventKind::Released { confirmed } => deliver(Event::Released {
-            lock,
-            confirmed,
-            held,
-        }),
-        EventKind::Abandoned => deliver(Event::Abandoned { lock, held }),
-    }
-}
-
-fn failure_event<'a>(lock: ObservedLock<'a>, error: &'a Error, waited: Duration) -> Event<'a> {
-    Event::Failed {
-        lock,
-        error,
-        waited,
     }
 }

@@ -3,25 +3,25 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use tenure_core::queries::{Answer, Query};
+use tenure_core::queries::{Answer, Query, QueryId};
 
 use crate::debug::opaque_debug;
 use crate::error::Error;
 use crate::inspection::{Inspection, Listed, Removed, StoreInfo};
-use crate::store::{PendingQuery, Store};
+use crate::store::Handle;
 
 /// The maximum number of names that `list` returns by default.
 pub(crate) const DEFAULT_LIST_LIMIT: usize = 10_000;
 
 /// The implementation that all query futures share. The first poll sends the query.
 pub(crate) struct QueryFuture {
-    store: Arc<dyn Store>,
+    handle: Arc<Handle>,
     /// The query to send. `None` after the first poll.
     unsent_query: Option<OwnedQuery>,
-    /// The state of the query, from the first poll until the result is known.
-    pending_query: Option<Arc<PendingQuery>>,
+    /// The ID of the query, from the first poll until the result is known.
+    pending_query: Option<QueryId>,
 }
 
 /// A query that owns its arguments.
@@ -38,17 +38,17 @@ pub(crate) enum OwnedQuery {
 }
 
 impl QueryFuture {
-    pub(crate) fn new(store: &Arc<dyn Store>, query: OwnedQuery) -> QueryFuture {
+    pub(crate) fn new(handle: &Arc<Handle>, query: OwnedQuery) -> QueryFuture {
         QueryFuture {
-            store: Arc::clone(store),
+            handle: Arc::clone(handle),
             unsent_query: Some(query),
             pending_query: None,
         }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>> {
+        let store = self.handle.store()?;
         if let Some(unsent_query) = self.unsent_query.take() {
-            let pending_query = self.pending_query.insert(Arc::default());
             let query = match &unsent_query {
                 OwnedQuery::Inspect(name) => Query::Inspect { name },
                 &OwnedQuery::List(ref start, limit) => Query::List { start, limit },
@@ -56,28 +56,19 @@ impl QueryFuture {
                 OwnedQuery::ReleaseByToken(name, token) => Query::ReleaseByToken { name, token },
                 OwnedQuery::StoreInfo => Query::StoreInfo,
             };
-            self.store.start_query(&query, pending_query);
+            self.pending_query = Some(store.start_query(&query)?);
         }
         // If a caller polls the future again after it was ready, return an error.
-        let Some(pending_query) = &self.pending_query else {
-            return Poll::Ready(Err(Error::NotHeld));
-        };
-        // Check for a fork first, because locking the query's mutex could block forever in a forked child.
-        if let Some(error) = self.store.error_if_forked() {
-            return Poll::Ready(Err(error));
-        }
-        let result = pending_query.poll(cx);
-        if result.is_ready() {
-            self.pending_query = None;
-        }
-        result
+        let result = ready!(store.poll_query(self.pending_query.ok_or(Error::NotHeld)?, cx));
+        self.pending_query = None;
+        Poll::Ready(result)
     }
 }
 
 impl Drop for QueryFuture {
     fn drop(&mut self) {
-        if let Some(pending_query) = &self.pending_query {
-            self.store.cancel_query(pending_query);
+        if let (Some(id), Ok(store)) = (self.pending_query, self.handle.store()) {
+            store.cancel_query(id);
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::io;
+use std::io::ErrorKind::{Interrupted, NotConnected, WouldBlock};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -22,7 +23,6 @@ use crate::open::open;
 use crate::runtime::{Endpoint, Runtime, Stream};
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
-use crate::store::EndAction;
 
 /// The maximum number of reads before the client checks its deadlines.
 const MAX_READS_PER_ROUND: usize = 16;
@@ -88,11 +88,9 @@ fn open_redis<R: Runtime, S: Stream>(
             has_unsent_data: false,
         })
     };
-    open(
-        config,
-        create_client(runtime, redis)?,
-        Some(create_client(second_runtime, config_for_replicas)?),
-    )
+    let main_connection = create_client(runtime, redis)?;
+    let second_connection = create_client(second_runtime, config_for_replicas)?;
+    open(config, main_connection, Some(second_connection))
 }
 
 /// The state machine of the Redis protocol, and its connection.
@@ -120,109 +118,129 @@ enum Transport<S> {
 }
 
 impl<R: Runtime, S: Stream> Redis<R, S> {
-    /// Reads until no more data is available, or until the maximum number of reads is reached. If `cx` is given, its task is woken when
-    /// more data arrives.
-    fn read(&mut self, mut cx: Option<&mut Context<'_>>) -> ReceiveResult {
-        let mut received = ReceiveResult::default();
-        for _ in 0..MAX_READS_PER_ROUND {
-            let Transport::Open(stream) = &mut self.transport else {
-                return received;
-            };
-            let receive_buffer = self.redis.receive_buffer();
-            let read = match &mut cx {
-                Some(cx) => stream.poll_read(cx, receive_buffer),
-                None => io_result_to_poll(stream.try_read(receive_buffer)),
-            };
-            let Poll::Ready(read) = read else {
-                return received;
-            };
-            // If the read did not fill the buffer, the socket is probably empty, so the loop can skip another `try_read`. With `poll_read`,
-            // the loop must continue, because only a call that returns `Pending` registers the waker.
-            let is_short_read = matches!(read, Ok(count) if count < receive_buffer.len());
-            let (now, is_open) = self.handle_read_result(read);
-            received.received_at = Some(now);
-            if !is_open || (is_short_read && cx.is_none()) {
-                return received;
-            }
+    /// Makes progress with connecting, if the state machine has asked for a connection.
+    fn poll_connect(&mut self, cx: &mut Context<'_>) {
+        if let Transport::ConnectRequested = self.transport {
+            self.transport = Transport::Dialling((self.dial)(&self.runtime, &self.endpoint));
         }
-        received.may_have_more = true;
-        received
+        let Transport::Dialling(dial) = &mut self.transport else {
+            return;
+        };
+        match dial.as_mut().poll(cx) {
+            Poll::Pending => {}
+            Poll::Ready(Ok(stream)) => {
+                self.transport = Transport::Open(stream);
+                self.redis.handle_connected(self.runtime.now());
+            }
+            Poll::Ready(Err(error)) => self.handle_connect_failed(self.runtime.now(), &error),
+        }
     }
 
-    /// Processes the result of a read. Returns the current time, and whether the connection is still open.
+    /// Processes the result of a read. Returns the current time.
     ///
     /// This method reads the clock after the data has arrived. If it used an older timestamp, a late reply could appear to be on time.
     /// The client would then extend a lease that has already expired.
     #[inline(always)]
-    fn handle_read_result(&mut self, read: io::Result<usize>) -> (Tick, bool) {
+    fn handle_read_result(&mut self, read: io::Result<usize>) -> Tick {
         let now = self.runtime.now();
         match read {
-            Ok(0) | Err(_) => {
-                if let Err(error) = &read {
-                    self.handle_tls_failure(now, error);
-                }
-                self.redis.handle_disconnected(now);
-                (now, false)
-            }
-            Ok(n) => {
-                self.redis.received(now, n);
-                (now, true)
-            }
+            Ok(n @ 1..) => self.redis.received(now, n),
+            read => self.handle_end_of_stream(now, read.err()),
+        }
+        now
+    }
+
+    /// Handles a read that has failed or has reached the end of the stream.
+    ///
+    /// A TLS error counts as a failure to connect, so that the caller sees its message. In TLS 1.3, the client finishes its handshake before
+    /// the server checks the client's certificate. If the server rejects the certificate, the client only finds out when it reads.
+    #[cold]
+    fn handle_end_of_stream(&mut self, now: Tick, error: Option<io::Error>) {
+        if let Some(error) = error.filter(|error| is_tls_error(&error.to_string())) {
+            self.handle_connect_failed(now, &error);
+        }
+        self.redis.handle_disconnected(now);
+    }
+
+    fn handle_connect_failed(&mut self, now: Tick, error: &io::Error) {
+        self.abort();
+        let text = format!("{}: {error}", self.endpoint);
+        match text.contains(PERMANENT_TLS_ERROR_PREFIX) {
+            true => self.redis.handle_permanent_tls_error(now, &text),
+            false => self.redis.handle_connect_failed(now, &text),
         }
     }
 
-    /// Treats a TLS error during a read as a failure to connect, so that the caller sees the TLS error message. Ignores other errors.
-    ///
-    /// In TLS 1.3, the client finishes its handshake before the server checks the client's certificate. If the server rejects the
-    /// certificate, the client only finds out when it reads.
-    fn handle_tls_failure(&mut self, now: Tick, error: &io::Error) {
-        let text = format!("{}: {error}", self.endpoint);
-        if !is_tls_error(&text) {
-            return;
-        }
+    /// Ends the connection, or the attempt to connect, and discards the bytes that the server has not received.
+    fn abort(&mut self) {
         if let Transport::Open(stream) = std::mem::replace(&mut self.transport, Transport::Closed) {
             stream.abort();
-            self.handle_connect_failed(now, &text);
         }
     }
+}
 
-    fn handle_connect_failed(&mut self, now: Tick, text: &str) {
-        match text.contains(PERMANENT_TLS_ERROR_PREFIX) {
-            true => self.redis.handle_permanent_tls_error(now, text),
-            false => self.redis.handle_connect_failed(now, text),
-        }
+impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
+    fn leases(&self) -> &LeaseTable {
+        self.redis.leases()
+    }
+
+    fn leases_mut(&mut self) -> &mut LeaseTable {
+        self.redis.leases_mut()
+    }
+
+    fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError> {
+        self.redis.leases_mut().acquire(now, request)
+    }
+
+    fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
+        self.redis.start_query(now, query)
+    }
+
+    fn cancel_query(&mut self, id: QueryId) {
+        self.redis.cancel_query(id);
+    }
+
+    fn is_connected(&self) -> bool {
+        self.redis.is_up()
+    }
+
+    fn close(&mut self, now: Tick) {
+        self.redis.close(now);
+    }
+
+    fn handle_timeout(&mut self, now: Tick) {
+        self.redis.handle_timeout(now);
+    }
+
+    #[inline]
+    fn deadline(&self, now: Tick) -> Tick {
+        self.redis.deadline().at(now).unwrap_or(Tick::MAX)
     }
 
     /// Executes the instructions of the protocol state machine: sends data, connects and disconnects. Returns the next event or result.
-    fn run_until_event(&mut self, now: Tick) -> Option<MachineEvent> {
+    fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
         self.has_unsent_data = false;
         loop {
             match self.redis.poll_output(now) {
                 Output::Lease(event) => return Some(MachineEvent::Lease(event)),
                 Output::Query(answer) => return Some(MachineEvent::Query(answer)),
                 Output::Connection(event) => return Some(MachineEvent::Connection(event)),
-                Output::Disconnect => {
-                    if let Transport::Open(stream) =
-                        std::mem::replace(&mut self.transport, Transport::Closed)
-                    {
-                        stream.abort();
-                    }
-                }
+                Output::Disconnect => self.abort(),
                 Output::Connect => self.transport = Transport::ConnectRequested,
                 Output::Transmit(bytes) => {
                     let written = match &mut self.transport {
                         Transport::Open(stream) => stream.try_write(bytes),
-                        _ => Err(io::ErrorKind::NotConnected.into()),
+                        _ => Err(NotConnected.into()),
                     };
                     match written {
                         // `Ok(0)` means that the connection is closed. A full buffer causes `WouldBlock` instead.
                         Ok(0) => self.redis.handle_disconnected(now),
                         Ok(n) => self.redis.handle_transmitted(now, n),
-                        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                        Err(error) if error.kind() == WouldBlock => {
                             self.has_unsent_data = true;
                             return None;
                         }
-                        Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                        Err(error) if error.kind() == Interrupted => {}
                         Err(_) => self.redis.handle_disconnected(now),
                     }
                 }
@@ -235,113 +253,56 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
             }
         }
     }
-}
 
-fn io_result_to_poll(read: io::Result<usize>) -> Poll<io::Result<usize>> {
-    match read.as_ref().map_err(io::Error::kind) {
-        Err(io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Poll::Pending,
-        _ => Poll::Ready(read),
-    }
-}
-
-impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
-    fn leases(&self) -> &LeaseTable {
-        self.redis.leases()
-    }
-
-    fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError> {
-        self.redis.acquire(now, request)
-    }
-
-    fn end(&mut self, now: Tick, id: LeaseId, end_action: EndAction) {
-        match end_action {
-            EndAction::Release => self.redis.release(now, id),
-            EndAction::Abandon => self.redis.abandon(now, id),
-            EndAction::Drop => self.redis.drop_guard(now, id),
-            EndAction::Cancel => self.redis.cancel(now, id),
+    /// Reads until no more data is available, or until the maximum number of reads is reached.
+    fn receive(&mut self, mut cx: Option<&mut Context<'_>>) -> ReceiveResult {
+        if let Some(cx) = &mut cx {
+            self.poll_connect(cx);
         }
-    }
-
-    fn renew_now(&mut self, now: Tick, id: LeaseId) {
-        self.redis.renew_now(now, id);
-    }
-
-    fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
-        self.redis.start_query(now, query)
-    }
-
-    fn cancel_query(&mut self, id: QueryId) {
-        self.redis.cancel_query(id);
-    }
-
-    fn needs_random_bytes(&self) -> bool {
-        self.redis.needs_random_bytes()
-    }
-
-    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>) {
-        self.redis.provide_random_bytes(random_bytes);
-    }
-
-    fn close(&mut self, now: Tick) {
-        self.redis.close(now);
-    }
-
-    fn handle_timeout(&mut self, now: Tick) {
-        self.redis.handle_timeout(now);
-    }
-
-    fn deadline(&self, now: Tick) -> Option<Tick> {
-        self.redis.deadline().at(now)
-    }
-
-    fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
-        self.run_until_event(now)
-    }
-
-    fn poll_receive(&mut self, cx: &mut Context<'_>) -> ReceiveResult {
-        if let Transport::ConnectRequested = self.transport {
-            self.transport = Transport::Dialling((self.dial)(&self.runtime, &self.endpoint));
-        }
-        if let Transport::Dialling(dial) = &mut self.transport {
-            let Poll::Ready(dialled) = dial.as_mut().poll(cx) else {
-                return ReceiveResult::default();
+        let mut received = ReceiveResult::default();
+        for _ in 0..MAX_READS_PER_ROUND {
+            let Transport::Open(stream) = &mut self.transport else {
+                return received;
             };
-            let now = self.runtime.now();
-            match dialled {
-                Ok(stream) => {
-                    self.transport = Transport::Open(stream);
-                    self.redis.handle_connected(now);
-                }
-                Err(error) => {
-                    self.transport = Transport::Closed;
-                    let text = format!("{}: {error}", self.endpoint);
-                    self.handle_connect_failed(now, &text);
-                }
+            let buffer = self.redis.receive_buffer();
+            let read = match cx.as_mut().map(|cx| stream.poll_read(cx, buffer)) {
+                Some(Poll::Ready(read)) => read,
+                Some(Poll::Pending) => return received,
+                None => match stream.try_read(buffer) {
+                    Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => {
+                        return received;
+                    }
+                    read => read,
+                },
+            };
+            // If the read did not fill the buffer, the socket is probably empty, so the loop can skip another `try_read`. With `poll_read`,
+            // the loop must continue, because only a call that returns `Pending` registers the waker.
+            let reads_again = matches!(read, Ok(n @ 1..) if n == buffer.len() || cx.is_some());
+            received.received_at = Some(self.handle_read_result(read));
+            if !reads_again {
+                return received;
             }
         }
-        self.read(Some(cx))
+        received.may_have_more = true;
+        received
     }
 
-    fn receive(&mut self) -> ReceiveResult {
-        self.read(None)
+    fn caller_may_read(&self) -> bool {
+        let is_only_request = self.redis.unanswered_count() == 1 && self.leases().len() == 1;
+        let wakes_caller =
+            matches!(&self.transport, Transport::Open(stream) if stream.wakes_most_recent_reader());
+        is_only_request && wakes_caller && !self.has_unsent_data
     }
 
-    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Option<ReceiveResult> {
-        let is_only_request = self.redis.unanswered_count() == 1 && self.redis.leases().len() == 1;
+    #[inline(always)]
+    fn read_once(&mut self, cx: &mut Context<'_>) -> Option<Tick> {
         let Transport::Open(stream) = &mut self.transport else {
             return None;
         };
-        if !is_only_request || self.has_unsent_data || !stream.wakes_most_recent_reader() {
-            return None;
+        match stream.poll_read(cx, self.redis.receive_buffer()) {
+            Poll::Ready(read) => Some(self.handle_read_result(read)),
+            Poll::Pending => None,
         }
-        let Poll::Ready(read) = stream.poll_read(cx, self.redis.receive_buffer()) else {
-            return Some(ReceiveResult::default());
-        };
-        let (now, _) = self.handle_read_result(read);
-        Some(ReceiveResult {
-            received_at: Some(now),
-            may_have_more: false,
-        })
     }
 
     fn in_flight_count(&self) -> Option<usize> {

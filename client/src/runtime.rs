@@ -34,7 +34,7 @@ use std::task::{Context, Poll};
 
 pub use tenure_core::time::Tick;
 
-pub use crate::blocking_reader::{BlockingReader, ReusableBuffers, SocketReadPermit};
+pub use crate::blocking_reader::{BlockingReader, SocketReadPermit};
 pub use crate::memory::memory_with;
 pub use crate::process::OwnerProcess;
 pub use crate::redis::connect_with;

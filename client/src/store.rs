@@ -1,117 +1,103 @@
 //! The internal interface between [`Locks`](crate::Locks) and every store.
 //!
 //! The interface is not async. [`Locks`](crate::Locks) and its guards call a [`Store`], and the store writes the result into a
-//! [`LockState`] or a [`PendingQuery`]. The future that the caller polls waits for this result.
-//!
-//! To add a store, implement [`Engine`](crate::engine::Engine) instead. This module may change before version 1.0.
+//! [`LockState`]. The future that the caller polls waits for this result.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 
 use tenure_core::queries::{Answer, Query, QueryId};
 use tenure_core::time::Tick;
 
-pub use crate::lock_state::{LockState, Transition};
-
-use crate::debug::opaque_debug;
 use crate::error::Error;
+use crate::lock_state::LockState;
 use crate::options::LockOptions;
+use crate::process::OwnerProcess;
 use crate::token::OwnerToken;
-use crate::watchers;
+use crate::watchers::WatcherId;
+
+/// The handle to a client, which [`Locks`](crate::Locks) and its guards share. Dropping the handle closes the client and ends the driver.
+pub(crate) struct Handle {
+    store: Arc<dyn Store>,
+    pub(crate) owner_process: OwnerProcess,
+    /// The handle to the connection for locks that replicas must confirm, and whether any request has used that connection.
+    second_connection: Option<(Arc<Handle>, Arc<AtomicBool>)>,
+}
 
 /// One client's interface to a store. It manages all locks of the client.
 ///
 /// Every method can be called from any thread, even outside a runtime. A method can block only if
 /// [`Runtime::may_block`](crate::runtime::Runtime::may_block) returns `true` or the driver has ended.
-pub trait Store: Send + Sync + 'static {
-    /// Returns [`Error::Forked`] if this is a forked process, in which the client must not be used.
-    fn error_if_forked(&self) -> Option<Error> {
-        None
-    }
+///
+/// `acquire`, `renew` and `release` write their results into `lock_state`. They also let the calling task read the reply itself, and return
+/// the same value as [`try_read_own_reply`](Store::try_read_own_reply).
+pub(crate) trait Store: Send + Sync + 'static {
+    /// Requests the lock that is named in `lock_state`. Fails if the client is closed or an option is invalid.
+    fn acquire(
+        &self,
+        options: &LockOptions,
+        lock_state: &Arc<LockState>,
+        cx: &mut Context<'_>,
+    ) -> Result<bool, Error>;
 
-    /// Returns the separate store for locks that replicas must confirm, if there is one. All operations on such a lock must use that store.
-    fn store_for_replicated_locks(&self) -> Option<Arc<dyn Store>> {
-        None
-    }
+    /// Renews the lock as soon as possible.
+    fn renew(&self, lock_state: &LockState, cx: &mut Context<'_>) -> bool;
 
-    /// Requests the lock that is named in `lock_state`. The store writes the result into `lock_state`.
-    fn acquire(&self, options: &LockOptions, lock_state: &Arc<LockState>);
+    /// Releases the lock for a caller that awaits the reply.
+    fn release(&self, lock_state: &Arc<LockState>, cx: &mut Context<'_>) -> bool;
 
-    /// Lets a waiting future read its reply directly from the connection, without the driver. `is_waiting_for_reply` returns whether the
-    /// future is still waiting for the reply.
+    /// Lets a future that is waiting for a reply read it directly from the connection, without the driver.
     ///
     /// Returns whether the calling future is now waiting on the socket. If `true`, the future is woken when data arrives, and must call
     /// this method again. If `false`, the future gets its result from the [`LockState`].
-    ///
-    /// # Errors
-    /// Returns [`Error::Forked`] in a forked process. The caller must then not use the [`LockState`], because locking its mutex could block
-    /// forever.
-    fn try_read_own_reply(
-        &self,
-        is_waiting_for_reply: &dyn Fn() -> bool,
-        cx: &mut Context<'_>,
-    ) -> Result<bool, Error> {
-        let _ = (is_waiting_for_reply, cx);
-        self.error_if_forked().map_or(Ok(false), Err)
-    }
+    fn try_read_own_reply(&self, cx: &mut Context<'_>) -> bool;
+
+    /// Ends a request or a lock for a caller that does not await the reply.
+    fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction);
 
     /// Sends all queued commands now, without waiting for the driver. An unfinished `release` future calls this when it is dropped, because
     /// the process could exit right after the drop.
-    fn flush(&self) {}
-
-    /// Ends a request or releases a lock.
-    ///
-    /// # Errors
-    /// Returns [`Error::Forked`] in a forked process, and leaves the lock unchanged.
-    fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction) -> Result<(), Error>;
+    fn flush(&self);
 
     /// Returns the token of a lock. Returns `None` if the lock is not held, or if its token changes with every renewal.
-    fn token(&self, lock_state: &Arc<LockState>) -> Option<OwnerToken>;
+    fn token(&self, lock_state: &LockState) -> Option<OwnerToken>;
 
-    /// Renews the lock as soon as possible. The store writes the result into `lock_state`.
-    fn renew(&self, lock_state: &Arc<LockState>);
+    /// Starts a query, such as `inspect` or `list`.
+    fn start_query(&self, query: &Query<'_>) -> Result<QueryId, Error>;
 
-    /// Starts a query, such as `inspect` or `list`. The store writes the result into `pending`.
-    fn start_query(&self, query: &Query<'_>, pending: &Arc<PendingQuery>);
+    /// Waits for the result of a query.
+    fn poll_query(&self, id: QueryId, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>>;
 
     /// Cancels a query whose future was dropped.
-    fn cancel_query(&self, pending: &PendingQuery);
+    fn cancel_query(&self, id: QueryId);
 
-    /// Returns the current time. In a forked process, returns [`Tick::MAX`], so that every lock appears expired.
     fn now(&self) -> Tick;
 
-    /// Waits until the store is connected, or the first attempt to connect has failed. `watcher_id` identifies the waiting future from one
-    /// poll to the next.
-    fn poll_ready(
-        &self,
-        watcher_id: &mut Option<u32>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), Error>>;
+    /// Waits until the store is connected, or the first attempt to connect has failed.
+    fn poll_ready(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<Result<(), Error>>;
+
+    /// Waits until all locks are released or have expired, and then returns `true`. Returns `false` if the driver exits before that
+    /// happens. Call this after [`close`](Store::close).
+    fn poll_closed(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<bool>;
+
+    /// Waits until `deadline`. Returns early if the driver stops, because the driver runs the timer.
+    fn poll_deadline(&self, deadline: Tick, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<()>;
+
+    /// Removes the waker of a future that was dropped.
+    fn unwatch(&self, id: WatcherId);
 
     /// Closes the client: new and waiting requests fail, and locks that are held are reported as lost.
     fn close(&self);
 
-    /// Waits until all locks are released or have expired, and then returns `true`. Returns `false` if the driver exits before that
-    /// happens. Call this after [`close`](Store::close). `watcher_id` identifies the waiting future from one poll to the next.
-    fn poll_closed(&self, watcher_id: &mut Option<u32>, cx: &mut Context<'_>) -> Poll<bool>;
-
-    /// Waits until `deadline`. Returns early if the driver stops, because the driver runs the timer. `watcher_id` lets the store recognize
-    /// the same future when it is polled again.
-    fn poll_deadline(
-        &self,
-        deadline: Tick,
-        watcher_id: &mut Option<u32>,
-        cx: &mut Context<'_>,
-    ) -> Poll<()>;
-
-    /// Removes the waker of a future that was dropped.
-    fn unwatch(&self, watcher_id: Option<u32>);
+    /// Closes the client because its last handle was dropped. If no driver is certain to send the pending releases, this method blocks
+    /// until they are sent.
+    fn handle_last_drop(&self);
 }
 
 /// How a request or a lock ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum EndAction {
+pub(crate) enum EndAction {
     /// Release the lock, and write the result into its [`LockState`].
     Release,
     /// Stop renewing the lock, and let its lease expire.
@@ -123,51 +109,66 @@ pub enum EndAction {
     Cancel,
 }
 
-/// A query in progress. The store writes the result here, and the caller's future waits for it.
-#[derive(Default)]
-pub struct PendingQuery(Mutex<QueryState>);
-
-/// The part of a query's state that is behind the mutex.
-#[derive(Default)]
-struct QueryState {
-    id: Option<QueryId>,
-    result: Option<Result<Answer, Error>>,
-    caller_waker: Option<Waker>,
-}
-
-impl PendingQuery {
-    /// Sets the ID that the store has assigned to the query.
-    pub fn set_id(&self, id: QueryId) {
-        self.state().id = Some(id);
+impl Handle {
+    pub(crate) fn new(
+        store: Arc<dyn Store>,
+        second_connection: Option<(Arc<Handle>, Arc<AtomicBool>)>,
+    ) -> Arc<Handle> {
+        Arc::new(Handle {
+            store,
+            owner_process: OwnerProcess::current(),
+            second_connection,
+        })
     }
 
-    /// Returns the ID of the query, or `None` if the store has not accepted the query.
-    pub fn id(&self) -> Option<QueryId> {
-        self.state().id
-    }
-
-    /// Sets the result, and adds the waker of the caller to `wakers`. The store must unlock its mutex before it calls the wakers.
-    pub fn set_result(&self, result: Result<Answer, Error>, wakers: &mut Vec<Waker>) {
-        let mut state = self.state();
-        state.result = Some(result);
-        wakers.extend(state.caller_waker.take());
-    }
-
-    pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>> {
-        let _dropped_after_unlock;
-        let mut state = self.state();
-        match state.result.take() {
-            Some(result) => Poll::Ready(result),
-            None => {
-                _dropped_after_unlock = watchers::replace_waker(&mut state.caller_waker, cx);
-                Poll::Pending
-            }
+    /// Returns the store, or [`Error::Forked`] in a forked process.
+    ///
+    /// A forked process must use neither the store nor a [`LockState`]: the socket belongs to the parent, and a mutex that was locked
+    /// during the fork stays locked forever.
+    #[inline]
+    pub(crate) fn store(&self) -> Result<&dyn Store, Error> {
+        let process = self.owner_process.id();
+        match self.owner_process.is_current() {
+            true => Ok(&*self.store),
+            false => Err(Error::Forked { process }),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, QueryState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the current time. In a forked process, returns [`Tick::MAX`], so that every lock appears expired.
+    pub(crate) fn now(&self) -> Tick {
+        self.store().map_or(Tick::MAX, Store::now)
+    }
+
+    /// Returns the separate handle for locks that replicas must confirm, if there is one. All operations on such a lock must use it.
+    pub(crate) fn for_replicated_locks(&self) -> Option<Arc<Handle>> {
+        let (handle, is_used) = self.second_connection.as_ref()?;
+        is_used.store(true, Ordering::Release);
+        Some(Arc::clone(handle))
+    }
+
+    /// Ends a request or a lock. In a forked process, leaves the lock unchanged.
+    pub(crate) fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction) {
+        if let Ok(store) = self.store() {
+            store.end(lock_state, end_action);
+        }
+    }
+
+    /// Closes both connections of the client.
+    pub(crate) fn close(&self) {
+        self.store().into_iter().for_each(Store::close);
+        if let Some((handle, _)) = &self.second_connection {
+            handle.close();
+        }
     }
 }
 
-opaque_debug! { PendingQuery }
+impl Drop for Handle {
+    fn drop(&mut self) {
+        match self.store() {
+            Ok(store) => store.handle_last_drop(),
+            // Leak the store, so that a forked child never drops the socket. Parent and child share one poller, such as `epoll`. Dropping
+            // the socket in the child would remove it from that poller, and the parent would receive no more data.
+            Err(_) => std::mem::forget(Arc::clone(&self.store)),
+        }
+    }
+}

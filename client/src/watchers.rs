@@ -2,7 +2,14 @@
 
 use std::task::{Context, Waker};
 
+use smallvec::SmallVec;
 use tenure_core::time::Tick;
+
+/// Wakers that have to be called after a mutex is unlocked. The list allocates memory only if it is long.
+pub(crate) type Wakers = SmallVec<[Waker; 2]>;
+
+/// Identifies a waiting future from one poll to the next. `None` until the future has registered a waker.
+pub(crate) type WatcherId = Option<u32>;
 
 /// The event that a future waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +39,7 @@ impl Watchers {
     #[must_use = "drop the waker after the mutex is unlocked"]
     pub(crate) fn watch(
         &mut self,
-        id: &mut Option<u32>,
+        id: &mut WatcherId,
         reason: WaitReason,
         cx: &mut Context<'_>,
     ) -> Option<Waker> {
@@ -40,11 +47,7 @@ impl Watchers {
             self.last_id = self.last_id.wrapping_add(1);
             self.last_id
         });
-        match self
-            .entries
-            .iter_mut()
-            .find(|(known_id, ..)| *known_id == id)
-        {
+        match self.entries.iter_mut().find(|entry| entry.0 == id) {
             Some((.., waker)) if waker.will_wake(cx.waker()) => None,
             Some((.., waker)) => Some(std::mem::replace(waker, cx.waker().clone())),
             None => {
@@ -56,7 +59,7 @@ impl Watchers {
 
     /// Removes the waker of a future that was dropped.
     #[must_use = "drop the waker after the mutex is unlocked"]
-    pub(crate) fn remove(&mut self, id: Option<u32>) -> Option<Waker> {
+    pub(crate) fn remove(&mut self, id: WatcherId) -> Option<Waker> {
         let mut ids = self.entries.iter().map(|(known_id, ..)| Some(*known_id));
         let index = ids.position(|known_id| known_id == id)?;
         Some(self.entries.swap_remove(index).2)
@@ -64,34 +67,25 @@ impl Watchers {
 
     /// Moves wakers into `wakers`. With [`WaitReason::End`], moves all of them. With any other `reason`, moves only the wakers of the
     /// futures that wait for a renewal.
-    pub(crate) fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Vec<Waker>) {
-        self.take_wakers_if(
-            |awaited| reason == WaitReason::End || awaited == WaitReason::Renewal,
-            wakers,
-        );
+    pub(crate) fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Wakers) {
+        let must_wake = |awaited| reason == WaitReason::End || awaited == WaitReason::Renewal;
+        self.take_wakers_if(must_wake, wakers);
     }
 
     /// Takes the wakers of the futures whose deadline is `now` or earlier. Returns the earliest remaining deadline, or `Tick::MAX` if there
     /// is none.
-    pub(crate) fn take_due_wakers(&mut self, now: Tick, wakers: &mut Vec<Waker>) -> Tick {
-        if self.entries.is_empty() {
-            return Tick::MAX;
-        }
-        self.take_wakers_if(
-            |awaited| matches!(awaited, WaitReason::Time(at) if at <= now),
-            wakers,
-        );
-        let times = self
-            .entries
-            .iter()
-            .filter_map(|(_, reason, _)| match reason {
-                WaitReason::Time(at) => Some(*at),
-                _ => None,
-            });
-        times.min().unwrap_or(Tick::MAX)
+    pub(crate) fn take_due_wakers(&mut self, now: Tick, wakers: &mut Wakers) -> Tick {
+        let deadline = |reason| match reason {
+            WaitReason::Time(at) => at,
+            _ => Tick::MAX,
+        };
+        self.take_wakers_if(|reason| deadline(reason) <= now, wakers);
+        let deadlines = self.entries.iter().map(|(_, reason, _)| deadline(*reason));
+        deadlines.min().unwrap_or(Tick::MAX)
     }
 
-    fn take_wakers_if(&mut self, must_wake: impl Fn(WaitReason) -> bool, wakers: &mut Vec<Waker>) {
+    #[inline]
+    fn take_wakers_if(&mut self, must_wake: impl Fn(WaitReason) -> bool, wakers: &mut Wakers) {
         self.entries.retain_mut(|(_, reason, waker)| {
             let must_wake = must_wake(*reason);
             if must_wake {

@@ -13,8 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_client::runtime::{
-    BlockingReader, Driver, Endpoint, ReusableBuffers, Runtime, SocketReadPermit, Stream, Tick,
-    Timer, connect_with,
+    BlockingReader, Driver, Endpoint, Runtime, SocketReadPermit, Stream, Tick, Timer, connect_with,
 };
 use tenure_client::{Acquire, Config, Error, Lock, Locks};
 
@@ -280,7 +279,7 @@ struct TestClient {
     locks: Locks,
     driver: Driver,
     blocking_reader: BlockingReader,
-    reusable_buffers: ReusableBuffers,
+
     now: Arc<AtomicU64>,
     wire: Arc<Mutex<Wire>>,
     /// Whether a thread has begun to write.
@@ -303,8 +302,7 @@ impl TestClient {
     }
 
     fn read_available_data(&mut self, permit: SocketReadPermit) -> bool {
-        self.blocking_reader
-            .read_available_data(permit, &mut self.reusable_buffers)
+        self.blocking_reader.read_available_data(permit)
     }
 
     /// Creates a client and connects it, without any request for a lock.
@@ -325,7 +323,7 @@ impl TestClient {
             locks,
             driver,
             blocking_reader,
-            reusable_buffers: ReusableBuffers::default(),
+
             now,
             wire,
             is_writing,

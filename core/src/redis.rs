@@ -29,7 +29,7 @@
 //! config.notifications = false;
 //! let mut redis = RedisClient::new(config, 1);
 //! let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-//! redis.acquire(now, &LeaseRequest { name: b"a", timing, wait: Wait::Forever, options: Options::default(), secret: [1; 16], requested_at_ms: 0 })?;
+//! redis.leases_mut().acquire(now, &LeaseRequest { name: b"a", timing, wait: Wait::Forever, options: Options::default(), secret: [1; 16], requested_at_ms: 0 })?;
 //!
 //! # let mut greeted = false;
 //! let acquired = loop {
@@ -67,9 +67,9 @@ use core::time::Duration;
 
 use crate::commands::{Capabilities, Exchange, PartialReply, QueryExchange};
 use crate::connection::{Connection, Incoming, Response, ServerInfo, UnansweredRequest};
-use crate::error::{ConfigError, ConnectionFault, Failure, ServerError};
+use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::OpKind;
-use crate::leases::{self, LeaseId, LeaseRequest, LeaseTable, Op};
+use crate::leases::{self, LeaseTable, Op};
 use crate::names::escape_text;
 use crate::queries::{Queries, QueryResult};
 use crate::resp::encode_to;
@@ -211,11 +211,6 @@ impl RedisClient {
         !(is_unused || self.is_finished())
     }
 
-    /// Whether the next call of [`poll_output`](RedisClient::poll_output) needs random bytes for a new token. If so, call
-    /// [`provide_random_bytes`](RedisClient::provide_random_bytes) first.
-    pub fn needs_random_bytes(&self) -> bool {
-        self.state == ConnectionState::Up && self.leases.needs_random_bytes()
-    }
 
     /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). Always call [`poll_output`](RedisClient::poll_output) before
     /// you sleep: the deadline can be in the future even though output is pending.
@@ -235,43 +230,21 @@ impl RedisClient {
 
     // ---- requests ----
 
-    /// Requests a lock. The result is reported as an event. After [`close`](RedisClient::close), the result is always a failure.
+    /// Returns the table of leases, to [acquire](LeaseTable::acquire), [renew](LeaseTable::renew_now) or [release](LeaseTable::release) a
+    /// lock. The results arrive as [`Output::Lease`]. Call only the table's methods for requests: this client takes the table's operations
+    /// and events, and passes in the replies.
     ///
-    /// # Errors
-    /// Fails in the same cases as [`LeaseTable::acquire`], without sending a command.
-    pub fn acquire(
-        &mut self,
-        now: Tick,
-        request: &LeaseRequest<'_>,
-    ) -> Result<LeaseId, ConfigError> {
-        self.leases.acquire(now, request)
+    /// With [token rotation](leases::Options::rotate_token), also [provide random bytes](LeaseTable::provide_random_bytes) before each
+    /// call of [`poll_output`](RedisClient::poll_output) while the connection [is up](RedisClient::is_up).
+    pub fn leases_mut(&mut self) -> &mut LeaseTable {
+        &mut self.leases
     }
 
-    /// Renews the lease as soon as possible.
-    pub fn renew_now(&mut self, now: Tick, id: LeaseId) {
-        self.leases.renew_now(now, id);
-    }
 
-    /// Releases the lock. The result is reported as an event.
-    pub fn release(&mut self, now: Tick, id: LeaseId) {
-        self.leases.release(now, id);
-    }
 
-    /// Stops renewing the lease and lets the key expire.
-    pub fn abandon(&mut self, now: Tick, id: LeaseId) {
-        self.leases.abandon(now, id);
-    }
 
-    /// Ends a request whose future was dropped, or releases a lock whose guard was dropped. The client reports no more events for `id`.
-    pub fn drop_guard(&mut self, now: Tick, id: LeaseId) {
-        self.leases.drop_guard(now, id);
-    }
 
-    /// Cancels a request before the application has received the lock. Unlike [`drop_guard`](RedisClient::drop_guard), this ignores the
-    /// minimum hold time. See [`LeaseTable::cancel`].
-    pub fn cancel(&mut self, now: Tick, id: LeaseId) {
-        self.leases.cancel(now, id);
-    }
+
 
     /// Closes the client. All requests and queries fail, and all held locks are reported as lost. The client continues to release locks
     /// until [`is_finished`](RedisClient::is_finished) returns `true`.
@@ -341,10 +314,6 @@ impl RedisClient {
         self.connection.handle_transmitted(n);
     }
 
-    /// Provides the random bytes for the next token rotation. See [`LeaseTable::provide_random_bytes`].
-    pub fn provide_random_bytes(&mut self, fresh: Option<[u8; 16]>) {
-        self.leases.provide_random_bytes(fresh);
-    }
 
     /// Handles every timeout that is due at `now`. Process all bytes that have arrived before you call this.
     pub fn handle_timeout(&mut self, now: Tick) {

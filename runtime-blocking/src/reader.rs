@@ -1,21 +1,19 @@
 //! Lets a thread that waits for a reply read it from the socket itself.
 
-use std::cell::Cell;
+
 use std::future::Future;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
-use tenure_client::runtime::{BlockingReader, ReusableBuffers, SocketReadPermit};
+use tenure_client::runtime::{BlockingReader,  SocketReadPermit};
 
 use crate::driver_thread::DriverThread;
 use crate::parker::Parker;
 use crate::socket::SharedSocket;
 use crate::wake_flag::WakeFlag;
 
-thread_local! {
-    static REUSABLE_BUFFERS: Cell<ReusableBuffers> = Cell::default();
-}
+
 
 /// Reads replies on the threads of the callers.
 pub(crate) struct Reader {
@@ -114,13 +112,8 @@ impl SocketWait<'_> {
             // Stop waiting at once, because the socket is closed only when the last thread that waits on it drops it.
             _ if socket.is_unused() => false,
             Ok(true) => {
-                let mut reusable_buffers =
-                    REUSABLE_BUFFERS.try_with(Cell::take).unwrap_or_default();
-                self.permit.take_if(|permit| {
-                    !blocking_reader.read_available_data(*permit, &mut reusable_buffers)
-                });
-                let _ = REUSABLE_BUFFERS.try_with(|kept| kept.set(reusable_buffers));
-                self.permit.is_some()
+self.permit.take_if(|permit| !blocking_reader.read_available_data(*permit));
+self.permit.is_some()
             }
             Ok(false) => true,
             Err(_) => false,

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tenure_client::runtime::{Driver, connect_with};
-use tenure_client::store::LockState;
+
 use tenure_client::{Attempt, Config, Error, Event, LockOptions, Locks, Observer, Reason, Wait};
 use tenure_core::config::LeaseConfig;
 use tenure_core::connection::ConnectionConfig;
@@ -578,7 +578,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     }
     let sent = String::from_utf8(sent)?;
     assert!(sent.contains(PASSWORD) && sent.contains(&hex), "{sent:?}");
-    output.debug(&LockState::new(NAME.as_bytes().into()));
+    
     // `Debug` could also show the bytes as numbers.
     let text = output.text();
     for part in [

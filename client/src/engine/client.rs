@@ -21,12 +21,11 @@ use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
 use crate::error::Error;
 use crate::locks::Locks;
-use crate::machine::{JobRunner, Machine, MachineEvent, ReceiveResult, end_lease};
+use crate::machine::{JobRunner, Machine, MachineEvent, ReceiveResult};
 use crate::open::open;
 use crate::runtime::Runtime;
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
-use crate::store::EndAction;
 
 /// As a request nears its deadline, the client shortens the timeout of its calls to the store, but never below this value. With a shorter
 /// timeout, a healthy store might not reply in time.
@@ -482,6 +481,10 @@ impl<E: Engine> Machine for EngineClient<E> {
         &self.leases
     }
 
+    fn leases_mut(&mut self) -> &mut LeaseTable {
+        &mut self.leases
+    }
+
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError> {
         if request.options.replicas.is_some() {
             return Err(ConfigError::NoReplicas);
@@ -494,20 +497,8 @@ impl<E: Engine> Machine for EngineClient<E> {
         self.leases.acquire(now, request)
     }
 
-    fn end(&mut self, now: Tick, id: LeaseId, end_action: EndAction) {
-        end_lease(&mut self.leases, now, id, end_action);
-    }
-
-    fn renew_now(&mut self, now: Tick, id: LeaseId) {
-        self.leases.renew_now(now, id);
-    }
-
     fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
-        let id = self.queries.start_query(now, query)?;
-        if self.leases.is_closed() {
-            self.queries.close(|id| withdraw_query(&self.jobs, id));
-        }
-        Ok(id)
+        self.queries.start_query(now, query)
     }
 
     fn cancel_query(&mut self, id: QueryId) {
@@ -515,12 +506,8 @@ impl<E: Engine> Machine for EngineClient<E> {
             .cancel_query(id, withdraw_query(&self.jobs, id));
     }
 
-    fn needs_random_bytes(&self) -> bool {
-        self.connection == EngineState::Open && self.leases.needs_random_bytes()
-    }
-
-    fn provide_random_bytes(&mut self, random_bytes: Option<[u8; 16]>) {
-        self.leases.provide_random_bytes(random_bytes);
+    fn is_connected(&self) -> bool {
+        self.connection == EngineState::Open
     }
 
     fn close(&mut self, now: Tick) {
@@ -534,7 +521,7 @@ impl<E: Engine> Machine for EngineClient<E> {
             .handle_timeout(now, |id| withdraw_query(&self.jobs, id));
     }
 
-    fn deadline(&self, now: Tick) -> Option<Tick> {
+    fn deadline(&self, now: Tick) -> Tick {
         let reopen_at = match self.connection {
             EngineState::Closed(at) if !self.leases.is_finished() => Some(at),
             _ => None,
@@ -542,7 +529,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         let leases = self.leases.timer().at(now);
         let queries = self.queries.timer().at(now);
         let times = [reopen_at, self.change_poll_due_at(), leases, queries];
-        times.into_iter().flatten().min()
+        times.into_iter().flatten().min().unwrap_or(Tick::MAX)
     }
 
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
@@ -554,12 +541,10 @@ impl<E: Engine> Machine for EngineClient<E> {
             .or_else(|| self.unreported_events.pop_front())
     }
 
-    fn poll_receive(&mut self, cx: &mut Context<'_>) -> ReceiveResult {
-        self.jobs.register_driver_waker(cx);
-        self.receive()
-    }
-
-    fn receive(&mut self) -> ReceiveResult {
+    fn receive(&mut self, cx: Option<&mut Context<'_>>) -> ReceiveResult {
+        if let Some(cx) = cx {
+            self.jobs.register_driver_waker(cx);
+        }
         let mut received_at = None;
         while let Some(job) = self.jobs.next_finished() {
             let now = self.jobs.now();

@@ -1,21 +1,21 @@
 //! The driver: the background task that reads replies, renews locks and reconnects.
 
 use std::future::Future;
+use std::mem::replace;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_core::time::Tick;
 
 use super::{ClientState, Shared};
-use crate::blocking_reader::{BlockingReader, ReusableBuffers};
+use crate::blocking_reader::BlockingReader;
 use crate::debug::opaque_debug;
 use crate::machine::Machine;
 use crate::runtime::{Runtime, Timer};
-use crate::watchers::{self, WaitReason};
+use crate::watchers;
 
 /// While any lock is held, the driver wakes at least this often to check the clock. Timers stop while the machine is suspended, so a timer
 /// alone could report an expiry much too late.
@@ -45,10 +45,10 @@ const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Durati
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
 pub struct Driver {
     /// The driver of the main connection.
-    main_driver: Pin<Box<dyn Future<Output = ()> + Send>>,
+    main_driver: DriverFuture,
     is_main_driver_done: bool,
     /// The driver of the second connection. The client uses that connection only for locks that replicas must confirm.
-    replicated_lock_driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    replicated_lock_driver: Option<DriverFuture>,
     /// The waker with which `replicated_lock_driver` was last polled.
     replicated_lock_driver_waker: Option<Waker>,
     blocking_reader: BlockingReader,
@@ -57,15 +57,24 @@ pub struct Driver {
 impl Driver {
     pub(crate) fn new<M: Machine, R: Runtime>(
         shared: Arc<Shared<M, R>>,
-        shared_state_for_replicated_locks: Option<Arc<Shared<M, R>>>,
-        blocking_reader: BlockingReader,
+        second_connection: Option<Arc<Shared<M, R>>>,
     ) -> Driver {
+        let driver_of = |shared| -> DriverFuture {
+            Box::pin(ConnectionDriver {
+                shared,
+                timer: None,
+                has_yielded: false,
+            })
+        };
         Driver {
-            main_driver: create_driver_future(shared),
+            main_driver: driver_of(Arc::clone(&shared)),
             is_main_driver_done: false,
-            replicated_lock_driver: shared_state_for_replicated_locks.map(create_driver_future),
+            replicated_lock_driver: second_connection.map(driver_of),
             replicated_lock_driver_waker: None,
-            blocking_reader,
+            blocking_reader: BlockingReader {
+                shared,
+                uses_second_connection: Arc::default(),
+            },
         }
     }
 
@@ -101,162 +110,126 @@ impl Future for Driver {
 
 opaque_debug! { Driver }
 
-fn create_driver_future<M: Machine, R: Runtime>(
-    shared: Arc<Shared<M, R>>,
-) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-    Box::pin(ConnectionDriver {
-        shared,
-        timer: None,
-        reusable_buffers: ReusableBuffers::default(),
-        has_yielded: false,
-    })
-}
+type DriverFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The driver of one connection.
 struct ConnectionDriver<M: Machine, R: Runtime> {
     shared: Arc<Shared<M, R>>,
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<R::Timer>>>,
-    reusable_buffers: ReusableBuffers,
+
     /// Whether the driver has already yielded for the current batch of requests. It yields once before it sends a batch, so that other
     /// tasks can add their requests.
     has_yielded: bool,
-}
-
-impl<M: Machine, R: Runtime> ConnectionDriver<M, R> {
-    /// Runs the driver once. Returns `Ready` when the client has ended.
-    fn run_once(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let ConnectionDriver {
-            shared,
-            timer,
-            reusable_buffers:
-                ReusableBuffers {
-                    wakers,
-                    ended_locks,
-                },
-            has_yielded,
-        } = self;
-        let timer = timer.get_or_insert_with(|| Box::pin(shared.runtime.timer()));
-        let mut state = shared.lock();
-        let old_waker = watchers::replace_waker(&mut state.driver_waker, cx);
-        if state.batched_request_count > 0 && !std::mem::replace(has_yielded, true) {
-            // Yield, so that other tasks can add their requests to the same write.
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        *has_yielded = false;
-        state.batched_request_count = 0;
-        // From now on, the driver reads all replies. If a task was reading its own reply, wake that task, so that it stops reading.
-        state.last_request_at = None;
-        state.is_driver_reading = true;
-        wakers.extend(state.reader_task_waker.take());
-        let poll = Self::run_event_loop(shared, &mut state, timer, wakers, cx);
-        std::mem::swap(&mut state.ended_locks, ended_locks);
-        drop(state);
-        drop(old_waker);
-        ended_locks.clear();
-        poll
-    }
-
-    fn run_event_loop(
-        shared: &Shared<M, R>,
-        state: &mut ClientState<M>,
-        timer: &mut Pin<Box<R::Timer>>,
-        wakers: &mut Vec<Waker>,
-        cx: &mut Context<'_>,
-    ) -> Poll<()> {
-        for _ in 0..MAX_ROUNDS_BEFORE_YIELD {
-            let mut received = state.machine.poll_receive(cx);
-            let mut now = received.received_at.unwrap_or_else(|| shared.runtime.now());
-            if !received.may_have_more && state.machine.deadline(now).is_some_and(|at| at <= now) {
-                // A timeout is due. After a pause of the process, the socket can contain a reply that the runtime has not reported yet.
-                // Read the socket directly, so that this reply is processed before the timeout (rule S2 in `docs/safety.md`).
-                let direct_read = state.machine.receive();
-                if let Some(received_at) = direct_read.received_at {
-                    (received, now) = (direct_read, received_at);
-                }
-            }
-            if received.received_at.is_some() {
-                state.reader_selector.invalidate_read_permit();
-            }
-            if received.may_have_more {
-                // Read the remaining data before checking for timeouts. Otherwise a renewal could time out although its reply has
-                // already arrived.
-                shared.flush(state, now, wakers);
-                continue;
-            }
-            state.machine.handle_timeout(now);
-            shared.flush(state, now, wakers);
-            if state.has_ended() {
-                state.driver_ended = true;
-                state.machine.shut_down();
-                state.watchers.take_wakers(WaitReason::End, wakers);
-                return Poll::Ready(());
-            }
-            if state.machine.poll_send(cx).is_ready() {
-                continue;
-            }
-            let deadline = state.machine.deadline(now).unwrap_or(Tick::MAX);
-            let requested_wake_time = std::mem::replace(&mut state.requested_wake_time, Tick::MAX);
-            let due = deadline.min(requested_wake_time);
-            let mut due = due.min(state.watchers.take_due_wakers(now, wakers));
-            if state.machine.leases().holds_any_lock() {
-                due = due.min(now + CLOCK_CHECK_INTERVAL);
-            }
-            // If the timer is already set to an earlier time, do not reset it. An early wake-up costs only one extra check, and most
-            // deadlines are cancelled before they are due.
-            if due < state.timer_deadline || state.timer_deadline <= now {
-                state.timer_deadline = due;
-                if due != Tick::MAX {
-                    timer.as_mut().set(due);
-                }
-            }
-            if state.timer_deadline == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
-                return Poll::Pending;
-            }
-            // The timer has fired. Clear its deadline, so that the next round sets a new one.
-            state.timer_deadline = Tick::MAX;
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    }
 }
 
 impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if self.shared.is_forked() {
-            return Poll::Ready(());
-        }
-        let poll = self.run_once(cx);
         let ConnectionDriver {
             shared,
-            reusable_buffers,
-            ..
+            timer,
+            has_yielded,
         } = &mut *self;
-        shared.notify(&mut reusable_buffers.wakers);
+        if !shared.owner_process.is_current() {
+            return Poll::Ready(());
+        }
+        let timer = timer.get_or_insert_with(|| Box::pin(shared.runtime.timer()));
+        let mut _dropped_after_unlock = None;
+        let poll = shared.with_state(|state| {
+            _dropped_after_unlock = watchers::replace_waker(&mut state.driver_waker, cx);
+            *has_yielded = state.batched_request_count > 0 && !*has_yielded;
+            if *has_yielded {
+                // Yield, so that other tasks can add their requests to the same write.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            state.batched_request_count = 0;
+            state.resume_reading_in_driver();
+            run_event_loop(state, &shared.runtime, timer, cx)
+        });
         shared.run_jobs(false);
         poll
     }
 }
 
+/// Reads, handles timeouts and writes until there is nothing left to do. Returns `Ready` when the client has ended.
+fn run_event_loop<M: Machine, R: Runtime>(
+    state: &mut ClientState<M, R>,
+    runtime: &R,
+    timer: &mut Pin<Box<R::Timer>>,
+    cx: &mut Context<'_>,
+) -> Poll<()> {
+    for _ in 0..MAX_ROUNDS_BEFORE_YIELD {
+        let mut received = state.machine.receive(Some(cx));
+        let mut now = received.received_at.unwrap_or_else(|| runtime.now());
+        if !received.may_have_more && state.machine.deadline(now) <= now {
+            // A timeout is due. After a pause of the process, the socket can contain a reply that the runtime has not reported yet. Read
+            // the socket directly, so that this reply is processed before the timeout (rule S2 in `docs/safety.md`).
+            let direct_read = state.machine.receive(None);
+            if let Some(received_at) = direct_read.received_at {
+                (received, now) = (direct_read, received_at);
+            }
+        }
+        if received.received_at.is_some() {
+            state.reader_selector.invalidate_read_permit();
+        }
+        if received.may_have_more {
+            // Read the remaining data before checking for timeouts. Otherwise a renewal could time out although its reply has already
+            // arrived.
+            state.flush(now);
+            continue;
+        }
+        state.machine.handle_timeout(now);
+        state.flush(now);
+        if state.has_ended() {
+            state.driver_ended = true;
+            state.machine.shut_down();
+            return Poll::Ready(());
+        }
+        if state.machine.poll_send(cx).is_ready() {
+            continue;
+        }
+        let requested_wake_time = replace(&mut state.requested_wake_time, Tick::MAX);
+        let due = state.machine.deadline(now).min(requested_wake_time);
+        let mut due = due.min(state.watchers.take_due_wakers(now, &mut state.wakers));
+        if state.machine.leases().holds_any_lock() {
+            due = due.min(now + CLOCK_CHECK_INTERVAL);
+        }
+        // If the timer is already set to an earlier time, do not reset it. An early wake-up costs only one extra check, and most deadlines
+        // are cancelled before they are due.
+        if due < state.timer_deadline || state.timer_deadline <= now {
+            state.timer_deadline = due;
+            if due != Tick::MAX {
+                timer.as_mut().set(due);
+            }
+        }
+        if state.timer_deadline == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
+            return Poll::Pending;
+        }
+        // The timer has fired. Clear its deadline, so that the next round sets a new one.
+        state.timer_deadline = Tick::MAX;
+    }
+    cx.waker().wake_by_ref();
+    Poll::Pending
+}
+
 impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
     fn drop(&mut self) {
-        if self.shared.is_forked() {
-            return self.shared.leak();
+        if !self.shared.owner_process.is_current() {
+            // Leak the state, so that a forked child never drops the socket. `Handle::drop` explains why.
+            return std::mem::forget(Arc::clone(&self.shared));
         }
-        let is_observed = self.shared.is_observed();
         // Close the client, so that it sends its last commands and reports its last events. Then wait for the replies. Releases that get no
         // reply are reported as unconfirmed.
-        self.shared.change_state(|state, now, _| state.close(now));
+        self.shared.change_and_send(|state, now| state.close(now));
         self.shared.wait_for_releases();
-        let driver_waker = self.shared.change_state(|state, now, wakers| {
-            state.report_releases_as_unconfirmed(now, is_observed, wakers);
-            wakers.extend(state.reader_task_waker.take());
+        let _dropped_after_unlock = self.shared.change_and_send(|state, now| {
+            state.handle_driver_end(now);
+            state.resume_reading_in_driver();
             state.driver_waker.take()
         });
-        drop(driver_waker);
     }
 }
 
@@ -290,13 +263,13 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             }
             let now = Instant::now();
             if missing_replies != awaited {
-                (awaited, give_up_at) =
-                    (missing_replies, overall_deadline.min(now + MAX_REPLY_WAIT));
+                awaited = missing_replies;
+                give_up_at = overall_deadline.min(now + MAX_REPLY_WAIT);
             }
             if now >= give_up_at {
                 return;
             }
-            thread::sleep(pause);
+            std::thread::sleep(pause);
             pause = longest_pause.min(2 * pause);
         }
     }

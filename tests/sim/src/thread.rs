@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tenure_client::runtime::{
-    BlockingReader, Driver, ReusableBuffers, SocketReadPermit, connect_with,
+    BlockingReader, Driver,  SocketReadPermit, connect_with,
 };
 use tenure_client::{Config, Error, Locks};
 
@@ -130,7 +130,7 @@ impl CallerReader<'_> {
             self.delay = None;
         }
         self.permit.take_if(|permit| {
-            !blocking_reader.read_available_data(*permit, &mut ReusableBuffers::default())
+            !blocking_reader.read_available_data(*permit)
         });
         Poll::Ready(())
     }
