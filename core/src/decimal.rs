@@ -36,10 +36,8 @@ pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
     // Set a bit in the byte of the last digit, so that this digit is never removed as a leading zero. Otherwise, the number 0 would have no
     // digits.
     let leading_zeros = (digits | 1 << 56).trailing_zeros() / 8;
-    (
-        (digits | ASCII_ZEROS) >> (8 * leading_zeros),
-        8 - leading_zeros as usize,
-    )
+    let text = (digits | ASCII_ZEROS) >> (8 * leading_zeros);
+    (text, 8 - leading_zeros as usize)
 }
 
 /// Writes the digits of a number below 10^8 to the start of `out`. Returns the number of digits.

@@ -69,5 +69,5 @@ pub use decoded_frame::{Frame, read_frame};
 pub use encode::encode_to;
 pub use encode::{Arg, ShortText, encode, encoded_len};
 pub use error::{BufferTooSmall, ProtocolError};
-pub use read::{Items, Value, read};
-pub use scan::{Limits, MAX_DEPTH, Scanner};
+pub use read::{Items, MAX_DEPTH, Value, read};
+pub use scan::{Limits, Scanner};

@@ -39,7 +39,7 @@ impl Buffer {
         if self.memory.len() - self.end < min_len {
             self.make_room(min_len);
         }
-        self.unused_memory()
+        &mut self.memory[self.end..]
     }
 
     /// Adds `count` newly written bytes to the queue. The caller must have written them to the start of the slice from
@@ -58,12 +58,6 @@ impl Buffer {
         &self.memory[start..end]
     }
 
-    /// Returns the unused space at the end of the buffer. Does not allocate.
-    #[inline]
-    pub(super) fn unused_memory(&mut self) -> &mut [u8] {
-        &mut self.memory[self.end..]
-    }
-
     /// Removes all bytes.
     #[inline]
     pub(crate) fn clear(&mut self) {
@@ -72,16 +66,14 @@ impl Buffer {
 
     /// Removes `count` bytes, starting at `index`.
     pub(crate) fn remove(&mut self, index: usize, count: usize) {
-        let start_in_memory = self.start + index;
-        self.memory
-            .copy_within(start_in_memory + count..self.end, start_in_memory);
+        let start = self.start + index;
+        self.memory.copy_within(start + count..self.end, start);
         self.end -= count;
     }
 
     /// Overwrites the start of the queue with `bytes`.
     pub(crate) fn overwrite(&mut self, bytes: &[u8]) {
-        let end = self.start + bytes.len();
-        self.memory[self.start..end].copy_from_slice(bytes);
+        self.memory[self.start..][..bytes.len()].copy_from_slice(bytes);
     }
 
     #[cold]

@@ -1,6 +1,6 @@
 //! Reads replies that the crate `redis-protocol` has decoded.
 
-use alloc::format;
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use redis_protocol::resp2::types::BytesFrame as Resp2Frame;
@@ -44,9 +44,9 @@ pub enum FrameContent<'a, F> {
 pub fn read_frame<'a, F: Frame>(frame: &'a F, scratch: &'a mut Vec<u8>) -> Value<'a> {
     match frame.content() {
         FrameContent::Value(value) => value,
-        aggregate => {
+        content => {
             scratch.clear();
-            write_content(aggregate, 0, scratch);
+            write_content(content, 0, scratch);
             read(scratch)
         }
     }
@@ -55,10 +55,10 @@ pub fn read_frame<'a, F: Frame>(frame: &'a F, scratch: &'a mut Vec<u8>) -> Value
 fn write_content<F: Frame>(content: FrameContent<'_, F>, depth: u8, out: &mut Vec<u8>) {
     match content {
         FrameContent::Value(value) => write_value(value, out),
-        FrameContent::Aggregate(..) if depth == MAX_DEPTH => write_line(b'_', b"", out),
+        FrameContent::Aggregate(..) if depth == MAX_DEPTH => write_value(Value::Null, out),
         FrameContent::Aggregate(type_byte, items) => {
             let count = items.len() / if type_byte == b'%' { 2 } else { 1 };
-            write_line(type_byte, format!("{count}").as_bytes(), out);
+            write_line(type_byte, count.to_string(), out);
             for item in items {
                 write_content(item.content(), depth + 1, out);
             }
@@ -70,36 +70,35 @@ fn write_value(value: Value<'_>, out: &mut Vec<u8>) {
     match value {
         Value::Simple(text) => write_line(b'+', text, out),
         Value::Error(text) => write_line(b'-', text, out),
-        Value::Int(number) => write_line(b':', format!("{number}").as_bytes(), out),
-        Value::Bulk(bytes) => write_payload(b'$', &[bytes], out),
-        Value::Bool(true) => write_line(b'#', b"t", out),
-        Value::Bool(false) => write_line(b'#', b"f", out),
-        Value::Double(number) if number.is_nan() => write_line(b',', b"nan", out),
-        Value::Double(number) => write_line(b',', format!("{number}").as_bytes(), out),
+        Value::Int(number) => write_line(b':', number.to_string(), out),
+        Value::Bulk(bytes) => write_payload(b'$', bytes, out),
+        Value::Bool(truth) => write_line(b'#', if truth { "t" } else { "f" }, out),
+        // Rust writes `NaN`, but RESP requires `nan`.
+        Value::Double(number) => write_line(b',', number.to_string().to_lowercase(), out),
         Value::BigNumber(digits) => write_line(b'(', digits, out),
-        Value::BulkError(text) => write_payload(b'!', &[text], out),
-        Value::Verbatim { format, text } => write_payload(b'=', &[&format, b":", text], out),
+        Value::BulkError(text) => write_payload(b'!', text, out),
+        Value::Verbatim { format, text } => {
+            write_payload(b'=', &[&format[..], b":", text].concat(), out);
+        }
         // Only `Value::Null` reaches this arm, because `write_content` handles aggregates itself.
-        _ => write_line(b'_', b"", out),
+        _ => write_line(b'_', "", out),
     }
 }
 
-fn write_line(type_byte: u8, text: &[u8], out: &mut Vec<u8>) {
+fn write_line(type_byte: u8, text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     out.push(type_byte);
     // Replace each CR or LF with a space. `redis-protocol` allows these bytes inside a line, but `read` would stop at the first CR.
-    let replace_line_end = |byte: &u8| match byte {
-        b'\r' | b'\n' => b' ',
-        other => *other,
-    };
-    out.extend(text.iter().map(replace_line_end));
-    out.extend_from_slice(b"\r\n");
+    let replace_line_end = |&byte: &u8| if b"\r\n".contains(&byte) { b' ' } else { byte };
+    out.extend(text.as_ref().iter().map(replace_line_end).chain(*b"\r\n"));
 }
 
-fn write_payload(type_byte: u8, parts: &[&[u8]], out: &mut Vec<u8>) {
-    let payload = parts.concat();
-    write_line(type_byte, format!("{}", payload.len()).as_bytes(), out);
-    out.extend_from_slice(&payload);
-    out.extend_from_slice(b"\r\n");
+fn write_payload(type_byte: u8, payload: &[u8], out: &mut Vec<u8>) {
+    write_line(type_byte, payload.len().to_string(), out);
+    out.extend(payload.iter().chain(b"\r\n"));
+}
+
+fn aggregate<'a, F>(type_byte: u8, items: impl IntoIterator<Item = &'a F>) -> FrameContent<'a, F> {
+    FrameContent::Aggregate(type_byte, items.into_iter().collect())
 }
 
 impl Frame for Resp2Frame {
@@ -110,7 +109,7 @@ impl Frame for Resp2Frame {
             Self::Integer(number) => Value::Int(*number),
             Self::BulkString(bytes) => Value::Bulk(bytes),
             Self::Null => Value::Null,
-            Self::Array(items) => return FrameContent::Aggregate(b'*', items.iter().collect()),
+            Self::Array(items) => return aggregate(b'*', items),
         })
     }
 }
@@ -137,15 +136,10 @@ impl Frame for Resp3Frame {
             // These frames are never valid replies. Convert them to the status `?`, which the client treats as an unknown outcome.
             // `Value::Null` would be dangerous here: as a reply to `SET NX GET`, null means that the lock was granted.
             Self::Hello { .. } | Self::ChunkedString(_) => Value::Simple(b"?"),
-            Self::Array { data, .. } => {
-                return FrameContent::Aggregate(b'*', data.iter().collect());
-            }
-            Self::Push { data, .. } => return FrameContent::Aggregate(b'>', data.iter().collect()),
-            Self::Set { data, .. } => return FrameContent::Aggregate(b'~', data.iter().collect()),
-            Self::Map { data, .. } => {
-                let items = data.iter().flat_map(|(key, value)| [key, value]);
-                return FrameContent::Aggregate(b'%', items.collect());
-            }
+            Self::Array { data, .. } => return aggregate(b'*', data),
+            Self::Push { data, .. } => return aggregate(b'>', data),
+            Self::Set { data, .. } => return aggregate(b'~', data),
+            Self::Map { data, .. } => return aggregate(b'%', data.iter().flat_map(<[_; 2]>::from)),
         })
     }
 }

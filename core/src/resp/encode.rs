@@ -76,11 +76,6 @@ impl ShortText {
         let [low, high] = self.encoded.map(u128::from);
         (low | high << 64).to_le_bytes()
     }
-
-    /// Returns the length of the text before encoding.
-    fn len(self) -> usize {
-        self.encoded_len().saturating_sub(6)
-    }
 }
 
 impl<'a> From<&'a [u8]> for Arg<'a> {
@@ -92,10 +87,7 @@ impl<'a> From<&'a [u8]> for Arg<'a> {
 impl<'a> From<&'a str> for Arg<'a> {
     #[inline(always)] // With inlining, a constant string is encoded at compile time.
     fn from(text: &'a str) -> Self {
-        match ShortText::new(text.as_bytes()) {
-            Some(short_text) => Self::ShortText(short_text),
-            None => Self::Bytes(text.as_bytes()),
-        }
+        ShortText::new(text.as_bytes()).map_or(Self::Bytes(text.as_bytes()), Self::ShortText)
     }
 }
 
@@ -136,12 +128,8 @@ impl Arg<'_> {
         match *self {
             Self::Bytes(bytes) => bytes.to_vec(),
             Self::Parts(parts) => parts.concat(),
-            Self::Int(number) => {
-                let mut digits = [0; decimal::BUFFER_LEN];
-                let len = decimal::write(number, &mut digits);
-                digits[..len].to_vec()
-            }
-            Self::ShortText(short_text) => short_text.to_bytes()[4..4 + short_text.len()].to_vec(),
+            Self::Int(number) => alloc::format!("{number}").into_bytes(),
+            Self::ShortText(short_text) => short_text.to_bytes()[4..4 + self.len()].to_vec(),
         }
     }
 
@@ -153,7 +141,7 @@ impl Arg<'_> {
                 .iter()
                 .fold(0, |sum, part| sum.saturating_add(part.len())),
             Self::Int(number) => digit_count(number),
-            Self::ShortText(short_text) => short_text.len(),
+            Self::ShortText(short_text) => short_text.encoded_len().saturating_sub(6),
         }
     }
 }
@@ -167,12 +155,10 @@ impl Arg<'_> {
 /// ```
 #[must_use]
 pub fn encoded_len(args: &[Arg<'_>]) -> usize {
-    args.iter().fold(header_len(args.len()), |sum, arg| {
-        let len = arg.len();
-        sum.saturating_add(header_len(len))
-            .saturating_add(len)
-            .saturating_add(2)
-    })
+    let header_len = |count: usize| 3 + digit_count(count as u64);
+    let arg_len = |arg: &Arg<'_>| arg.len().saturating_add(header_len(arg.len()) + 2);
+    let arg_lens = args.iter().map(arg_len);
+    arg_lens.fold(header_len(args.len()), usize::saturating_add)
 }
 
 /// Writes a command to the start of `out` and returns the number of bytes written. This function does not allocate.
@@ -191,9 +177,7 @@ pub fn encoded_len(args: &[Arg<'_>]) -> usize {
 /// [`BufferTooSmall`] if the command does not fit into `out`. `out` is then unchanged.
 pub fn encode(args: &[Arg<'_>], out: &mut [u8]) -> Result<usize, BufferTooSmall> {
     let needed = encoded_len(args);
-    let Some(out) = out.get_mut(..needed) else {
-        return Err(BufferTooSmall { needed });
-    };
+    let out = out.get_mut(..needed).ok_or(BufferTooSmall { needed })?;
     write_command(args, out).ok_or(BufferTooSmall { needed })
 }
 
@@ -211,10 +195,9 @@ pub fn encode(args: &[Arg<'_>], out: &mut [u8]) -> Result<usize, BufferTooSmall>
 #[cfg(feature = "alloc")]
 #[inline]
 pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
-    if let Some(len) = write_command(args, out.unused_memory()) {
-        out.mark_as_written(len);
-    } else {
-        grow_and_write(args, out);
+    match write_command(args, out.reserve_space(0)) {
+        Some(len) => out.mark_as_written(len),
+        None => grow_and_write(args, out),
     }
 }
 
@@ -222,8 +205,7 @@ pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
 #[cold]
 fn grow_and_write(args: &[Arg<'_>], out: &mut super::Buffer) {
     let len = encoded_len(args);
-    out.reserve_space(len.saturating_add(BLOCK_LEN));
-    let written = write_command(args, out.unused_memory());
+    let written = write_command(args, out.reserve_space(len.saturating_add(BLOCK_LEN)));
     debug_assert_eq!(written, Some(len));
     out.mark_as_written(len);
 }
@@ -261,6 +243,11 @@ fn put_bytes<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
 }
 
 #[inline(always)]
+fn put_line<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
+    put_bytes(put_bytes(out, bytes)?, b"\r\n")
+}
+
+#[inline(always)]
 fn put_short_text(out: &mut [u8], short_text: ShortText) -> Option<&mut [u8]> {
     let len = short_text.encoded_len();
     let Some(target) = out.first_chunk_mut::<BLOCK_LEN>() else {
@@ -275,9 +262,7 @@ fn put_short_text(out: &mut [u8], short_text: ShortText) -> Option<&mut [u8]> {
 fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
     let len = bytes.len();
     if !(10..100).contains(&len) {
-        let out = put_header(out, b'$', len)?;
-        let out = put_bytes(out, bytes)?;
-        return put_bytes(out, b"\r\n");
+        return put_line(put_header(out, b'$', len)?, bytes);
     }
     // The fast path for strings of 10 to 99 bytes, which covers nearly all keys and tokens. Their header is always five bytes long, so one
     // bounds check is enough.
@@ -303,9 +288,7 @@ fn put_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
     }
     let mut digits = [0; decimal::BUFFER_LEN];
     let len = decimal::write(number, &mut digits);
-    let out = put_header(out, b'$', len)?;
-    let out = put_bytes(out, digits.get(..len)?)?;
-    put_bytes(out, b"\r\n")
+    put_line(put_header(out, b'$', len)?, digits.get(..len)?)
 }
 
 #[inline(always)]
@@ -335,23 +318,13 @@ const DIGIT_PAIRS: [[u8; 2]; 100] = {
 fn put_long_header(out: &mut [u8], type_byte: u8, count: usize) -> Option<&mut [u8]> {
     let mut digits = [0; decimal::BUFFER_LEN];
     let len = decimal::write(count as u64, &mut digits);
-    let out = put_bytes(out, &[type_byte])?;
-    let out = put_bytes(out, digits.get(..len)?)?;
-    put_bytes(out, b"\r\n")
-}
-
-fn header_len(count: usize) -> usize {
-    3 + digit_count(count as u64)
+    put_line(put_bytes(out, &[type_byte])?, digits.get(..len)?)
 }
 
 /// Returns the number of decimal digits. It uses integer arithmetic, because a floating-point logarithm is wrong for some numbers just
 /// below a power of ten.
 fn digit_count(number: u64) -> usize {
-    match number {
-        0..=9 => 1,
-        10..=99 => 2,
-        _ => number.ilog10() as usize + 1,
-    }
+    number.max(1).ilog10() as usize + 1
 }
 
 #[cfg(test)]

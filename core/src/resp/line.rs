@@ -1,4 +1,4 @@
-//! The grammar of a single line. The scanner uses this module to check a line, and the reader uses it to parse the value.
+//! The grammar of the numbers in a line: lengths, integers, big numbers and doubles.
 
 use crate::decimal;
 
@@ -12,15 +12,10 @@ pub(super) fn parse_length(digits: &[u8]) -> Option<u64> {
     if digits.first().is_none_or(|&first| first == b'0') {
         return None;
     }
-    let mut value = 0_u64;
-    for &byte in digits {
-        let digit = byte.wrapping_sub(b'0');
-        if digit > 9 {
-            return None;
-        }
-        value = value.saturating_mul(10).saturating_add(u64::from(digit));
-    }
-    Some(value)
+    digits.iter().try_fold(0_u64, |value, &byte| {
+        let digit = char::from(byte).to_digit(10)?;
+        Some(value.saturating_mul(10).saturating_add(digit.into()))
+    })
 }
 
 /// Parses the content of a `:` line.

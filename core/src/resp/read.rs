@@ -1,6 +1,10 @@
 //! Reads the values of a complete frame. The values borrow from the frame, and nothing is copied.
 
-use super::{MAX_DEPTH, line};
+use super::ProtocolError;
+use super::line::{is_big_number, parse_double, parse_integer, parse_length};
+
+/// The maximum nesting depth of a frame. A higher [`Limits::depth`](super::Limits::depth) is reduced to this value.
+pub const MAX_DEPTH: u8 = 32;
 
 /// A value of a reply. It borrows from the received bytes.
 ///
@@ -105,13 +109,12 @@ impl<'a> Value<'a> {
 /// This function never panics, even for bytes that no scanner has checked. A value becomes [`Value::Null`] if it is invalid, incomplete, or
 /// nested deeper than [`MAX_DEPTH`]. The length of an aggregate is capped at the number of elements that could fit in the frame.
 pub fn read(frame: &[u8]) -> Value<'_> {
-    let mut values = ValueIter {
-        rest: frame,
-        remaining_values: 1,
-        values_to_skip: 0,
+    let mut values = Items {
+        bytes: frame,
+        count: 1,
         depth: 0,
     };
-    values.next().unwrap_or(Value::Null)
+    values.read_next(&mut 0).unwrap_or(Value::Null)
 }
 
 /// The elements of an array, a set, a push message or a map. The elements of a map are its keys and values.
@@ -134,18 +137,6 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Creates the list of elements. In a frame that no scanner has checked, `count` can be arbitrarily large. Each element has at least
-    /// three bytes, so this function caps `count` at `bytes.len() / 3`.
-    fn new(bytes: &'a [u8], count: u64, depth: u8) -> Self {
-        let max_count = bytes.len() / 3;
-        let count = usize::try_from(count).map_or(max_count, |count| count.min(max_count));
-        Self {
-            bytes,
-            count,
-            depth,
-        }
-    }
-
     /// Returns the number of elements. In a map, each key and each value is an element.
     pub fn len(&self) -> usize {
         self.count
@@ -162,13 +153,16 @@ impl<'a> Items<'a> {
     }
 
     /// Returns an iterator over the elements.
-    pub fn iter(self) -> impl Iterator<Item = Value<'a>> + Clone {
-        ValueIter {
-            rest: self.bytes,
-            remaining_values: self.count,
-            values_to_skip: 0,
-            depth: self.depth,
-        }
+    pub fn iter(mut self) -> impl Iterator<Item = Value<'a>> + Clone {
+        let mut values_to_skip = 0;
+        core::iter::from_fn(move || {
+            self.count = self.count.checked_sub(1)?;
+            let value = self.read_next(&mut values_to_skip);
+            if value.is_none() {
+                self.bytes = &[];
+            }
+            value.or(Some(Value::Null))
+        })
     }
 
     /// Returns an iterator over the pairs of a map, in the order in which they were sent. A key can appear twice.
@@ -183,6 +177,67 @@ impl<'a> Items<'a> {
         let mut items = self.iter();
         core::iter::from_fn(move || Some((items.next()?, items.next()?)))
     }
+
+    /// Skips `values_to_skip` values and any RESP3 attributes, then reads one value. Returns `None` if the bytes are not valid.
+    ///
+    /// For an aggregate, such as an array, this method reads only the header. It adds the elements to `values_to_skip`, so the next call
+    /// skips them first. Because it counts instead of recursing, it can skip values of any nesting depth.
+    #[inline(always)]
+    fn read_next(&mut self, values_to_skip: &mut u64) -> Option<Value<'a>> {
+        loop {
+            let (&type_byte, rest) = self.bytes.split_first()?;
+            let line_len = rest.iter().position(|&byte| byte == b'\r')?;
+            self.bytes = rest.get(line_len + 2..)?;
+            let is_attribute = type_byte == b'|';
+            let is_skipped = is_attribute || *values_to_skip > 0;
+            if !is_attribute {
+                *values_to_skip = values_to_skip.saturating_sub(1);
+            }
+            let value = match parse_line(type_byte, &rest[..line_len]).ok()? {
+                LineContent::Value(value) => Some(value),
+                LineContent::Payload(len) => self.read_payload(type_byte, len),
+                LineContent::Aggregate(count) => {
+                    *values_to_skip = values_to_skip.checked_add(count)?;
+                    self.nested_aggregate(type_byte, count)
+                }
+            };
+            if !is_skipped {
+                return value;
+            }
+        }
+    }
+
+    /// Reads the payload that follows the length of a string. If the payload is incomplete, no bytes are left to read afterwards.
+    #[inline(always)]
+    fn read_payload(&mut self, type_byte: u8, len: usize) -> Option<Value<'a>> {
+        let (payload, rest) = core::mem::take(&mut self.bytes).split_at_checked(len)?;
+        self.bytes = rest.get(2..)?;
+        Some(match (type_byte, payload) {
+            (b'=', &[a, b, c, _, ref text @ ..]) => Value::Verbatim {
+                format: [a, b, c],
+                text,
+            },
+            (b'!', _) => Value::BulkError(payload),
+            _ => Value::Bulk(payload),
+        })
+    }
+
+    /// Returns the aggregate whose header was just read, or `None` if it is nested too deeply.
+    #[inline(always)]
+    fn nested_aggregate(&self, type_byte: u8, count: u64) -> Option<Value<'a>> {
+        let items = Items {
+            bytes: self.bytes,
+            // In a frame that no scanner has checked, `count` can be arbitrarily large. Each element has at least three bytes.
+            count: count.min(self.bytes.len() as u64 / 3) as usize,
+            depth: self.depth + 1,
+        };
+        (self.depth < MAX_DEPTH).then_some(match type_byte {
+            b'*' => Value::Array(items),
+            b'~' => Value::Set(items),
+            b'>' => Value::Push(items),
+            _ => Value::Map(items),
+        })
+    }
 }
 
 impl PartialEq for Items<'_> {
@@ -191,145 +246,40 @@ impl PartialEq for Items<'_> {
     }
 }
 
-/// The iterator over [`Items`].
-#[derive(Clone)]
-struct ValueIter<'a> {
-    rest: &'a [u8],
-    remaining_values: usize,
-    /// The number of nested values to skip before the next element. When the iterator returns an aggregate, such as an array, it has read
-    /// only the header. So the next call must first skip the aggregate's contents.
-    values_to_skip: u64,
-    depth: u8,
-}
-
-impl<'a> Iterator for ValueIter<'a> {
-    type Item = Value<'a>;
-
-    fn next(&mut self) -> Option<Value<'a>> {
-        self.remaining_values = self.remaining_values.checked_sub(1)?;
-        let value = self.read_value();
-        if value.is_none() {
-            (self.rest, self.values_to_skip) = (&[], 0);
-        }
-        Some(value.unwrap_or(Value::Null))
-    }
-}
-
-impl<'a> ValueIter<'a> {
-    /// Reads the next value. Skips any RESP3 attributes that precede it.
-    #[inline(always)]
-    fn read_value(&mut self) -> Option<Value<'a>> {
-        let mut bytes = skip_values(self.rest, self.values_to_skip)?;
-        loop {
-            let ValueStart {
-                type_byte,
-                content,
-                rest,
-            } = read_value_start(bytes)?;
-            (self.rest, self.values_to_skip) = (rest, 0);
-            let count = match content {
-                Content::Null => return Some(Value::Null),
-                Content::Bytes(bytes) => return parse_scalar(type_byte, bytes),
-                Content::Aggregate(count) => count,
-            };
-            if type_byte == b'|' {
-                bytes = skip_values(rest, count)?;
-                continue;
-            }
-            if self.depth >= MAX_DEPTH {
-                return None;
-            }
-            self.values_to_skip = count;
-            let items = Items::new(rest, count, self.depth + 1);
-            return Some(match type_byte {
-                b'*' => Value::Array(items),
-                b'~' => Value::Set(items),
-                b'>' => Value::Push(items),
-                _ => Value::Map(items),
-            });
-        }
-    }
-}
-
-/// The start of a value: its type, and either its whole content or the number of its elements.
-struct ValueStart<'a> {
-    type_byte: u8,
-    content: Content<'a>,
-    rest: &'a [u8],
-}
-
-enum Content<'a> {
-    /// The text of a single-line value, or the payload of a value with a length prefix, such as a bulk string.
-    Bytes(&'a [u8]),
-    Null,
+/// What the first line of a value contains: the whole value, the length of a payload, or the number of elements of an aggregate.
+pub(super) enum LineContent<'a> {
+    Value(Value<'a>),
+    Payload(usize),
     Aggregate(u64),
 }
 
+/// Parses the first line of a value. `line` is the text between the type byte and CR LF. The scanner and the reader both use this function,
+/// so they agree on the grammar.
 #[inline(always)] // Inlining merges the `match` below with the caller's `match`, which avoids a temporary value.
-fn read_value_start(bytes: &[u8]) -> Option<ValueStart<'_>> {
-    let (&type_byte, after_type) = bytes.split_first()?;
-    let end = after_type.iter().position(|&byte| byte == b'\r')?;
-    let line = after_type.get(..end)?;
-    let rest = after_type.get(end + 2..)?;
-    let content = match type_byte {
-        b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => Content::Bytes(line),
-        b'$' | b'*' if line == b"-1" => Content::Null,
-        b'$' | b'!' | b'=' => {
-            let len = usize::try_from(line::parse_length(line)?).ok()?;
-            let payload = rest.get(..len)?;
-            let rest = rest.get(len.checked_add(2)?..)?;
-            return Some(ValueStart {
-                type_byte,
-                content: Content::Bytes(payload),
-                rest,
-            });
-        }
-        b'*' | b'~' | b'>' => Content::Aggregate(line::parse_length(line)?),
-        b'%' | b'|' => Content::Aggregate(line::parse_length(line)?.checked_mul(2)?),
-        _ => return None,
+pub(super) fn parse_line(type_byte: u8, line: &[u8]) -> Result<LineContent<'_>, ProtocolError> {
+    let length = || match line {
+        b"?" => Err(ProtocolError::Streamed),
+        _ => parse_length(line).ok_or(ProtocolError::BadLength),
     };
-    Some(ValueStart {
-        type_byte,
-        content,
-        rest,
-    })
-}
-
-#[inline(always)]
-fn parse_scalar(type_byte: u8, content: &[u8]) -> Option<Value<'_>> {
-    Some(match type_byte {
-        b'+' => Value::Simple(content),
-        b'-' => Value::Error(content),
-        b':' => Value::Int(line::parse_integer(content)?),
-        b'$' => Value::Bulk(content),
-        b'#' => Value::Bool(content == b"t"),
-        b',' => Value::Double(line::parse_double(content)?),
-        b'(' => Value::BigNumber(content),
-        b'!' => Value::BulkError(content),
-        b'=' => {
-            let (&[a, b, c, _], text) = content.split_first_chunk::<4>()?;
-            Value::Verbatim {
-                format: [a, b, c],
-                text,
-            }
+    Ok(LineContent::Value(match type_byte {
+        b'+' => Value::Simple(line),
+        b'-' => Value::Error(line),
+        b':' => Value::Int(parse_integer(line).ok_or(ProtocolError::BadInteger)?),
+        b',' => Value::Double(parse_double(line).ok_or(ProtocolError::BadDouble)?),
+        b'(' if is_big_number(line) => Value::BigNumber(line),
+        b'(' => return Err(ProtocolError::BadBigNumber),
+        b'#' if matches!(line, b"t" | b"f") => Value::Bool(line == b"t"),
+        b'#' => return Err(ProtocolError::BadBool),
+        b'_' if line.is_empty() => Value::Null,
+        b'_' => return Err(ProtocolError::BadNull),
+        b'$' | b'*' if line == b"-1" => Value::Null,
+        b'=' if length()? < 4 => return Err(ProtocolError::BadVerbatim),
+        b'$' | b'!' | b'=' => {
+            let len = usize::try_from(length()?).unwrap_or(usize::MAX);
+            return Ok(LineContent::Payload(len));
         }
-        _ => Value::Null,
-    })
-}
-
-/// Skips `count` values and returns the bytes after them. This function uses a counter instead of recursion, so it handles any nesting
-/// depth.
-fn skip_values(mut bytes: &[u8], count: u64) -> Option<&[u8]> {
-    let mut remaining_values = count;
-    while remaining_values > 0 {
-        let value_start = read_value_start(bytes)?;
-        if value_start.type_byte != b'|' {
-            remaining_values -= 1;
-        }
-        if let Content::Aggregate(count) = value_start.content {
-            remaining_values = remaining_values.checked_add(count)?;
-        }
-        bytes = value_start.rest;
-    }
-    Some(bytes)
+        b'*' | b'~' | b'>' => return Ok(LineContent::Aggregate(length()?)),
+        b'%' | b'|' => return Ok(LineContent::Aggregate(length()?.saturating_mul(2))),
+        _ => return Err(ProtocolError::UnknownType(type_byte)),
+    }))
 }

@@ -5,10 +5,8 @@ mod tests;
 
 use core::ops::Range;
 
-use super::{ProtocolError, Value, line};
-
-/// The maximum nesting depth of a [`Scanner`]. A higher [`Limits::depth`] is reduced to this value.
-pub const MAX_DEPTH: u8 = 32;
+use super::read::{LineContent, parse_line};
+use super::{MAX_DEPTH, ProtocolError, Value};
 
 /// The limits for a single frame. A frame that is exactly at a limit is still valid.
 ///
@@ -85,62 +83,40 @@ pub struct Scanner {
     error: Option<ProtocolError>,
     /// Whether this is the first frame of the connection. Used to detect a peer that speaks TLS or HTTP instead of RESP.
     is_first_frame: bool,
-    expected: Expected,
-    /// The type byte of the value that is being scanned.
-    type_byte: u8,
-    /// The offset at which the current line or payload starts.
-    content_start: usize,
-    /// The number of bytes that were already processed.
+    /// The offset of the value that is being scanned.
+    value_start: usize,
+    /// The offset of that value's payload. `None` if the value has no payload, or if its first line is not complete yet.
+    payload_start: Option<usize>,
+    /// The offset at which scanning continues.
     position: usize,
     elements: u32,
     /// The number of aggregates that have started but are not complete yet.
     depth: u8,
-    /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame itself. Each deeper level is an
-    /// aggregate that is not complete yet.
+    /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame itself, which is one value. Each deeper
+    /// level is an aggregate that is not complete yet.
     remaining_values: [u32; MAX_DEPTH as usize + 1],
+    /// The number of bytes that were searched for the end of a line. All other work is constant per call, or done once per line.
     #[cfg(test)]
     bytes_read: usize,
 }
 
-/// The part of a frame that has to arrive next.
-#[derive(Clone, Copy, Debug)]
-enum Expected {
-    Type,
-    /// The rest of a line, up to and including its CR.
-    Line,
-    LineFeed,
-    /// The CR after a payload.
-    PayloadCarriageReturn,
-    PayloadLineFeed,
-}
-
-/// What a complete line contains: a whole value, or the length of a payload or of an aggregate.
-enum LineContent {
-    Value,
-    Payload(u64),
-    Aggregate(u64),
-}
+/// Why the scanner cannot continue: `Some(error)` if the bytes are not valid, or `None` if more bytes have to arrive.
+type StopReason = Option<ProtocolError>;
 
 impl Scanner {
     /// Creates a scanner for a new connection.
     #[must_use]
-    pub const fn new(mut limits: Limits) -> Self {
-        if limits.depth > MAX_DEPTH {
-            limits.depth = MAX_DEPTH;
-        }
-        let mut remaining_values = [0; MAX_DEPTH as usize + 1];
-        remaining_values[0] = 1;
+    pub const fn new(limits: Limits) -> Self {
         Self {
             limits,
             error: None,
             is_first_frame: true,
-            expected: Expected::Type,
-            type_byte: 0,
-            content_start: 0,
+            value_start: 0,
+            payload_start: None,
             position: 0,
             elements: 0,
             depth: 0,
-            remaining_values,
+            remaining_values: [1; MAX_DEPTH as usize + 1],
             #[cfg(test)]
             bytes_read: 0,
         }
@@ -155,25 +131,13 @@ impl Scanner {
     ///
     /// [`ProtocolError`] if the bytes are not valid. All later calls return the same error, until [`reset`](Self::reset) is called.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, ProtocolError> {
-        if self.position == 0 {
-            self.add_to_bytes_read(bytes.len().min(6));
-            if let Some((_, len)) = self.scan_common_reply(bytes) {
-                return Ok(Some(len));
-            }
-            if let Some(string) = self.scan_short_string(bytes) {
-                return Ok(Some(string.end + 2));
+        if self.error.is_none() {
+            match self.scan_frame(bytes) {
+                Ok(len) => return Ok(Some(len)),
+                Err(reason) => self.error = reason,
             }
         }
-        if let Some(error) = self.error {
-            return Err(error);
-        }
-        let result = self.scan_parts(bytes);
-        match result {
-            Ok(None) => {}
-            Ok(Some(_)) => self.start_next_frame(),
-            Err(error) => self.error = Some(error),
-        }
-        result
+        self.error.map_or(Ok(None), Err)
     }
 
     /// The fast path for the most common replies: null, `OK` and one-digit integers. Servers send these when a lock is granted, renewed or
@@ -182,6 +146,7 @@ impl Scanner {
     /// This method and [`scan_short_string`](Self::scan_short_string) are faster than [`scan`](Self::scan), but recognize only a few kinds
     /// of frames. For all other frames, and for invalid bytes, they return `None`.
     #[inline]
+    #[cfg_attr(not(feature = "alloc"), allow(dead_code))] // Only `Connection` uses the fast paths.
     pub(crate) fn scan_common_reply(&mut self, bytes: &[u8]) -> Option<(Value<'static>, usize)> {
         let (value, len) = match *bytes {
             [b'_', b'\r', b'\n', ..] => (Value::Null, 3),
@@ -194,23 +159,15 @@ impl Scanner {
     }
 
     /// Returns the position of the payload, if the next frame is a complete string of less than 1,000 bytes.
+    #[cfg_attr(not(feature = "alloc"), allow(dead_code))] // Only `Connection` uses the fast paths.
     pub(crate) fn scan_short_string(&mut self, bytes: &[u8]) -> Option<Range<usize>> {
-        let number = |digits: &[u8]| {
-            let append_digit = |number, digit: &u8| 10 * number + usize::from(digit - b'0');
-            digits.iter().fold(0, append_digit)
-        };
-        let (start, len) = match *bytes {
-            [b'$', a @ b'0'..=b'9', b'\r', b'\n', ..] => (4, number(&[a])),
-            [b'$', a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', b'\n', ..] => (5, number(&[a, b])),
-            [
-                b'$',
-                a @ b'1'..=b'9',
-                b @ b'0'..=b'9',
-                c @ b'0'..=b'9',
-                b'\r',
-                b'\n',
-                ..,
-            ] => (6, number(&[a, b, c])),
+        let digit = |byte: u8| usize::from(byte - b'0');
+        let (start, len) = match *bytes.strip_prefix(b"$")? {
+            [a @ b'0'..=b'9', b'\r', b'\n', ..] => (4, digit(a)),
+            [a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', b'\n', ..] => (5, 10 * digit(a) + digit(b)),
+            [a @ b'1'..=b'9', b, c, b'\r', b'\n', ..] if [b, c].iter().all(u8::is_ascii_digit) => {
+                (6, 100 * digit(a) + 10 * digit(b) + digit(c))
+            }
             _ => return None,
         };
         let end = start + len;
@@ -247,252 +204,122 @@ impl Scanner {
         *self = Self::new(self.limits);
     }
 
-    fn start_next_frame(&mut self) {
-        self.is_first_frame = false;
-        self.expected = Expected::Type;
-        self.position = 0;
-        self.elements = 0;
-        self.remaining_values[0] = 1;
-    }
-
-    /// Processes the parts of the frame, one after the other. Returns `None` if the next part has not arrived yet.
-    fn scan_parts(&mut self, bytes: &[u8]) -> Result<Option<usize>, ProtocolError> {
-        loop {
-            match self.expected {
-                Expected::Type => {
-                    let Some(type_byte) = self.next_byte(bytes) else {
-                        return Ok(None);
-                    };
-                    self.check_type(type_byte)?;
-                    // Every line ends with CR LF. Fail early if the frame limit leaves no room for these two bytes.
-                    if self.limits.frame.saturating_sub(self.position) < 2 {
-                        return Err(self.frame_too_long());
-                    }
-                    self.type_byte = type_byte;
-                    self.content_start = self.position;
-                    self.expected = Expected::Line;
-                }
-                Expected::Line => {
-                    if !self.find_line_end(bytes)? {
-                        return Ok(None);
-                    }
-                    self.expected = Expected::LineFeed;
-                }
-                Expected::LineFeed => {
-                    let Some(byte) = self.next_byte(bytes) else {
-                        return Ok(None);
-                    };
-                    if byte != b'\n' {
-                        return Err(ProtocolError::BadTerminator);
-                    }
-                    let line = bytes
-                        .get(self.content_start..self.position - 2)
-                        .unwrap_or_default();
-                    self.add_to_bytes_read(line.len());
-                    match self.parse_line(line)? {
-                        LineContent::Value => {
-                            if self.finish_value() {
-                                return Ok(Some(self.position));
-                            }
-                        }
-                        LineContent::Payload(len) => self.expect_payload(len)?,
-                        LineContent::Aggregate(count) => {
-                            // A RESP3 attribute (`|`) is metadata about the value that follows, so do not count it as a value.
-                            if self.type_byte != b'|' {
-                                self.remaining_values[usize::from(self.depth)] -= 1;
-                            }
-                            self.open_aggregate(count)?;
-                            if self.pop_finished_aggregates() {
-                                return Ok(Some(self.position));
-                            }
-                        }
-                    }
-                }
-                Expected::PayloadCarriageReturn => {
-                    let Some(byte) = self.next_byte(bytes) else {
-                        return Ok(None);
-                    };
-                    if byte != b'\r' {
-                        return Err(ProtocolError::BadTerminator);
-                    }
-                    self.expected = Expected::PayloadLineFeed;
-                }
-                Expected::PayloadLineFeed => {
-                    let Some(byte) = self.next_byte(bytes) else {
-                        return Ok(None);
-                    };
-                    if byte != b'\n' {
-                        return Err(ProtocolError::BadTerminator);
-                    }
-                    if self.type_byte == b'=' && bytes.get(self.content_start + 3) != Some(&b':') {
-                        return Err(ProtocolError::BadVerbatim);
-                    }
-                    if self.finish_value() {
-                        return Ok(Some(self.position));
-                    }
-                }
+    /// Scans values until the frame is complete, and returns its length. Then prepares the scanner for the next frame.
+    fn scan_frame(&mut self, bytes: &[u8]) -> Result<usize, StopReason> {
+        while self.depth > 0 || self.remaining_values[0] > 0 {
+            self.scan_value(bytes)?;
+            (self.value_start, self.payload_start) = (self.position, None);
+            while self.depth > 0 && self.remaining_values[usize::from(self.depth)] == 0 {
+                self.depth -= 1;
             }
         }
+        self.is_first_frame = false;
+        (self.value_start, self.elements, self.remaining_values[0]) = (0, 0, 1);
+        Ok(core::mem::take(&mut self.position))
     }
 
-    fn next_byte(&mut self, bytes: &[u8]) -> Option<u8> {
-        let byte = *bytes.get(self.position)?;
-        self.position += 1;
-        self.add_to_bytes_read(1);
-        Some(byte)
+    /// Scans one value. For an aggregate, scans only the header, because its elements follow as separate values.
+    fn scan_value(&mut self, bytes: &[u8]) -> Result<(), StopReason> {
+        let type_byte = *bytes.get(self.value_start).ok_or(None)?;
+        let level = usize::from(self.depth);
+        if self.payload_start.is_none() {
+            self.check_type(type_byte)?;
+            match parse_line(type_byte, self.scan_line(bytes)?)? {
+                LineContent::Value(_) => {}
+                LineContent::Payload(len) => self.skip_payload(len)?,
+                LineContent::Aggregate(count) => self.open_aggregate(count)?,
+            }
+        }
+        if let Some(payload_start) = self.payload_start {
+            self.scan_line_end(bytes)?;
+            if type_byte == b'=' && bytes.get(payload_start + 3) != Some(&b':') {
+                return Err(Some(ProtocolError::BadVerbatim));
+            }
+        }
+        // A RESP3 attribute (`|`) is metadata about the value that follows, so do not count it as a value.
+        if type_byte != b'|' {
+            self.remaining_values[level] -= 1;
+        }
+        Ok(())
     }
 
     fn check_type(&self, type_byte: u8) -> Result<(), ProtocolError> {
-        let error = match type_byte {
-            b'+' | b'-' | b':' | b'$' | b'*' | b'_' | b'#' | b',' | b'(' | b'!' | b'=' | b'%'
-            | b'~' | b'>' | b'|' => {
-                return Ok(());
-            }
-            b';' | b'.' => ProtocolError::Streamed,
+        let is_first_byte = self.is_first_frame && self.value_start == 0;
+        match type_byte {
+            b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => Ok(()),
+            b'$' | b'!' | b'=' | b'*' | b'~' | b'>' | b'%' | b'|' => Ok(()),
+            b';' | b'.' => Err(ProtocolError::Streamed),
             // These bytes indicate a TLS or HTTP server, but only at the very start of a connection. Later, they mean corrupt data.
-            0x15 | 0x16 if self.is_first_frame && self.position == 1 => ProtocolError::TlsPeer,
-            b'H' if self.is_first_frame && self.position == 1 => ProtocolError::HttpPeer,
-            other => ProtocolError::UnknownType(other),
-        };
-        Err(error)
+            0x15 | 0x16 if is_first_byte => Err(ProtocolError::TlsPeer),
+            b'H' if is_first_byte => Err(ProtocolError::HttpPeer),
+            other => Err(ProtocolError::UnknownType(other)),
+        }
     }
 
-    /// Searches for the CR of the line and moves past it. Returns `false` if the CR has not arrived yet.
+    /// Moves past the first line of the current value, and returns the text between its type byte and CR LF. The search for the end of the
+    /// line continues where it stopped.
     ///
     /// The search never looks beyond the length limit, even if more bytes have arrived. Otherwise, the same invalid line could cause
     /// different errors, depending on how many bytes arrive at once.
-    fn find_line_end(&mut self, bytes: &[u8]) -> Result<bool, ProtocolError> {
-        let last_position = self
-            .content_start
-            .saturating_add(self.limits.line)
-            .min(self.limits.frame - 2);
-        let available_bytes = bytes.get(self.position..).unwrap_or_default();
-        let searched_bytes = available_bytes
-            .get(..last_position + 1 - self.position)
-            .unwrap_or(available_bytes);
-        match searched_bytes
-            .iter()
-            .position(|&byte| byte == b'\r' || byte == b'\n')
+    fn scan_line<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], StopReason> {
+        let Limits { line, frame, .. } = self.limits;
+        let start = self.value_start + 1;
+        // Every line ends with CR LF, so the frame limit must leave room for these two bytes.
+        let max_end = start.saturating_add(line).min(frame.saturating_sub(2));
+        self.position = self.position.max(start);
+        let search_end = bytes.len().min(max_end + 1);
+        let unsearched = bytes.get(self.position..search_end).unwrap_or_default();
+        let is_text = |byte: &&u8| !matches!(byte, b'\r' | b'\n');
+        let searched_len = unsearched.iter().take_while(is_text).count();
+        #[cfg(test)]
         {
-            Some(line_end) if searched_bytes[line_end] == b'\r' => {
-                self.add_to_bytes_read(line_end + 1);
-                self.position += line_end + 1;
-                Ok(true)
-            }
-            Some(_) => Err(ProtocolError::BadTerminator),
-            None => {
-                self.add_to_bytes_read(searched_bytes.len());
-                self.position += searched_bytes.len();
-                if self.position <= last_position {
-                    Ok(false)
-                } else if last_position - self.content_start == self.limits.line {
-                    Err(ProtocolError::LineTooLong {
-                        limit: self.limits.line,
-                    })
-                } else {
-                    Err(self.frame_too_long())
-                }
-            }
+            self.bytes_read += searched_len;
         }
+        self.position += searched_len;
+        if self.position > max_end {
+            return Err(Some(match max_end == start.saturating_add(line) {
+                true => ProtocolError::LineTooLong { limit: line },
+                false => ProtocolError::FrameTooLong { limit: frame },
+            }));
+        }
+        let text = bytes.get(start..self.position).unwrap_or_default();
+        self.scan_line_end(bytes)?;
+        Ok(text)
     }
 
-    fn parse_line(&self, line: &[u8]) -> Result<LineContent, ProtocolError> {
-        let value_if_valid = |valid: bool, error| {
-            if valid {
-                Ok(LineContent::Value)
-            } else {
-                Err(error)
-            }
-        };
-        match self.type_byte {
-            b'+' | b'-' => Ok(LineContent::Value),
-            b':' => value_if_valid(
-                line::parse_integer(line).is_some(),
-                ProtocolError::BadInteger,
-            ),
-            b'_' => value_if_valid(line.is_empty(), ProtocolError::BadNull),
-            b'#' => value_if_valid(matches!(line, b"t" | b"f"), ProtocolError::BadBool),
-            b',' => value_if_valid(line::parse_double(line).is_some(), ProtocolError::BadDouble),
-            b'(' => value_if_valid(line::is_big_number(line), ProtocolError::BadBigNumber),
-            b'$' | b'*' if line == b"-1" => Ok(LineContent::Value),
-            type_byte => {
-                let Some(count) = line::parse_length(line) else {
-                    return Err(if line == b"?" {
-                        ProtocolError::Streamed
-                    } else {
-                        ProtocolError::BadLength
-                    });
-                };
-                match type_byte {
-                    b'=' if count < 4 => Err(ProtocolError::BadVerbatim),
-                    b'$' | b'!' | b'=' => Ok(LineContent::Payload(count)),
-                    b'%' | b'|' => Ok(LineContent::Aggregate(count.saturating_mul(2))),
-                    _ => Ok(LineContent::Aggregate(count)),
-                }
-            }
+    /// Moves past the CR LF at the end of a line or payload.
+    fn scan_line_end(&mut self, bytes: &[u8]) -> Result<(), StopReason> {
+        match bytes.get(self.position..).unwrap_or_default() {
+            [b'\r', b'\n', ..] => self.position += 2,
+            [] | [b'\r'] => return Err(None),
+            _ => return Err(Some(ProtocolError::BadTerminator)),
         }
+        Ok(())
     }
 
-    fn expect_payload(&mut self, len: u64) -> Result<(), ProtocolError> {
-        let end = usize::try_from(len)
-            .ok()
-            .and_then(|len| self.position.checked_add(len))
-            .filter(|&end| end <= self.limits.frame.saturating_sub(2));
-        let Some(end) = end else {
-            return Err(self.frame_too_long());
-        };
-        self.content_start = self.position;
-        self.position = end;
-        self.expected = Expected::PayloadCarriageReturn;
+    /// Moves past a payload of `len` bytes, even if it has not arrived yet.
+    fn skip_payload(&mut self, len: usize) -> Result<(), ProtocolError> {
+        let limit = self.limits.frame;
+        let end = self.position.saturating_add(len);
+        if end > limit.saturating_sub(2) {
+            return Err(ProtocolError::FrameTooLong { limit });
+        }
+        (self.payload_start, self.position) = (Some(self.position), end);
         Ok(())
     }
 
     fn open_aggregate(&mut self, count: u64) -> Result<(), ProtocolError> {
-        if self.depth >= self.limits.depth {
-            return Err(ProtocolError::TooDeep {
-                limit: self.limits.depth,
-            });
+        let limit = self.limits.depth.min(MAX_DEPTH);
+        if self.depth >= limit {
+            return Err(ProtocolError::TooDeep { limit });
         }
-        let elements_left = self.limits.elements - self.elements;
-        let count = u32::try_from(count)
-            .ok()
-            .filter(|&count| count <= elements_left)
-            .ok_or(ProtocolError::TooManyElements {
-                limit: self.limits.elements,
-            })?;
-        self.elements += count;
+        let limit = self.limits.elements;
+        if count > u64::from(limit - self.elements) {
+            return Err(ProtocolError::TooManyElements { limit });
+        }
+        self.elements += count as u32;
         self.depth += 1;
-        self.remaining_values[usize::from(self.depth)] = count;
+        self.remaining_values[usize::from(self.depth)] = count as u32;
         Ok(())
     }
-
-    /// Marks the current value as complete. Returns `true` if it was the last value of the frame.
-    fn finish_value(&mut self) -> bool {
-        self.remaining_values[usize::from(self.depth)] -= 1;
-        self.pop_finished_aggregates()
-    }
-
-    fn pop_finished_aggregates(&mut self) -> bool {
-        self.expected = Expected::Type;
-        while self.depth > 0 && self.remaining_values[usize::from(self.depth)] == 0 {
-            self.depth -= 1;
-        }
-        self.depth == 0 && self.remaining_values[0] == 0
-    }
-
-    fn frame_too_long(&self) -> ProtocolError {
-        ProtocolError::FrameTooLong {
-            limit: self.limits.frame,
-        }
-    }
-
-    #[cfg(test)]
-    fn add_to_bytes_read(&mut self, bytes: usize) {
-        self.bytes_read += bytes;
-    }
-
-    #[cfg(not(test))]
-    #[inline(always)]
-    #[allow(clippy::unused_self)]
-    fn add_to_bytes_read(&mut self, _bytes: usize) {}
 }

@@ -13,7 +13,7 @@ const HIGH_LIMITS: Limits = Limits {
     line: 1 << 30,
 };
 
-/// Scans `bytes` as if they arrived in pieces of `piece_len` bytes. Returns the result, and how many bytes the scanner has read.
+/// Scans `bytes` as if they arrived in pieces of `piece_len` bytes. Returns the result, and how many bytes the scanner has searched.
 fn scan_in_pieces(
     bytes: &[u8],
     piece_len: usize,
@@ -30,7 +30,7 @@ fn scan_in_pieces(
     }
 }
 
-/// The scanner reads each byte at most twice: once to find the end of the line, and once to parse the line.
+/// The scanner searches each byte at most once for the end of a line.
 #[test]
 fn cost_of_scanning_a_reply_does_not_depend_on_how_it_is_split() {
     let mut reply = b"*90000\r\n".to_vec();
@@ -40,7 +40,7 @@ fn cost_of_scanning_a_reply_does_not_depend_on_how_it_is_split() {
     assert!(reply.len() > 1_000_000);
     let (result, bytes_read_at_once) = scan_in_pieces(&reply, reply.len(), HIGH_LIMITS);
     assert_eq!(result, Ok(Some(reply.len())));
-    assert!(bytes_read_at_once < 2 * reply.len());
+    assert!(bytes_read_at_once < reply.len());
     for piece_len in [1, 2, 7, 1460] {
         let (result, bytes_read) = scan_in_pieces(&reply, piece_len, HIGH_LIMITS);
         assert_eq!(result, Ok(Some(reply.len())));
@@ -80,7 +80,7 @@ const FRAGMENTS: &[&str] = &[
 const PREVIOUS_INPUTS: &[&[u8]] = &[b"", b"+A\r\n", b"+A", b"?"];
 
 proptest! {
-    /// The fast paths are `scan_common_reply` and `scan_short_string`. The slow path is `scan_parts`.
+    /// The fast paths are `scan_common_reply` and `scan_short_string`. The slow path is `scan`.
     #[test]
     fn fast_paths_find_the_same_frames_as_the_slow_path(
         fragments in prop::collection::vec(prop::sample::select(FRAGMENTS), 0..16),
@@ -92,11 +92,7 @@ proptest! {
         let limits = Limits { frame, line, ..Limits::DEFAULT };
         let mut scanner = Scanner::new(limits);
         let _ = scanner.scan(previous_input);
-        let mut slow_scanner = scanner.clone();
-        let expected = match slow_scanner.error {
-            Some(error) => Err(error),
-            None => slow_scanner.scan_parts(&bytes),
-        };
+        let expected = scanner.clone().scan(&bytes);
         if let Some((value, len)) = scanner.clone().scan_common_reply(&bytes) {
             prop_assert_eq!(expected, Ok(Some(len)));
             prop_assert_eq!(read(&bytes[..len]), value);
@@ -105,7 +101,6 @@ proptest! {
             prop_assert_eq!(expected, Ok(Some(string.end + 2)));
             prop_assert_eq!(read(&bytes[..string.end + 2]), Value::Bulk(&bytes[string]));
         }
-        prop_assert_eq!(scanner.scan(&bytes), expected);
     }
 }
 
@@ -131,13 +126,10 @@ fn unterminated_line_is_scanned_only_once_and_only_up_to_the_limit() {
     for piece_len in [1, 1460, line.len()] {
         let (result, bytes_read) = scan_in_pieces(&line, piece_len, Limits::DEFAULT);
         assert_eq!(result, Err(ProtocolError::LineTooLong { limit: 4096 }));
-        assert!(
-            (4098..=4098 + 6).contains(&bytes_read),
-            "{bytes_read} in pieces of {piece_len}"
-        );
+        assert_eq!(bytes_read, 4097, "in pieces of {piece_len}");
     }
     let (result, bytes_read) = scan_in_pieces(&line, 1, HIGH_LIMITS);
-    assert_eq!((result, bytes_read), (Ok(None), line.len() + 1));
+    assert_eq!((result, bytes_read), (Ok(None), line.len() - 1));
 }
 
 /// The input is ten megabytes of nested arrays. The scanner stops at the depth limit, and does not allocate memory for each level.
@@ -147,10 +139,10 @@ fn deep_nesting_is_refused_after_a_few_bytes() {
     for piece_len in [1, nested.len()] {
         let (result, bytes_read) = scan_in_pieces(&nested, piece_len, Limits::DEFAULT);
         assert_eq!(result, Err(ProtocolError::TooDeep { limit: 8 }));
-        assert!(bytes_read <= 6 + 9 * 5, "{bytes_read}");
+        assert!(bytes_read <= 9, "{bytes_read}");
         let (result, bytes_read) = scan_in_pieces(&nested, piece_len, HIGH_LIMITS);
         assert_eq!(result, Err(ProtocolError::TooDeep { limit: 32 }));
-        assert!(bytes_read <= 6 + 33 * 5, "{bytes_read}");
+        assert!(bytes_read <= 33, "{bytes_read}");
     }
     assert!(size_of::<Scanner>() <= 256);
 }
