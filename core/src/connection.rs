@@ -49,20 +49,19 @@ mod requests;
 mod tests;
 
 use alloc::boxed::Box;
+use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt;
-use core::time::Duration;
 
 use bytes::Buf as _;
 
-use crate::config::DEFAULT_REPLY_TIMEOUT;
 use crate::decimal;
 use crate::error::{ConnectionFault, ServerError};
-use crate::resp::{Arg, Buffer, Limits, Scanner, Value, encode_to, read};
-use crate::time::{Deadline, Tick};
+use crate::resp::{Arg, Buffer, Limits, Scanner, Value, read};
+use crate::time::Tick;
 use info::server_info;
 pub use info::{ServerInfo, ServerKind};
-use requests::{AnsweredRequest, Requests};
+use requests::Requests;
 
 /// The minimum length of the slice that [`Connection::receive_buffer`] returns.
 const MIN_RECEIVE_BUFFER_LEN: usize = 4096;
@@ -136,7 +135,7 @@ pub struct UnansweredRequest<T> {
     pub maybe_executed: bool,
 }
 
-/// The phases of a connection. The phases between `Closed` and `Ready` are the steps of the handshake.
+/// The phases of a connection. The phases between `Closed` and `Ready` are the steps of the handshake, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionPhase {
     Closed,
@@ -157,20 +156,18 @@ pub struct Connection<T> {
     received: Buffer,
     /// The number of bytes left to skip in a received string that exceeds the maximum length.
     bytes_to_skip: usize,
-    /// The requests that still wait for a reply. Internal requests, such as those of the handshake, have no tag.
-    requests: Requests<Option<T>>,
+    requests: Requests<T>,
     fault_text: Vec<u8>,
 }
 
 impl<T: Copy> Connection<T> {
     /// Creates a connection. It starts in the closed state.
     pub fn new(config: ConnectionConfig) -> Connection<T> {
-        let scanner = Scanner::new(config.limits);
         Connection {
+            scanner: Scanner::new(config.limits),
             config,
             phase: ConnectionPhase::Closed,
             info: ServerInfo::default(),
-            scanner,
             received: Buffer::new(),
             bytes_to_skip: 0,
             requests: Requests::new(),
@@ -190,43 +187,18 @@ impl<T: Copy> Connection<T> {
         self.phase == ConnectionPhase::Closed
     }
 
-    /// Returns the number of bytes that the transport has not accepted yet.
-    pub fn unsent_len(&self) -> usize {
-        self.requests.unsent_len()
-    }
-
-    /// Returns the number of requests that have no complete reply yet. This includes unsent requests and requests of the handshake.
-    pub fn unanswered_count(&self) -> usize {
-        self.requests.len()
-    }
-
     /// Returns the error reply that ended the handshake or the connection. The text is empty if there was no error.
     pub fn fault_text(&self) -> &[u8] {
         &self.fault_text
     }
 
-    /// Returns when to call [`is_reply_overdue`](Connection::is_reply_overdue).
-    pub fn deadline(&self) -> Deadline {
-        self.requests.deadline()
-    }
-
-    // ---- requests ----
+    // ---- opening, tracking and ending ----
 
     /// Starts the handshake. Call this when the transport is connected.
     pub fn open(&mut self) {
-        self.reset();
+        self.end(|_| ());
         self.fault_text.clear();
         self.start_handshake_phase(ConnectionPhase::Hello);
-    }
-
-    /// Queues a request. Call this only if the connection [is ready](Connection::is_ready).
-    ///
-    /// `encode` appends the request to the buffer, and returns how many replies the server will send. If `encode` appends nothing, it must
-    /// return 0.
-    ///
-    /// A reply is overdue if it has not arrived within `timeout` after the request was sent.
-    pub fn submit(&mut self, tag: T, timeout: Duration, encode: impl FnOnce(&mut Buffer) -> u8) {
-        self.requests.push(Some(tag), timeout, encode);
     }
 
     /// Sends `CLIENT TRACKING ON OPTIN NOLOOP`. After that, you can watch a key by sending `CLIENT CACHING YES` and then reading the key.
@@ -237,32 +209,21 @@ impl<T: Copy> Connection<T> {
     /// again later.
     pub fn start_tracking(&mut self) {
         let words = ["CLIENT", "TRACKING", "ON", "OPTIN", "NOLOOP"];
-        self.send_internal_request(&words.map(Arg::from));
-    }
-
-    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
-    pub fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
-        self.requests
-            .remove_unsent(|tag| tag.as_ref().is_some_and(&is_match))
+        self.requests.push_internal(&words.map(Arg::from));
     }
 
     /// Ends the connection. Calls `on_unanswered` for every request that has no complete reply, in the order in which the requests were
     /// submitted.
-    pub fn end(&mut self, mut on_unanswered: impl FnMut(UnansweredRequest<T>)) {
+    pub fn end(&mut self, on_unanswered: impl FnMut(UnansweredRequest<T>)) {
         self.phase = ConnectionPhase::Closed;
-        self.requests.end(|request| {
-            if let Some(tag) = request.tag {
-                let maybe_executed = request.maybe_executed;
-                on_unanswered(UnansweredRequest {
-                    tag,
-                    maybe_executed,
-                });
-            }
-        });
-        self.reset();
+        self.requests.end(on_unanswered);
+        self.scanner.reset();
+        self.received.clear();
+        self.bytes_to_skip = 0;
+        self.info = ServerInfo::default();
     }
 
-    // ---- inputs ----
+    // ---- receiving ----
 
     /// Returns the buffer for the transport to read into. It is never empty.
     pub fn receive_buffer(&mut self) -> &mut [u8] {
@@ -273,24 +234,6 @@ impl<T: Copy> Connection<T> {
     /// Reports that the transport has filled the first `n` bytes of [`receive_buffer`](Connection::receive_buffer).
     pub fn received(&mut self, n: usize) {
         self.received.mark_as_written(n);
-    }
-
-    /// Reports that the transport has accepted the first `n` bytes from the last call of [`transmit`](Connection::transmit).
-    pub fn handle_transmitted(&mut self, n: usize) {
-        self.requests.handle_transmitted(n);
-    }
-
-    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call `is_reply_overdue`, process all bytes that have
-    /// arrived, because they may contain the reply.
-    pub fn is_reply_overdue(&mut self, now: Tick) -> bool {
-        self.requests.is_reply_overdue(now)
-    }
-
-    // ---- outputs ----
-
-    /// Returns the bytes to send now. The slice is empty if there is nothing to send.
-    pub fn transmit(&mut self, now: Tick) -> &[u8] {
-        self.requests.transmit(now)
     }
 
     /// Returns the next complete message from the server. Call this until it returns `None`.
@@ -321,7 +264,7 @@ impl<T: Copy> Connection<T> {
         } else {
             return self.poll_frame_slow_path();
         };
-        incoming_reply(self.requests.handle_reply(), value)
+        self.requests.handle_reply(value)
     }
 
     #[inline(never)] // Inlining would slow down the handling of common replies.
@@ -334,7 +277,8 @@ impl<T: Copy> Connection<T> {
             if self.phase == ConnectionPhase::Ready || is_push() {
                 break len;
             }
-            if self.handle_handshake_reply(len)? {
+            self.handle_handshake_reply(len)?;
+            if self.is_ready() {
                 return Ok(Some(Incoming::Ready(self.info)));
             }
         };
@@ -342,51 +286,33 @@ impl<T: Copy> Connection<T> {
         if let Value::Push(_) = value {
             return Ok(Some(Incoming::Push(value)));
         }
-        let error = value.error();
-        let answered = match_reply_to_request(&mut self.requests, error);
-        if answered.is_none() {
-            self.fault_text = error_text_without_password(&self.config, error);
-            return Err(fault_for_unexpected_reply(
-                error,
-                self.requests.expects_reply(),
-                self.phase,
-            ));
-        }
-        incoming_reply(answered, value)
+        match_reply_to_request(&mut self.requests, value, self.phase)
+            .inspect_err(|_| self.fault_text = self.config.error_text_without_password(value))
     }
 
     /// Returns the length of the next frame, or `None` if it is not complete.
     fn next_frame(&mut self) -> Result<Option<usize>, ConnectionFault> {
-        loop {
-            if self.phase == ConnectionPhase::Closed
-                || (self.bytes_to_skip > 0 && !self.skip_oversized_string())
-            {
-                return Ok(None);
-            }
+        while !self.is_closed() && (self.bytes_to_skip == 0 || self.skip_oversized_string()) {
             let bytes = self.received.chunk();
-            let scan_error = match self.scanner.scan(bytes) {
+            let fault = match self.scanner.scan(bytes) {
                 Ok(len) => return Ok(len),
-                Err(scan_error) => scan_error,
+                Err(error) => ConnectionFault::Protocol(error),
             };
-            self.bytes_to_skip = oversized_string_frame_len(bytes, self.config.limits.frame);
-            if self.bytes_to_skip == 0 {
-                return Err(ConnectionFault::Protocol(scan_error));
-            }
+            let limit = self.config.limits.frame;
+            self.bytes_to_skip = oversized_string_frame_len(bytes, limit).ok_or(fault)?;
         }
+        Ok(None)
     }
 
     /// Discards the bytes of an oversized string as they arrive. Once the whole string has arrived, replaces it with an empty string and
     /// returns `true`. Such a string is too long to be a token, so the client does not need its content.
     fn skip_oversized_string(&mut self) -> bool {
-        let skip_len = self
-            .received
-            .remaining()
-            .min(self.bytes_to_skip - ENCODED_EMPTY_STRING.len());
+        // Keep the last bytes of the string, so that the empty string can take their place.
+        let kept_len = ENCODED_EMPTY_STRING.len();
+        let skip_len = self.received.remaining().min(self.bytes_to_skip - kept_len);
         self.received.advance(skip_len);
         self.bytes_to_skip -= skip_len;
-        if self.bytes_to_skip > ENCODED_EMPTY_STRING.len()
-            || self.received.remaining() < ENCODED_EMPTY_STRING.len()
-        {
+        if self.bytes_to_skip > kept_len || self.received.remaining() < kept_len {
             return false;
         }
         self.received.overwrite(ENCODED_EMPTY_STRING);
@@ -396,185 +322,123 @@ impl<T: Copy> Connection<T> {
     }
 
     /// Handles a reply of the handshake and sends the next request. During the handshake, the client sends each request only after the
-    /// reply to the previous one. Returns `true` when the handshake is complete.
-    fn handle_handshake_reply(&mut self, len: usize) -> Result<bool, ConnectionFault> {
+    /// reply to the previous one.
+    fn handle_handshake_reply(&mut self, len: usize) -> Result<(), ConnectionFault> {
         let reply = read(self.received.split_to(len));
-        let text = reply.error();
-        let error = text.map(ServerError::of);
-        let has_too_many_clients = text.is_some_and(|text| text.starts_with(TOO_MANY_CLIENTS));
-        let next_phase = match (self.phase, error) {
-            _ if match_reply_to_request(&mut self.requests, text).is_none() => Err(
-                fault_for_unexpected_reply(text, self.requests.expects_reply(), self.phase),
-            ),
-            (ConnectionPhase::Hello, None) => {
-                server_info(&reply).map(|info| (info, ConnectionPhase::Select))
-            }
-            // Fall back to RESP2 if `HELLO` is unknown or denied, or if the server does not support RESP3.
-            (
-                ConnectionPhase::Hello,
-                Some(ServerError::NoPerm | ServerError::NoProto | ServerError::Other),
-            ) if !has_too_many_clients => {
-                let protocol = 2;
-                let info = ServerInfo::default();
-                Ok((ServerInfo { protocol, ..info }, ConnectionPhase::Auth))
-            }
-            (ConnectionPhase::Auth, None) => Ok((self.info, ConnectionPhase::SetName)),
-            (ConnectionPhase::SetName, None) => Ok((self.info, ConnectionPhase::Select)),
-            // The client name is optional, so the handshake continues if the server refuses it.
-            (ConnectionPhase::SetName, Some(error)) if error != ServerError::NoAuth => {
-                Ok((self.info, ConnectionPhase::Select))
-            }
-            (ConnectionPhase::Select, None) => Ok((self.info, ConnectionPhase::Ready)),
-            (_, Some(_)) if has_too_many_clients => Err(ConnectionFault::Closed),
-            (_, Some(error)) => Err(ConnectionFault::Handshake(error)),
-            (ConnectionPhase::Closed | ConnectionPhase::Ready, None) => {
-                Err(ConnectionFault::UnexpectedReply)
-            }
-        };
-        match next_phase {
-            Ok((info, phase)) => {
-                self.info = info;
-                Ok(self.start_handshake_phase(phase))
-            }
-            Err(fault) => {
-                self.fault_text = error_text_without_password(&self.config, text);
-                Err(fault)
-            }
-        }
+        let next_phase = match_reply_to_request(&mut self.requests, reply, self.phase)
+            .and_then(|_| self.phase.next(reply, &mut self.info))
+            .inspect_err(|_| self.fault_text = self.config.error_text_without_password(reply))?;
+        self.start_handshake_phase(next_phase);
+        Ok(())
     }
 
-    /// Starts a phase of the handshake. If this phase has nothing to send, starts the next one. Returns `true` if the handshake is
-    /// complete.
-    fn start_handshake_phase(&mut self, phase: ConnectionPhase) -> bool {
-        self.phase = phase;
-        let config = self.config.clone();
-        let [user, password, name] = [&config.user, &config.password, &config.client_name]
+    /// Starts a phase of the handshake. Skips every phase that has nothing to send. If no phase is left, the connection is ready.
+    fn start_handshake_phase(&mut self, first: ConnectionPhase) {
+        use ConnectionPhase::{Auth, Hello, Ready, Select, SetName};
+        let phases = [Hello, Auth, SetName, Select].into_iter();
+        for phase in phases.skip_while(|phase| *phase != first) {
+            if let Some(command) = self.config.command_of(phase) {
+                self.phase = phase;
+                return self.requests.push_internal(&command);
+            }
+        }
+        self.phase = Ready;
+    }
+}
+
+impl ConnectionPhase {
+    /// Returns the phase that follows `reply`, the reply to the command of this phase. Stores in `info` what the reply says about the
+    /// server.
+    fn next(self, reply: Value<'_>, info: &mut ServerInfo) -> Result<Self, ConnectionFault> {
+        use ServerError::{NoAuth, NoPerm, NoProto, Other};
+        let text = reply.error();
+        let has_too_many_clients = text.is_some_and(|text| text.starts_with(TOO_MANY_CLIENTS));
+        match (self, text.map(ServerError::of)) {
+            (Self::Hello, None) => {
+                *info = server_info(&reply)?;
+                Ok(Self::Select)
+            }
+            // Fall back to RESP2 if `HELLO` is unknown or denied, or if the server does not support RESP3.
+            (Self::Hello, Some(NoPerm | NoProto | Other)) if !has_too_many_clients => {
+                info.protocol = 2;
+                Ok(Self::Auth)
+            }
+            (Self::Auth, None) => Ok(Self::SetName),
+            // The client name is optional, so the handshake continues if the server refuses it.
+            (Self::SetName, error) if error != Some(NoAuth) => Ok(Self::Select),
+            (Self::Select, None) => Ok(Self::Ready),
+            (_, Some(_)) if has_too_many_clients => Err(ConnectionFault::Closed),
+            (_, Some(error)) => Err(ConnectionFault::Handshake(error)),
+            (_, None) => Err(ConnectionFault::UnexpectedReply),
+        }
+    }
+}
+
+impl ConnectionConfig {
+    /// Returns the command that the client sends in this phase of the handshake, or `None` if there is nothing to send.
+    fn command_of(&self, phase: ConnectionPhase) -> Option<Vec<Arg<'_>>> {
+        let [user, password, name] = [&self.user, &self.password, &self.client_name]
             .map(|text| text.as_deref().map(Arg::from));
-        match (phase, password, name) {
-            (ConnectionPhase::Hello, ..) => {
-                let mut args = Vec::from(["HELLO".into(), "3".into()]);
+        let database = Arg::Int(self.database.into());
+        Some(match phase {
+            ConnectionPhase::Hello => {
+                let mut args = vec!["HELLO".into(), "3".into()];
                 if let Some(password) = password {
                     args.extend(["AUTH".into(), user.unwrap_or("default".into()), password]);
                 }
                 args.extend(name.into_iter().flat_map(|name| ["SETNAME".into(), name]));
-                self.send_internal_request(&args);
+                args
             }
-            (ConnectionPhase::Auth, Some(password), _) => match user {
-                Some(user) => self.send_internal_request(&["AUTH".into(), user, password]),
-                None => self.send_internal_request(&["AUTH".into(), password]),
-            },
-            (ConnectionPhase::Auth, None, _) => {
-                return self.start_handshake_phase(ConnectionPhase::SetName);
-            }
-            (ConnectionPhase::SetName, _, Some(name)) => {
-                self.send_internal_request(&["CLIENT".into(), "SETNAME".into(), name]);
-            }
-            (ConnectionPhase::SetName, _, None) => {
-                return self.start_handshake_phase(ConnectionPhase::Select);
-            }
-            (ConnectionPhase::Select, ..) if config.database > 0 => {
-                self.send_internal_request(&["SELECT".into(), u64::from(config.database).into()]);
-            }
-            (ConnectionPhase::Select, ..) => {
-                return self.start_handshake_phase(ConnectionPhase::Ready);
-            }
-            (ConnectionPhase::Closed | ConnectionPhase::Ready, ..) => return true,
-        }
-        false
+            ConnectionPhase::Auth if user.is_some() => vec!["AUTH".into(), user?, password?],
+            ConnectionPhase::Auth => vec!["AUTH".into(), password?],
+            ConnectionPhase::SetName => vec!["CLIENT".into(), "SETNAME".into(), name?],
+            ConnectionPhase::Select if self.database > 0 => vec!["SELECT".into(), database],
+            _ => return None,
+        })
     }
 
-    /// Queues an internal request, such as a command of the handshake.
-    fn send_internal_request(&mut self, args: &[Arg<'_>]) {
-        self.requests.push(None, DEFAULT_REPLY_TIMEOUT, |out| {
-            encode_to(args, out);
-            1
-        });
-    }
-
-    fn reset(&mut self) {
-        self.scanner.reset();
-        self.received.clear();
-        self.bytes_to_skip = 0;
-        self.requests.end(|_| ());
-        self.info = ServerInfo::default();
+    /// Returns the text of an error reply. A server can quote the arguments of a command in an error, so the text may contain the password.
+    /// In that case, returns only the part before the password.
+    fn error_text_without_password(&self, reply: Value<'_>) -> Vec<u8> {
+        let text = reply.error().unwrap_or_default();
+        let password = self.password.as_deref().unwrap_or_default().as_bytes();
+        let mut parts = text.windows(password.len().max(1));
+        let password_start = parts.position(|part| part == password);
+        text[..password_start.unwrap_or(text.len())].to_vec()
     }
 }
 
-/// Finds the request to which a reply belongs. If the reply is an error, `error` is its text. Returns `None` if no request expects a reply,
-/// or if the server reports a protocol error.
-fn match_reply_to_request<T: Copy>(
+/// Finds the request to which a reply belongs. Fails if no request expects a reply, or if the server reports a protocol error.
+fn match_reply_to_request<'a, T: Copy>(
     requests: &mut Requests<T>,
-    error: Option<&[u8]>,
-) -> Option<AnsweredRequest<T>> {
-    match error {
-        Some(text) if text.starts_with(b"ERR Protocol error") => None,
-        _ => requests.handle_reply(),
-    }
-}
-
-/// Returns the `ConnectionFault` to report when a reply does not match any request.
-fn fault_for_unexpected_reply(
-    error: Option<&[u8]>,
-    expects_reply: bool,
+    reply: Value<'a>,
     phase: ConnectionPhase,
-) -> ConnectionFault {
-    match error {
-        Some(_) if expects_reply => ConnectionFault::UnexpectedReply,
+) -> Result<Option<Incoming<'a, T>>, ConnectionFault> {
+    let is_expected = requests.expects_reply();
+    match reply.error() {
+        None => requests.handle_reply(reply),
+        Some(text) if is_expected && !text.starts_with(b"ERR Protocol error") => {
+            requests.handle_reply(reply)
+        }
+        Some(_) if is_expected => Err(ConnectionFault::UnexpectedReply),
         // A server that refuses a connection sends an error with the reason, and then closes the connection.
         Some(text) if phase != ConnectionPhase::Ready && !text.starts_with(TOO_MANY_CLIENTS) => {
-            ConnectionFault::Handshake(ServerError::of(text))
+            Err(ConnectionFault::Handshake(ServerError::of(text)))
         }
-        Some(_) => ConnectionFault::Closed,
-        None => ConnectionFault::UnexpectedReply,
+        Some(_) => Err(ConnectionFault::Closed),
     }
 }
 
-/// Combines a reply with the tag of its request.
-fn incoming_reply<T>(
-    answered: Option<AnsweredRequest<Option<T>>>,
-    value: Value<'_>,
-) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
-    let answered = answered.ok_or(ConnectionFault::UnexpectedReply)?;
-    Ok(Some(match answered.tag {
-        Some(tag) => Incoming::Response(Response {
-            tag,
-            value,
-            sent_at: answered.sent_at,
-            remaining_replies: answered.remaining_replies,
-        }),
-        None => Incoming::TrackingReply(value.error()),
-    }))
-}
-
-/// If `bytes` begins with a string of more than `limit` bytes, returns the length of the string's frame. Otherwise returns 0. Also returns
-/// 0 if the string is longer than `MAX_STRING_LENGTH`, the most that a server stores by default.
-fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> usize {
-    let Some(after_type) = bytes.strip_prefix(b"$") else {
-        return 0;
-    };
-    let digits = after_type
-        .iter()
-        .take(12)
-        .take_while(|b| b.is_ascii_digit());
-    let digit_count = digits.count();
-    if !after_type[digit_count..].starts_with(b"\r\n") || digit_count > 10 {
-        return 0;
-    }
-    match decimal::parse::<usize>(&after_type[..digit_count]) {
-        Some(len) if len > limit && len <= MAX_STRING_LENGTH => 1 + digit_count + 2 + len + 2,
-        _ => 0,
-    }
-}
-
-/// Returns the text of an error reply. A server can quote the arguments of a command in an error, so the text may contain the password. In
-/// that case, returns only the part before the password.
-fn error_text_without_password(config: &ConnectionConfig, error: Option<&[u8]>) -> Vec<u8> {
-    let text = error.unwrap_or_default();
-    let password = config.password.as_deref().unwrap_or_default().as_bytes();
-    let password_start = text
-        .windows(password.len().max(1))
-        .position(|part| part == password);
-    text[..password_start.unwrap_or(text.len())].to_vec()
+/// If `bytes` begins with a string of more than `limit` bytes, returns the length of the string's frame. Returns `None` if the string is
+/// longer than `MAX_STRING_LENGTH`, the most that a server stores by default.
+fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> Option<usize> {
+    let after_type = bytes.strip_prefix(b"$")?;
+    let digits = after_type.iter().take(10);
+    let digit_count = digits.take_while(|byte| byte.is_ascii_digit()).count();
+    let (digits, rest) = after_type.split_at(digit_count);
+    let len: usize = decimal::parse(digits)?;
+    let is_oversized = rest.starts_with(b"\r\n") && len > limit && len <= MAX_STRING_LENGTH;
+    is_oversized.then(|| 1 + digit_count + 2 + len + 2)
 }
 
 // Shows only the lengths of the buffers, because the buffers contain tokens and the password.

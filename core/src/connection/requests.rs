@@ -5,8 +5,10 @@ use core::time::Duration;
 
 use bytes::Buf as _;
 
-use super::UnansweredRequest;
-use crate::resp::Buffer;
+use super::{Connection, Incoming, Response, UnansweredRequest};
+use crate::config::DEFAULT_REPLY_TIMEOUT;
+use crate::error::ConnectionFault;
+use crate::resp::{Arg, Buffer, Value, encode_to};
 use crate::time::{Deadline, DeadlineReason, Tick};
 
 /// The requests that still wait for a reply.
@@ -21,15 +23,16 @@ pub(super) struct Requests<T> {
     pub(super) unsent: Buffer,
     /// The offset of the first unsent byte in the outgoing stream.
     first_unsent_offset: u64,
-    /// The time of the last call of [`transmit`](Requests::transmit).
+    /// The time of the last call of [`transmit`](Connection::transmit).
     last_transmit_at: Tick,
     /// The earliest time at which a reply can become overdue. `None` if no reply is expected.
     earliest_reply_deadline: Option<Tick>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 struct QueuedRequest<T> {
-    tag: T,
+    /// `None` for an internal request, such as a command of the handshake.
+    tag: Option<T>,
     /// The end of the request, as a byte offset in the outgoing stream. Each request starts where the previous one ends.
     end_position: u64,
     /// The time at which the first byte was sent. Not valid while the request is unsent.
@@ -39,13 +42,96 @@ struct QueuedRequest<T> {
     remaining_replies: u8,
 }
 
-/// The request to which a reply belongs.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct AnsweredRequest<T> {
-    pub(super) tag: T,
-    pub(super) sent_at: Tick,
-    /// The number of replies to the request that are still to come.
-    pub(super) remaining_replies: u8,
+impl<T: Copy> Connection<T> {
+    /// Returns the number of bytes that the transport has not accepted yet.
+    pub fn unsent_len(&self) -> usize {
+        self.requests.unsent.remaining()
+    }
+
+    /// Returns the number of requests that have no complete reply yet. This includes unsent requests and requests of the handshake.
+    pub fn unanswered_count(&self) -> usize {
+        self.requests.queue.len()
+    }
+
+    /// Queues a request. Call this only if the connection [is ready](Connection::is_ready).
+    ///
+    /// `encode` appends the request to the buffer, and returns how many replies the server will send. If `encode` appends nothing, it must
+    /// return 0.
+    ///
+    /// A reply is overdue if it has not arrived within `timeout` after the request was sent.
+    pub fn submit(&mut self, tag: T, timeout: Duration, encode: impl FnOnce(&mut Buffer) -> u8) {
+        let reply_count = encode(&mut self.requests.unsent);
+        if reply_count > 0 {
+            self.requests.push(Some(tag), timeout, reply_count);
+        }
+    }
+
+    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
+    pub fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
+        let requests = &mut self.requests;
+        let mut start = requests.end_of_started_requests;
+        for index in requests.started_request_count..requests.queue.len() {
+            let end = requests.queue[index].end_position;
+            if requests.queue[index].tag.as_ref().is_some_and(&is_match) {
+                requests.queue.remove(index);
+                let (offset, len) = (start - requests.first_unsent_offset, end - start);
+                requests.unsent.remove(offset as usize, len as usize);
+                for later in requests.queue.range_mut(index..) {
+                    later.end_position -= len;
+                }
+                return true;
+            }
+            start = end;
+        }
+        false
+    }
+
+    /// Returns the bytes to send now. The slice is empty if there is nothing to send.
+    pub fn transmit(&mut self, now: Tick) -> &[u8] {
+        // `handle_transmitted` records this time as the send time of the requests.
+        self.requests.last_transmit_at = now;
+        self.requests.unsent.chunk()
+    }
+
+    /// Reports that the transport has accepted the first `n` bytes from the last call of [`transmit`](Connection::transmit).
+    pub fn handle_transmitted(&mut self, n: usize) {
+        let requests = &mut self.requests;
+        let count = n.min(requests.unsent.remaining());
+        requests.unsent.advance(count);
+        requests.first_unsent_offset += count as u64;
+        while requests.end_of_started_requests < requests.first_unsent_offset {
+            let Some(entry) = requests.queue.get_mut(requests.started_request_count) else {
+                return;
+            };
+            entry.sent_at = requests.last_transmit_at;
+            requests.end_of_started_requests = entry.end_position;
+            requests.started_request_count += 1;
+            let due_at = entry.sent_at + entry.timeout;
+            let earliest = requests.earliest_reply_deadline.unwrap_or(due_at);
+            requests.earliest_reply_deadline = Some(earliest.min(due_at));
+        }
+    }
+
+    /// Returns when to call [`is_reply_overdue`](Connection::is_reply_overdue).
+    pub fn deadline(&self) -> Deadline {
+        match self.requests.earliest_reply_deadline {
+            Some(at) => Deadline::At(at, DeadlineReason::ReplyOverdue),
+            None => Deadline::Never,
+        }
+    }
+
+    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call `is_reply_overdue`, process all bytes that have
+    /// arrived, because they may contain the reply.
+    pub fn is_reply_overdue(&mut self, now: Tick) -> bool {
+        let requests = &mut self.requests;
+        if requests.earliest_reply_deadline.is_none_or(|at| now < at) {
+            return false;
+        }
+        // Recompute the deadline, because it may belong to a request that has already been answered.
+        let started = requests.queue.iter().take(requests.started_request_count);
+        requests.earliest_reply_deadline = started.map(|entry| entry.sent_at + entry.timeout).min();
+        requests.earliest_reply_deadline.is_some_and(|at| now >= at)
+    }
 }
 
 impl<T: Copy> Requests<T> {
@@ -61,26 +147,8 @@ impl<T: Copy> Requests<T> {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.queue.len()
-    }
-
-    /// Returns the number of bytes that the transport has not accepted yet.
-    pub(super) fn unsent_len(&self) -> usize {
-        self.unsent.remaining()
-    }
-
-    /// Adds a request. `encode` appends the bytes of the request, and returns how many replies the server will send.
-    pub(super) fn push(
-        &mut self,
-        tag: T,
-        timeout: Duration,
-        encode: impl FnOnce(&mut Buffer) -> u8,
-    ) {
-        let remaining_replies = encode(&mut self.unsent);
-        if remaining_replies == 0 {
-            return;
-        }
+    /// Adds a request whose bytes were just appended to `unsent`.
+    fn push(&mut self, tag: Option<T>, timeout: Duration, remaining_replies: u8) {
         self.queue.push_back(QueuedRequest {
             tag,
             end_position: self.first_unsent_offset + self.unsent.remaining() as u64,
@@ -90,30 +158,10 @@ impl<T: Copy> Requests<T> {
         });
     }
 
-    /// Returns the bytes to send. Also saves `now`, so that the method `handle_transmitted` can record it as the send time of the requests.
-    pub(super) fn transmit(&mut self, now: Tick) -> &[u8] {
-        self.last_transmit_at = now;
-        self.unsent.chunk()
-    }
-
-    /// Removes the first `count` bytes from the send buffer. Call this when the transport has accepted them.
-    pub(super) fn handle_transmitted(&mut self, count: usize) {
-        let count = count.min(self.unsent.remaining());
-        self.unsent.advance(count);
-        self.first_unsent_offset += count as u64;
-        while self.end_of_started_requests < self.first_unsent_offset {
-            let Some(entry) = self.queue.get_mut(self.started_request_count) else {
-                return;
-            };
-            entry.sent_at = self.last_transmit_at;
-            self.end_of_started_requests = entry.end_position;
-            self.started_request_count += 1;
-            let due_at = self.last_transmit_at + entry.timeout;
-            self.earliest_reply_deadline = Some(
-                self.earliest_reply_deadline
-                    .map_or(due_at, |earliest| earliest.min(due_at)),
-            );
-        }
+    /// Queues an internal request, such as a command of the handshake.
+    pub(super) fn push_internal(&mut self, args: &[Arg<'_>]) {
+        encode_to(args, &mut self.unsent);
+        self.push(None, DEFAULT_REPLY_TIMEOUT, 1);
     }
 
     /// Returns whether a reply to the oldest request can arrive yet. This depends on how much of the request the client has sent.
@@ -127,18 +175,18 @@ impl<T: Copy> Requests<T> {
         self.started_request_count > 0 && self.queue.front().is_some_and(can_be_answered)
     }
 
-    /// Counts one reply for the oldest request. Removes that request once it has all its replies. Returns `None` if no reply is expected.
-    pub(super) fn handle_reply(&mut self) -> Option<AnsweredRequest<T>> {
-        if !self.expects_reply() {
-            return None;
-        }
-        let first = self.queue.front_mut()?;
+    /// Assigns a reply to the oldest request, and returns the result for [`Connection::poll`]. Removes the request once it has all its
+    /// replies. Fails if no reply is expected.
+    #[inline]
+    pub(super) fn handle_reply<'a>(
+        &mut self,
+        value: Value<'a>,
+    ) -> Result<Option<Incoming<'a, T>>, ConnectionFault> {
+        let is_expected = self.expects_reply();
+        let first = self.queue.front_mut().filter(|_| is_expected);
+        let first = first.ok_or(ConnectionFault::UnexpectedReply)?;
         first.remaining_replies = first.remaining_replies.saturating_sub(1);
-        let answered = AnsweredRequest {
-            tag: first.tag,
-            sent_at: first.sent_at,
-            remaining_replies: first.remaining_replies,
-        };
+        let answered = *first;
         if answered.remaining_replies == 0 {
             self.queue.pop_front();
             self.started_request_count -= 1;
@@ -146,66 +194,29 @@ impl<T: Copy> Requests<T> {
                 self.earliest_reply_deadline = None;
             }
         }
-        Some(answered)
+        Ok(Some(match answered.tag {
+            Some(tag) => Incoming::Response(Response {
+                tag,
+                value,
+                sent_at: answered.sent_at,
+                remaining_replies: answered.remaining_replies,
+            }),
+            None => Incoming::TrackingReply(value.error()),
+        }))
     }
 
-    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
-    pub(super) fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
-        let mut start = self.end_of_started_requests;
-        for index in self.started_request_count..self.queue.len() {
-            let end = self.queue[index].end_position;
-            if is_match(&self.queue[index].tag) {
-                self.queue.remove(index);
-                let start_in_buffer = (start - self.first_unsent_offset) as usize;
-                self.unsent.remove(start_in_buffer, (end - start) as usize);
-                for later in self.queue.iter_mut().skip(index) {
-                    later.end_position -= end - start;
-                }
-                return true;
-            }
-            start = end;
-        }
-        false
-    }
-
-    /// Returns when to call [`is_reply_overdue`](Requests::is_reply_overdue).
-    pub(super) fn deadline(&self) -> Deadline {
-        match self.earliest_reply_deadline {
-            Some(at) => Deadline::At(at, DeadlineReason::ReplyOverdue),
-            None => Deadline::Never,
-        }
-    }
-
-    /// Whether a reply is overdue.
-    pub(super) fn is_reply_overdue(&mut self, now: Tick) -> bool {
-        if self.earliest_reply_deadline.is_none_or(|at| now < at) {
-            return false;
-        }
-        // Recompute the deadline, because it may belong to a request that has already been answered.
-        let due_at = |entry: &QueuedRequest<T>| entry.sent_at + entry.timeout;
-        self.earliest_reply_deadline = self
-            .queue
-            .iter()
-            .take(self.started_request_count)
-            .map(due_at)
-            .min();
-        self.earliest_reply_deadline.is_some_and(|at| now >= at)
-    }
-
-    /// Removes all requests and passes them to `on_unanswered`, in the order in which they were submitted.
+    /// Removes all requests. Passes those with a tag to `on_unanswered`, in the order in which they were submitted.
     pub(super) fn end(&mut self, mut on_unanswered: impl FnMut(UnansweredRequest<T>)) {
         for (index, entry) in self.queue.drain(..).enumerate() {
+            let Some(tag) = entry.tag else { continue };
             on_unanswered(UnansweredRequest {
-                tag: entry.tag,
+                tag,
                 maybe_executed: index < self.started_request_count,
             });
         }
         self.unsent.clear();
-        (
-            self.started_request_count,
-            self.end_of_started_requests,
-            self.first_unsent_offset,
-        ) = (0, 0, 0);
+        self.started_request_count = 0;
+        self.end_of_started_requests = self.first_unsent_offset;
         self.earliest_reply_deadline = None;
     }
 }

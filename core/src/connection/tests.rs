@@ -10,7 +10,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::UnsuitableServer;
-use crate::resp::ProtocolError;
+use crate::resp::{ProtocolError, encode_to};
+use crate::time::Deadline;
 
 const NOW: Tick = Tick::from_micros(1_000);
 const TIMEOUT: Duration = Duration::from_secs(1);
