@@ -180,9 +180,8 @@ impl LeaseConfig {
             });
         }
         let time_to_renew = give_up_after - renew_every;
-        let reply_timeout = self
-            .reply_timeout
-            .unwrap_or((time_to_renew / 5).min(DEFAULT_REPLY_TIMEOUT));
+        let default_reply_timeout = (time_to_renew / 5).min(DEFAULT_REPLY_TIMEOUT);
+        let reply_timeout = self.reply_timeout.unwrap_or(default_reply_timeout);
         let max_reply_timeout = time_to_renew / 3;
         if reply_timeout.is_zero() || reply_timeout > max_reply_timeout {
             return Err(ConfigError::ReplyTimeout {
@@ -217,12 +216,10 @@ impl Replicas {
     /// Returns [`ConfigError::Replicas`] if the settings do not work with this lease.
     pub fn check(self, lease: Duration) -> Result<(), ConfigError> {
         let is_in_range = (1..=replicas::MAX_REPLICAS).contains(&self.count) && self.within_ms > 0;
+        let replicas = self;
         match is_in_range && self.within() < lease / 4 {
             true => Ok(()),
-            false => Err(ConfigError::Replicas {
-                replicas: self,
-                lease,
-            }),
+            false => Err(ConfigError::Replicas { replicas, lease }),
         }
     }
 }

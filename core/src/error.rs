@@ -65,12 +65,11 @@ impl ServerError {
         // For a command that fails inside a script, Redis before version 7 replies `ERR Error running script ...: -CODE ...`. Skip the text
         // before `CODE`.
         let is_from_script = text.starts_with(b"ERR Error running script");
-        let separator = is_from_script.then(|| text.windows(3).rposition(|part| part == b": -"));
-        let error = separator
-            .flatten()
-            .map_or(text, |position| &text[position + 3..]);
-        let code = error.split(|b| *b == b' ').next().unwrap_or_default();
-        match code {
+        let error = match text.windows(3).rposition(|part| part == b": -") {
+            Some(separator) if is_from_script => &text[separator + 3..],
+            _ => text,
+        };
+        match error.split(|b| *b == b' ').next().unwrap_or_default() {
             b"READONLY" => ServerError::ReadOnly,
             b"LOADING" => ServerError::Loading,
             b"BUSY" => ServerError::Busy,

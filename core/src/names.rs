@@ -27,7 +27,6 @@
 
 mod token;
 
-use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -98,9 +97,7 @@ impl Names {
         key.extend_from_slice(self.prefix.as_bytes());
         let is_special = |byte: &u8| matches!(byte, b'%' | b'{' | b'}');
         // It is faster to check all bytes than to stop at the first special byte.
-        let has_special = name
-            .iter()
-            .fold(false, |found, byte| found | is_special(byte));
+        let has_special = name.iter().fold(false, |found, b| found | is_special(b));
         if self.uses_plain_keys || !has_special {
             key.extend_from_slice(name);
             return Ok(());
@@ -228,7 +225,7 @@ pub fn force_released_by<'a>(marker: &'a [u8], token: &[u8]) -> Option<&'a str> 
 /// assert_eq!(escape(b"abcdef", 3), "abc...");
 /// ```
 pub fn escape(bytes: &[u8], max_len: usize) -> String {
-    escape_with(bytes, max_len, is_printable)
+    escape_with(bytes, max_len, |b| b.is_ascii_graphic() && b != b'%')
 }
 
 /// Returns the first 200 bytes of an error reply as printable text. Works like [`escape`], but does not escape spaces or `%`.
@@ -241,15 +238,12 @@ pub fn escape(bytes: &[u8], max_len: usize) -> String {
 /// assert_eq!(escape_text(reply), "ERR unknown command 'AUTH',...");
 /// ```
 pub fn escape_text(text: &[u8]) -> String {
-    let secret_start = [&b" with args"[..], TOKEN_PREFIX]
-        .iter()
-        .filter_map(|marker| text.windows(marker.len()).position(|part| part == *marker))
-        .min();
     // The error may quote a token or the arguments of the command. Both can be confidential, so cut the text off before either appears.
-    let end = secret_start
-        .unwrap_or(text.len())
-        .min(MAX_ERROR_MESSAGE_LEN);
-    escape_with(text, end, |b| b == b' ' || b == b'%' || is_printable(b))
+    let is_secret = |rest: &[u8]| rest.starts_with(b" with args") || rest.starts_with(TOKEN_PREFIX);
+    let max_len = text.len().min(MAX_ERROR_MESSAGE_LEN);
+    let secret_start = (0..max_len).find(|&start| is_secret(&text[start..]));
+    let end = secret_start.unwrap_or(max_len);
+    escape_with(text, end, |b| b.is_ascii_graphic() || b == b' ')
 }
 
 /// Decodes a percent-escaped lock name. Returns `None` if the name is not escaped correctly.
@@ -288,7 +282,7 @@ fn escape_with(bytes: &[u8], max_len: usize, is_shown: impl Fn(u8) -> bool) -> S
 
 /// Truncates a label to the length that [`Names::new`] accepts. This is useful for labels that contain a long host name.
 pub fn shorten_label(label: &str) -> String {
-    let mut label = label.to_owned();
+    let mut label = String::from(label);
     while escape(label.as_bytes(), usize::MAX).len() > MAX_LABEL_LENGTH {
         label.pop();
     }
@@ -296,11 +290,7 @@ pub fn shorten_label(label: &str) -> String {
 }
 
 fn is_valid_label(label: &str) -> bool {
-    label.len() <= MAX_LABEL_LENGTH && label.bytes().all(|b| b == b'%' || is_printable(b))
-}
-
-fn is_printable(byte: u8) -> bool {
-    (0x21..=0x7e).contains(&byte) && byte != b'%'
+    label.len() <= MAX_LABEL_LENGTH && label.bytes().all(|b| b.is_ascii_graphic())
 }
 
 #[cfg(test)]

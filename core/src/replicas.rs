@@ -54,17 +54,13 @@ pub enum ReplicasFault {
 impl Confirmed {
     /// Packs both counts into one byte. A count above 15 is stored as 15.
     pub const fn new(confirmed: u8, required: u8) -> Confirmed {
-        let confirmed = if confirmed > MAX_REPLICAS {
-            MAX_REPLICAS
-        } else {
-            confirmed
-        };
-        let required = if required > MAX_REPLICAS {
-            MAX_REPLICAS
-        } else {
-            required
-        };
-        Confirmed(confirmed << 4 | required)
+        const fn capped(count: u8) -> u8 {
+            match count {
+                ..MAX_REPLICAS => count,
+                _ => MAX_REPLICAS,
+            }
+        }
+        Confirmed(capped(confirmed) << 4 | capped(required))
     }
 
     /// Returns how many replicas have confirmed the write.

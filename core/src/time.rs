@@ -41,10 +41,7 @@ impl Tick {
     /// Returns the tick that is `micros` microseconds after the epoch.
     pub const fn from_micros(micros: u64) -> Tick {
         // Store `micros + 1`, which is never zero. The compiler can then use zero for `None`, so `Option<Tick>` takes only eight bytes.
-        match NonZeroU64::new(micros.saturating_add(1)) {
-            Some(n) => Tick(n),
-            None => Tick::MAX,
-        }
+        Tick(NonZeroU64::MIN.saturating_add(micros))
     }
 
     /// Returns the number of microseconds since the epoch.
@@ -119,11 +116,7 @@ impl Deadline {
 
     /// Returns whether the deadline has been reached at `now`.
     pub fn is_due(self, now: Tick) -> bool {
-        match self {
-            Deadline::Now => true,
-            Deadline::At(at, _) => at <= now,
-            Deadline::Never => false,
-        }
+        self.at(now).is_some_and(|at| at <= now)
     }
 
     /// Returns the tick at which the driver must wake up. Returns `now` for [`Deadline::Now`], and `None` for [`Deadline::Never`].

@@ -6,36 +6,19 @@ use super::is_valid_label;
 use crate::config::MAX_LABEL_LENGTH;
 use crate::decimal;
 
-/// The kinds of tokens.
+/// The kinds of tokens. The value of each kind is the letter that stands for it in a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[repr(u8)]
 pub enum TokenKind {
     /// The lock is held, and its holder has no fence.
-    Unfenced,
+    Unfenced = b'p',
     /// The lock is held, and its holder has a fence.
-    Fenced,
+    Fenced = b'f',
     /// The lock is fair, and the store has set it aside for the next waiter in line. That waiter has not acquired the lock yet.
-    Reserved,
+    Reserved = b'w',
     /// The lock was released, but the key stays taken until the minimum hold time ends.
-    MinHoldPlaceholder,
-}
-
-impl TokenKind {
-    const ALL: [TokenKind; 4] = [
-        TokenKind::Unfenced,
-        TokenKind::Fenced,
-        TokenKind::Reserved,
-        TokenKind::MinHoldPlaceholder,
-    ];
-
-    const fn letter(self) -> u8 {
-        match self {
-            TokenKind::Unfenced => b'p',
-            TokenKind::Fenced => b'f',
-            TokenKind::Reserved => b'w',
-            TokenKind::MinHoldPlaceholder => b'c',
-        }
-    }
+    MinHoldPlaceholder = b'c',
 }
 
 /// The maximum length of a token, `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. `TIME` has up to 20 digits, `SECRET` has 32, and `ATTEMPT` has up
@@ -101,7 +84,7 @@ impl Token {
         };
         let (head, after_head) = token.bytes.split_at_mut(TIMESTAMP_OFFSET);
         head[..TOKEN_PREFIX.len()].copy_from_slice(TOKEN_PREFIX);
-        head[TOKEN_PREFIX.len()..].copy_from_slice(&[kind.letter(), b':']);
+        head[TOKEN_PREFIX.len()..].copy_from_slice(&[kind as u8, b':']);
         let Some(time_buffer) = after_head.first_chunk_mut() else {
             return token;
         };
@@ -120,8 +103,7 @@ impl Token {
             return token;
         };
         let attempt_len = decimal::write(attempt.into(), attempt_buffer);
-        token.len = (TIMESTAMP_OFFSET + end + MAX_LEN_AFTER_LABEL - decimal::BUFFER_LEN
-            + attempt_len) as u8;
+        token.len = (TIMESTAMP_OFFSET + end + 1 + SECRET_DIGITS + 1 + attempt_len) as u8;
         token
     }
 
@@ -135,20 +117,19 @@ impl Token {
     /// assert!(Token::parse(b"somebody else's").is_none());
     /// ```
     pub fn parse(token: &[u8]) -> Option<ParsedToken<'_>> {
+        use TokenKind::{Fenced, MinHoldPlaceholder, Reserved, Unfenced};
         if token.len() > MAX_TOKEN_LENGTH {
             return None;
         }
-        let rest = token.strip_prefix(TOKEN_PREFIX)?;
-        let rest = core::str::from_utf8(rest).ok()?;
-        let (kind, rest) = rest.split_once(':')?;
-        let kind = TokenKind::ALL
-            .into_iter()
-            .find(|known| [known.letter()] == kind.as_bytes())?;
+        let rest = core::str::from_utf8(token.strip_prefix(TOKEN_PREFIX)?).ok()?;
+        let (letter, rest) = rest.split_once(':')?;
+        let mut kinds = [Unfenced, Fenced, Reserved, MinHoldPlaceholder].into_iter();
+        let kind = kinds.find(|kind| [*kind as u8] == letter.as_bytes())?;
         let (time, rest) = rest.split_once(':')?;
         let (rest, attempt) = rest.rsplit_once('.')?;
         // Ignore the suffix that a waiter for a shared lock adds to its token on Redis: a space, followed by the maximum number of holders.
         let attempt = match attempt.split_once(' ') {
-            Some((attempt, _)) if kind == TokenKind::Reserved => attempt,
+            Some((attempt, _)) if kind == Reserved => attempt,
             _ => attempt,
         };
         let (label, secret) = rest.rsplit_once('.')?;
