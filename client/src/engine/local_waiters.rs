@@ -27,10 +27,8 @@ pub(super) fn start_waiting(change_notifier: &ChangeNotifier, key: &[u8]) {
     let Ok(mut waiting) = WAITING_CLIENTS.try_lock() else {
         return;
     };
-    if !waiting
-        .iter()
-        .any(|entry| entry.matches(change_notifier, key))
-    {
+    let is_this_client = |entry: &WaitingClient| entry.matches(change_notifier, key);
+    if !waiting.iter().any(is_this_client) {
         waiting.push(WaitingClient {
             key: key.into(),
             change_notifier: change_notifier.clone(),
@@ -52,14 +50,11 @@ pub(super) fn wake_next(change_notifier: &ChangeNotifier, key: &[u8]) {
         return;
     };
     let is_next = |entry: &WaitingClient| {
-        *entry.key == *key
-            && !entry.change_notifier.is_same_notifier(change_notifier)
-            && entry.process.is_current()
+        *entry.key == *key && !entry.matches(change_notifier, key) && entry.process.is_current()
     };
-    let next = waiting.iter().position(is_next);
-    let next = next.map(|index| waiting.remove(index));
-    drop(waiting);
-    if let Some(next) = next {
+    if let Some(index) = waiting.iter().position(is_next) {
+        let next = waiting.remove(index);
+        drop(waiting);
         next.change_notifier.notify();
     }
 }

@@ -53,26 +53,17 @@ impl ServerClock {
 
 impl ClockOffset {
     /// Returns the offset after a new measurement, which says that the true offset is between `least` and `most`.
-    fn with_measurement(self, (least, most): (i64, i64)) -> ClockOffset {
-        let Some((known_least, known_most)) = self.bounds else {
-            return ClockOffset {
-                estimate: most,
-                bounds: Some((least, most)),
-            };
-        };
-        let by = match () {
-            () if least > known_most => least - known_most,
-            () if most < known_least => most - known_least,
-            () => 0,
-        };
-        ClockOffset {
-            estimate: self.estimate + by,
-            bounds: Some(match by {
-                0 => (least.max(known_least), most.min(known_most)),
-                // The server's clock has jumped or drifted, so discard the old bounds.
-                _ => (least, most),
-            }),
+    fn with_measurement(mut self, (least, most): (i64, i64)) -> ClockOffset {
+        match self.bounds.replace((least, most)) {
+            None => self.estimate = most,
+            // In these two cases, the server's clock has jumped or drifted, so the old bounds are discarded.
+            Some((_, known_most)) if least > known_most => self.estimate += least - known_most,
+            Some((known_least, _)) if most < known_least => self.estimate += most - known_least,
+            Some((known_least, known_most)) => {
+                self.bounds = Some((least.max(known_least), most.min(known_most)));
+            }
         }
+        self
     }
 }
 

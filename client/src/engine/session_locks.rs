@@ -1,7 +1,7 @@
 //! The engine for session locks. A session lock belongs to a database session, and the server releases the lock when the session ends.
 
-use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
+use std::iter::zip;
 use std::time::Duration;
 
 use tenure_core::error::StoreFault;
@@ -59,27 +59,17 @@ struct LockedName {
     held_until: Tick,
 }
 
-/// The name of a lock, and a command for it.
-type CommandWithLockName<'a, N> = (N, &'a Command<'a>);
+/// A command, with the name of its lock.
+struct NamedCommand<'a, S: Session> {
+    command: &'a Command<'a>,
+    name: S::Name,
+    /// The position of the command's reply among the replies of its group.
+    position: usize,
+}
+
 type Replies = Vec<Result<Reply<'static>, StoreError>>;
-
-/// The kind of SQL statement that a command needs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum StatementKind {
-    Release,
-    Renew,
-    Acquire,
-}
-
-impl StatementKind {
-    fn of(action: &Action<'_>) -> StatementKind {
-        match action {
-            Action::Release { .. } => StatementKind::Release,
-            Action::Swap { .. } | Action::Read { .. } => StatementKind::Renew,
-            Action::Acquire { .. } => StatementKind::Acquire,
-        }
-    }
-}
+/// A method that executes commands of the same kind with one SQL statement.
+type Statement<S> = fn(&mut SessionLocks<S>, &[NamedCommand<'_, S>], Duration) -> Replies;
 
 impl<S: Session> SessionLocks<S> {
     /// Creates a lock store that holds its locks in the database session `session`. The client opens the session later.
@@ -95,101 +85,73 @@ impl<S: Session> SessionLocks<S> {
         }
     }
 
-    /// Executes a group of commands in which no lock name occurs twice. All commands of the same kind share one statement.
-    fn execute_group(
-        &mut self,
-        commands_with_names: &[CommandWithLockName<'_, S::Name>],
-        timeout: Duration,
-    ) -> Replies {
-        let known_replies = commands_with_names
-            .iter()
-            .map(|command_with_name| self.reply_from_local_state(command_with_name).map(Ok));
-        let mut replies: Vec<Option<Result<_, StoreError>>> = known_replies.collect();
-        // Release locks first, so that waiting clients can acquire them earlier.
-        for kind in [
-            StatementKind::Release,
-            StatementKind::Renew,
-            StatementKind::Acquire,
-        ] {
-            let has_this_kind = |index: &usize| {
-                replies[*index].is_none()
-                    && StatementKind::of(&commands_with_names[*index].1.action) == kind
-            };
-            let indices: Vec<usize> = (0..commands_with_names.len())
-                .filter(has_this_kind)
-                .collect();
-            if indices.is_empty() {
-                continue;
+    /// Executes the first group of `commands`. A group ends before the command that repeats one of its lock names. All commands of the same
+    /// kind share one statement.
+    fn execute_group(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
+        let (mut names_in_group, mut replies) = (HashSet::new(), Vec::new());
+        let (mut releases, mut renewals, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
+        for (position, command) in commands.iter().enumerate() {
+            let name = self.session.name(command.key);
+            if !names_in_group.insert(name.clone()) {
+                break;
             }
-            let group: Vec<CommandWithLockName<'_, S::Name>> = indices
-                .iter()
-                .map(|index| commands_with_names[*index].clone())
-                .collect();
-            let group_replies = match kind {
-                StatementKind::Release => self.release(&group, timeout),
-                StatementKind::Renew => self.renew(&group, timeout),
-                StatementKind::Acquire => self.acquire(&group, timeout),
+            let named = NamedCommand {
+                command,
+                name,
+                position,
             };
-            for (index, reply) in indices.into_iter().zip(group_replies) {
-                replies[index] = Some(reply);
+            replies.push(self.reply_from_local_state(&named).map(Ok));
+            match command.action {
+                _ if replies[position].is_some() => {}
+                Action::Release { .. } => releases.push(named),
+                Action::Swap { .. } | Action::Read { .. } => renewals.push(named),
+                Action::Acquire { .. } => attempts.push(named),
+            }
+        }
+        // Release locks first, so that waiting clients can acquire them earlier.
+        let statements: [Statement<S>; 3] = [Self::release, Self::renew, Self::acquire];
+        for (statement, commands) in zip(statements, [releases, renewals, attempts]) {
+            if !commands.is_empty() {
+                for (named, reply) in zip(&commands, statement(self, &commands, timeout)) {
+                    replies[named.position] = Some(reply);
+                }
             }
         }
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns whether attempt number `attempt` may have acquired the lock `name`. This is the case if `self.locked` contains the token of
-    /// that attempt for `name`. This method does not ask the server.
-    fn attempt_may_hold_lock(
-        &self,
-        (name, command): &CommandWithLockName<'_, S::Name>,
-        attempt: u32,
-    ) -> bool {
-        let token = command.tokens.token(attempt);
-        let locked = self.locked.get(name);
-        locked.is_some_and(|locked| *locked.token == *token.as_bytes())
+    /// Returns whether one of these attempts may have acquired the command's lock. This is the case if `self.locked` contains the token of
+    /// that attempt for the name of the lock. This method does not ask the server.
+    fn may_hold_lock(&self, named: &NamedCommand<'_, S>, attempts: &[u32]) -> bool {
+        let factory = named.command.tokens;
+        let mut tokens = attempts.iter().map(|attempt| factory.token(*attempt));
+        let locked = self.locked.get(&named.name);
+        locked.is_some_and(|locked| tokens.any(|token| *locked.token == *token.as_bytes()))
     }
 
     /// Answers a command from local state. Returns `None` if the command has to go to the server.
-    fn reply_from_local_state(
-        &self,
-        command_with_name: &CommandWithLockName<'_, S::Name>,
-    ) -> Option<Reply<'static>> {
-        let (name, command) = command_with_name;
-        let locked = self.locked.get(name);
-        match command.action {
-            Action::Acquire { .. } if locked.is_none() => None,
-            Action::Swap {
-                old_attempt: old, ..
-            } if self.attempt_may_hold_lock(command_with_name, old) => None,
-            Action::Release { attempts, .. } => {
-                match attempts
-                    .iter()
-                    .any(|attempt| self.attempt_may_hold_lock(command_with_name, *attempt))
-                {
-                    true => None,
-                    false => Some(release_reply(false)),
-                }
+    fn reply_from_local_state(&self, named: &NamedCommand<'_, S>) -> Option<Reply<'static>> {
+        match (named.command.action, self.locked.get(&named.name)) {
+            (Action::Acquire { .. }, None) => None,
+            (Action::Swap { old_attempt, .. }, _) if self.may_hold_lock(named, &[old_attempt]) => {
+                None
             }
-            _ => Some(Reply::Refused(match locked {
-                Some(locked) => KeyState {
-                    remaining: Some(locked.held_until.saturating_since(self.session.now())),
-                    ..KeyState::new(KeyHolder::Token(Cow::Owned(locked.token.to_vec())))
-                },
-                None => KeyState::new(KeyHolder::Nobody),
+            (Action::Release { attempts, .. }, _) if self.may_hold_lock(named, attempts) => None,
+            (Action::Release { .. }, _) => Some(release_reply(false)),
+            (_, None) => Some(Reply::Refused(KeyState::new(KeyHolder::Nobody))),
+            (_, Some(locked)) => Some(Reply::Refused(KeyState {
+                remaining: Some(locked.held_until.saturating_since(self.session.now())),
+                ..KeyState::new(KeyHolder::Token(locked.token.to_vec().into()))
             })),
         }
     }
 
-    fn acquire(
-        &mut self,
-        commands_with_names: &[CommandWithLockName<'_, S::Name>],
-        timeout: Duration,
-    ) -> Replies {
-        if let Some(error) = self.session_error() {
-            return vec![Err(error); commands_with_names.len()];
+    fn acquire(&mut self, commands: &[NamedCommand<'_, S>], timeout: Duration) -> Replies {
+        if let Err(error) = self.check_session() {
+            return vec![Err(error); commands.len()];
         }
         let (now, had_no_locks) = (self.session.now(), self.locked.is_empty());
-        for (name, command) in commands_with_names {
+        for NamedCommand { command, name, .. } in commands {
             // Record the name before locking it, so that the client unlocks it later even if the server's reply is lost. The entry counts
             // as expired (`held_until: now`) until the server confirms the lock.
             let locked = LockedName {
@@ -201,12 +163,12 @@ impl<S: Session> SessionLocks<S> {
             self.locked.insert(name.clone(), locked);
         }
         self.set_idle_timeout();
-        let granted = match self.lock(&names(commands_with_names), had_no_locks, timeout) {
+        let granted = match self.lock(&names(commands), had_no_locks, timeout) {
             Ok(granted) => granted,
-            Err(error) => return vec![Err(self.handle_error(error)); commands_with_names.len()],
+            Err(error) => return vec![Err(self.handle_error(error)); commands.len()],
         };
         let mut refused = Vec::new();
-        for ((name, command), is_granted) in commands_with_names.iter().zip(&granted) {
+        for (NamedCommand { command, name, .. }, is_granted) in zip(commands, &granted) {
             match self.locked.get_mut(name) {
                 Some(locked) if *is_granted => locked.held_until = now + command.ttl,
                 _ => {
@@ -226,7 +188,7 @@ impl<S: Session> SessionLocks<S> {
             true => Reply::Granted { fence: None },
             false => Reply::Refused(KeyState::new(match owners.next() {
                 Some(Owner::OtherSession { label, .. }) => {
-                    KeyHolder::Token(Cow::Owned(token_for_display(&label)))
+                    KeyHolder::Token(token_for_display(&label).into())
                 }
                 _ => KeyHolder::Unknown,
             })),
@@ -252,138 +214,105 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Renews locks by asking the server whether this session still has them.
-    fn renew(
-        &mut self,
-        commands_with_names: &[CommandWithLockName<'_, S::Name>],
-        timeout: Duration,
-    ) -> Replies {
+    fn renew(&mut self, commands: &[NamedCommand<'_, S>], timeout: Duration) -> Replies {
         let now = self.session.now();
         self.set_idle_timeout();
-        let owners = match self.session.owners(&names(commands_with_names), timeout) {
+        let owners = match self.session.owners(&names(commands), timeout) {
             Ok(owners) => owners,
-            Err(error) => return self.handle_failed_statement(commands_with_names, error),
+            Err(error) => return self.handle_failed_statement(commands, error),
         };
-        let renewed = commands_with_names
-            .iter()
-            .zip(owners)
-            .map(|((name, command), owner)| match self.locked.get_mut(name) {
-                Some(locked) if owner == Owner::ThisSession => {
-                    locked.token = new_token(command);
-                    locked.held_until = now + command.ttl;
-                    Ok(Reply::Granted { fence: None })
-                }
-                _ => {
-                    self.locked.remove(name);
-                    Ok(Reply::Refused(KeyState::new(KeyHolder::Nobody)))
-                }
-            });
-        renewed.collect()
+        let replies = zip(commands, owners).map(|(NamedCommand { command, name, .. }, owner)| {
+            let (Some(locked), Owner::ThisSession) = (self.locked.get_mut(name), owner) else {
+                self.locked.remove(name);
+                return Reply::Refused(KeyState::new(KeyHolder::Nobody));
+            };
+            locked.token = new_token(command);
+            locked.held_until = now + command.ttl;
+            Reply::Granted { fence: None }
+        });
+        replies.map(Ok).collect()
     }
 
-    fn release(
-        &mut self,
-        commands_with_names: &[CommandWithLockName<'_, S::Name>],
-        timeout: Duration,
-    ) -> Replies {
-        let was_held = commands_with_names
-            .iter()
-            .map(|command_with_name| match command_with_name.1.action {
-                Action::Release {
-                    attempts,
-                    holder_token_count,
-                    ..
-                } => attempts[..holder_token_count]
-                    .iter()
-                    .any(|attempt| self.attempt_may_hold_lock(command_with_name, *attempt)),
-                _ => false,
-            });
-        let was_held: Vec<bool> = was_held.collect();
-        match self.unlock(&names(commands_with_names), timeout) {
+    fn release(&mut self, commands: &[NamedCommand<'_, S>], timeout: Duration) -> Replies {
+        let was_held = |named: &NamedCommand<'_, S>| match named.command.action {
+            Action::Release {
+                attempts,
+                holder_token_count,
+                ..
+            } => self.may_hold_lock(named, &attempts[..holder_token_count]),
+            _ => false,
+        };
+        let was_held: Vec<bool> = commands.iter().map(was_held).collect();
+        match self.unlock(&names(commands), timeout) {
             Ok(()) => was_held.into_iter().map(release_reply).map(Ok).collect(),
-            Err(error) => self.handle_failed_statement(commands_with_names, error),
+            Err(error) => self.handle_failed_statement(commands, error),
         }
     }
 
     fn unlock(&mut self, names: &[S::Name], timeout: Duration) -> Result<(), StoreError> {
-        let unlocked = names
-            .iter()
-            .filter_map(|name| self.locked.remove_entry(name));
-        let unlocked: Vec<(S::Name, LockedName)> = unlocked.collect();
+        let remove = |name| self.locked.remove_entry(name);
+        let unlocked: Vec<(S::Name, LockedName)> = names.iter().filter_map(remove).collect();
         self.set_idle_timeout();
-        let result = self.session.unlock(names, timeout);
-        match result {
-            Ok(()) => {
-                let keys = unlocked.iter().map(|(_, locked)| &locked.key);
-                keys.for_each(|key| local_waiters::wake_next(&self.change_notifier, key));
-            }
-            Err(_) => self.locked.extend(unlocked),
+        if let Err(error) = self.session.unlock(names, timeout) {
+            self.locked.extend(unlocked);
+            return Err(error);
         }
-        result
+        for (_, locked) in unlocked {
+            local_waiters::wake_next(&self.change_notifier, &locked.key);
+        }
+        Ok(())
     }
 
     /// Handles a failed statement, and returns a reply for each of its commands. If the session is now closed, each reply says that the
     /// lock is no longer held. Otherwise, each command fails with the error.
     fn handle_failed_statement(
         &mut self,
-        commands_with_names: &[CommandWithLockName<'_, S::Name>],
+        commands: &[NamedCommand<'_, S>],
         error: StoreError,
     ) -> Replies {
         let error = self.handle_error(error);
-        let reply = |command_with_name| {
-            self.reply_from_local_state(command_with_name)
-                .ok_or_else(|| error.clone())
-        };
-        commands_with_names.iter().map(reply).collect()
+        let reply = |named| self.reply_from_local_state(named).ok_or(error.clone());
+        commands.iter().map(reply).collect()
     }
 
     /// Decides whether to keep the session after an error. Returns the error that the store should report.
     ///
     /// Keeps the session if it is alive and holds at least one lock. Otherwise closes the session. The server then releases all locks of
     /// the session, even those that the client does not know about because a reply was lost.
-    fn handle_error(&mut self, error: StoreError) -> StoreError {
+    fn handle_error(&mut self, mut error: StoreError) -> StoreError {
         let now = self.session.now();
         let is_in_use = self.locked.values().any(|locked| locked.held_until > now);
         if is_in_use && !self.session.has_ended() {
-            return StoreError {
-                fault: match error.fault {
-                    StoreFault::Io => StoreFault::Busy,
-                    fault => fault,
-                },
-                maybe_executed: true,
-                ..error
-            };
+            if error.fault == StoreFault::Io {
+                error.fault = StoreFault::Busy;
+            }
+            error.maybe_executed = true;
+            return error;
         }
         self.session.close();
         let locked = self.locked.drain().map(|(_, locked)| locked);
         let held_locks = locked.filter(|locked| locked.held_until > now);
         self.lost_keys.extend(held_locks.map(|locked| locked.key));
         self.lost_keys_expire_at = now + LOST_KEY_RETENTION;
-        self.session_error = Some(StoreError {
-            fault: match error.fault {
-                StoreFault::Busy | StoreFault::Full => StoreFault::Io,
-                fault => fault,
-            },
-            maybe_executed: false,
-            ..error.clone()
-        });
-        self.session_error().unwrap_or(error)
+        if matches!(error.fault, StoreFault::Busy | StoreFault::Full) {
+            error.fault = StoreFault::Io;
+        }
+        self.session_error = Some(StoreError::new(error.fault, &error.text));
+        self.check_session().err().unwrap_or(error)
     }
 
-    /// Returns the reason why the session is closed, or `None` if it is open.
+    /// If the session is closed, returns the reason as an error.
     ///
     /// The client should not open a new session until it knows which locks ended with the old one. So this method returns a `Busy` error
     /// until all lost locks are reported or `lost_keys_expire_at` has passed. On `Busy`, the client waits instead of reconnecting.
-    fn session_error(&self) -> Option<StoreError> {
-        let error = self.session_error.clone()?;
-        let are_losses_reported =
-            self.lost_keys.is_empty() || self.session.now() >= self.lost_keys_expire_at;
-        Some(match are_losses_reported {
-            true => error,
-            false => StoreError {
-                fault: StoreFault::Busy,
-                ..error
-            },
-        })
+    fn check_session(&self) -> Result<(), StoreError> {
+        let Some(mut error) = self.session_error.clone() else {
+            return Ok(());
+        };
+        if !self.lost_keys.is_empty() && self.session.now() < self.lost_keys_expire_at {
+            error.fault = StoreFault::Busy;
+        }
+        Err(error)
     }
 
     /// Sets the session's idle timeout to the longest lease among its locks. If the client freezes, the server ends the idle session, so
@@ -400,10 +329,9 @@ impl<S: Session> SessionLocks<S> {
     /// `awaited_keys` that are now free, or whose entries are older than [`AWAITED_KEY_LIFETIME`].
     fn check_changes(&mut self, timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
-        let expired_name = |(name, locked): (&S::Name, &LockedName)| {
-            (locked.held_until <= now).then(|| name.clone())
-        };
-        let expired: Vec<S::Name> = self.locked.iter().filter_map(expired_name).collect();
+        let locked = self.locked.iter();
+        let expired = locked.filter(|(_, locked)| locked.held_until <= now);
+        let expired: Vec<S::Name> = expired.map(|(name, _)| name.clone()).collect();
         if !expired.is_empty() {
             self.unlock(&expired, timeout)?;
         }
@@ -413,12 +341,13 @@ impl<S: Session> SessionLocks<S> {
         let keys: Vec<Bytes> = self.awaited_keys.keys().cloned().collect();
         let names: Vec<S::Name> = keys.iter().map(|key| self.session.name(key)).collect();
         let owners = self.session.owners(&names, timeout)?;
-        let changed = keys.into_iter().zip(owners).filter(|(key, owner)| {
-            let needs_retry = now >= self.awaited_keys[key] + AWAITED_KEY_LIFETIME;
-            needs_retry || *owner == Owner::Nobody
-        });
-        let changed: Vec<Bytes> = changed.map(|(key, _)| key).collect();
-        changed.iter().for_each(|key| self.remove_awaited_key(key));
+        let mut changed = Vec::new();
+        for (key, owner) in zip(keys, owners) {
+            if owner == Owner::Nobody || now >= self.awaited_keys[&key] + AWAITED_KEY_LIFETIME {
+                self.remove_awaited_key(&key);
+                changed.push(key);
+            }
+        }
         Ok(changed)
     }
 
@@ -431,26 +360,21 @@ impl<S: Session> SessionLocks<S> {
 
     /// For each name, returns the database session that has locked it, if any.
     fn owners(&mut self, names: &[S::Name], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
-        match self.session_error() {
-            Some(error) => Err(error),
-            None => {
-                let owners = self.session.owners(names, timeout);
-                owners.map_err(|error| self.handle_error(error))
-            }
-        }
+        self.check_session()?;
+        let owners = self.session.owners(names, timeout);
+        owners.map_err(|error| self.handle_error(error))
     }
 }
 
 impl<S: Session> Engine for SessionLocks<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         if self.session_error.is_some() {
-            let opened = self.session.open(timeout);
-            // If the session could not be opened, save the error. Commands that are already queued will fail with it.
-            self.session_error = opened.clone().err().map(|error| StoreError {
-                maybe_executed: false,
-                ..error
-            });
-            opened?;
+            if let Err(error) = self.session.open(timeout) {
+                // Save the error. Commands that are already queued will fail with it.
+                self.session_error = Some(StoreError::new(error.fault, &error.text));
+                return Err(error);
+            }
+            self.session_error = None;
             self.lost_keys.clear();
         }
         Ok(())
@@ -463,15 +387,7 @@ impl<S: Session> Engine for SessionLocks<S> {
     fn execute(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
         let mut replies = Vec::with_capacity(commands.len());
         while replies.len() < commands.len() {
-            let mut names_in_group = HashSet::new();
-            let remaining_commands = commands[replies.len()..].iter();
-            let commands_with_names =
-                remaining_commands.map(|command| (self.session.name(command.key), command));
-            let commands_with_names =
-                commands_with_names.take_while(|(name, _)| names_in_group.insert(name.clone()));
-            let commands_with_names: Vec<CommandWithLockName<'_, S::Name>> =
-                commands_with_names.collect();
-            replies.extend(self.execute_group(&commands_with_names, timeout));
+            replies.extend(self.execute_group(&commands[replies.len()..], timeout));
         }
         let now = self.session.now();
         for (command, reply) in commands.iter().zip(&replies) {
@@ -481,16 +397,14 @@ impl<S: Session> Engine for SessionLocks<S> {
                     local_waiters::start_waiting(&self.change_notifier, command.key);
                 }
                 (Action::Acquire { .. }, Ok(_)) => self.remove_awaited_key(command.key),
+                (Action::Acquire { .. }, Err(_)) => {}
+                // The session has ended, so the reply to this renewal or release already reports the lock as lost. Remove the lock from
+                // `lost_keys`, so that no loss is reported twice.
+                _ if self.session_error.is_some() => _ = self.lost_keys.remove(command.key),
                 _ => {}
             }
         }
         if self.session_error.is_some() {
-            // The session has ended, so the replies to renewals and releases already report their locks as lost. Remove those locks from
-            // `lost_keys`, so that no loss is reported twice.
-            let is_acquire =
-                |command: &Command<'_>| matches!(command.action, Action::Acquire { .. });
-            let renewals_and_releases = commands.iter().filter(|command| !is_acquire(command));
-            renewals_and_releases.for_each(|command| _ = self.lost_keys.remove(command.key));
             self.change_notifier.notify();
         }
         replies
@@ -530,23 +444,17 @@ impl<S: Session> Engine for SessionLocks<S> {
         let text = match self.owners(&[self.session.name(key)], timeout)?.pop() {
             Some(Owner::OtherSession {
                 kill_session_sql, ..
-            }) => {
-                format!(
-                    "end the session that holds the lock, with all its locks: {kill_session_sql}"
-                )
-            }
-            Some(Owner::ThisSession) => {
-                "release the lock where it is held: in this client".to_owned()
-            }
+            }) => &format!(
+                "end the session that holds the lock, with all its locks: {kill_session_sql}"
+            ),
+            Some(Owner::ThisSession) => "release the lock where it is held: in this client",
             Some(Owner::Nobody) | None => return Ok(None),
         };
         Err(StoreError::new(StoreFault::Unsupported, text))
     }
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        if let Some(error) = self.session_error() {
-            return Err(error);
-        }
+        self.check_session()?;
         let mut facts = self.session.facts(timeout)?;
         facts.push((b"locks".as_slice().into(), b"session".as_slice().into()));
         Ok(facts)
@@ -560,10 +468,10 @@ impl<S: Session> Engine for SessionLocks<S> {
                 Err(error) => _ = self.handle_error(error),
             }
         }
-        match self.session_error() {
-            Some(error) if error.fault != StoreFault::Busy => return Err(error),
-            Some(_) => changed = self.lost_keys.iter().cloned().collect(),
-            None => {}
+        match self.check_session() {
+            Err(error) if error.fault != StoreFault::Busy => return Err(error),
+            Err(_) => changed = self.lost_keys.iter().cloned().collect(),
+            Ok(()) => {}
         }
         Ok((!changed.is_empty()).then_some(changed))
     }
@@ -598,23 +506,18 @@ impl<S: Session> Drop for SessionLocks<S> {
     }
 }
 
-fn names<N: Clone>(commands_with_names: &[CommandWithLockName<'_, N>]) -> Vec<N> {
-    commands_with_names
-        .iter()
-        .map(|(name, _)| name.clone())
-        .collect()
+fn names<S: Session>(commands: &[NamedCommand<'_, S>]) -> Vec<S::Name> {
+    commands.iter().map(|named| named.name.clone()).collect()
 }
 
 /// Returns the token that the lock has after the command has succeeded.
 fn new_token(command: &Command<'_>) -> Bytes {
-    match command.action {
-        Action::Acquire { attempt, .. }
-        | Action::Swap {
-            new_attempt: attempt,
-            ..
-        } => command.tokens.token(attempt).as_bytes().into(),
-        _ => Bytes::default(),
-    }
+    let attempt = match command.action {
+        Action::Acquire { attempt, .. } => attempt,
+        Action::Swap { new_attempt, .. } => new_attempt,
+        _ => return Bytes::default(),
+    };
+    command.tokens.token(attempt).as_bytes().into()
 }
 
 /// Creates a dummy token that contains `label`, the description of another session. It is used only to display the holder.
