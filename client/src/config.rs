@@ -108,10 +108,7 @@ impl Config {
         if let Some(table) = query.text("table")? {
             config = config.share_table(table);
         }
-        if config
-            .database()
-            .is_some_and(DatabaseUrl::has_session_locks)
-        {
+        if matches!(config.database(), Some(url) if url.has_session_locks()) {
             // Other programs pass the name of a session lock to the database unchanged, without a prefix or escaping. Do the same by
             // default, so that a name refers to the same lock in Tenure and in those programs.
             config.prefix.clear();
@@ -369,12 +366,8 @@ impl Config {
     }
 
     pub(crate) fn redis_config(&self) -> Result<RedisConfig, Error> {
-        let name = self
-            .redis
-            .connection
-            .client_name
-            .as_deref()
-            .unwrap_or_default();
+        let mut redis = self.redis.clone();
+        let name = redis.connection.client_name.as_deref().unwrap_or_default();
         if name.is_empty() || name.len() > 128 || !name.bytes().all(|b| b.is_ascii_graphic()) {
             return Err(Error::invalid_input(format!(
                 "the client name `{}` ({} bytes) is not valid; use 1 to 128 printable ASCII characters without spaces",
@@ -382,13 +375,11 @@ impl Config {
                 name.len()
             )));
         }
-        let mut redis = self.redis.clone();
         redis.names = self.names()?;
         for (setting, timeout) in timeouts(&mut redis) {
-            if *timeout < TIMEOUT_RANGE.0 || *timeout > TIMEOUT_RANGE.1 {
+            if !(MIN_TIMEOUT..=MAX_TIMEOUT).contains(timeout) {
                 return Err(Error::invalid_input(format!(
-                    "a {setting} of {timeout:?} is out of range; use {:?} to {:?}",
-                    TIMEOUT_RANGE.0, TIMEOUT_RANGE.1
+                    "a {setting} of {timeout:?} is out of range; use {MIN_TIMEOUT:?} to {MAX_TIMEOUT:?}"
                 )));
             }
         }
@@ -404,19 +395,19 @@ fn timeouts(redis: &mut RedisConfig) -> [(&'static str, &mut Duration); 3] {
     ]
 }
 
-/// The shortest and the longest value that a timeout can have.
-const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(300));
+/// The shortest value that a timeout can have.
+const MIN_TIMEOUT: Duration = Duration::from_millis(1);
+/// The longest value that a timeout can have.
+const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns `host:pid`, shortened to the maximum length of a label.
 fn host_label() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .ok()
         .map(|host| host.trim().to_owned())
-        .or_else(|| std::env::var("HOSTNAME").ok())
-        .or_else(|| std::env::var("COMPUTERNAME").ok())
-        .filter(|host| !host.is_empty())
-        .unwrap_or_else(|| "unknown".to_owned());
-    let mut host = shorten_label(&host);
+        .or_else(|_| std::env::var("HOSTNAME"))
+        .or_else(|_| std::env::var("COMPUTERNAME"))
+        .unwrap_or_default();
+    let mut host = shorten_label(if host.is_empty() { "unknown" } else { &host });
     loop {
         let label = format!("{host}:{}", std::process::id());
         // If the label is too long, shorten the host name. The process ID must stay complete.

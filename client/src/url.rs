@@ -1,4 +1,6 @@
 //! The parser for the URLs of all stores. The error messages of this parser never contain a password.
+//!
+//! The functions of the parser return the error message as a `String`. [`Url::parse`] converts the message to an [`Error`].
 
 pub(crate) mod query;
 
@@ -9,12 +11,10 @@ use tenure_core::connection::ConnectionConfig;
 
 use crate::error::Error;
 use crate::runtime::Endpoint;
-use query::{
-    DATABASE_PARAMETERS, FILE_URL_PARAMETERS, SERVER_PARAMETERS, TLS_PARAMETERS, UrlQuery, decode,
-    is_short_plain_word, parse_database_number, parse_number,
-};
+use query::{FILE_URL_PARAMETERS, SERVER_PARAMETERS, TLS_PARAMETERS};
+use query::{UrlQuery, decode, is_short_plain_word, parse_number};
 
-const SQLITE_SCHEME: &str = "sqlite:";
+const DATABASE_SCHEMES: [&str; 4] = ["postgres", "postgresql", "mysql", "mariadb"];
 const DEFAULT_PORT: u16 = 6379;
 const URL_SYNTAX_HINT: &str = "allowed are redis://[user[:password]@]host[:port][/database], the same with valkey://, with \
     rediss:// or valkeys:// for TLS, redis+unix://[user[:password]@]/path[?db=database], sqlite:PATH for a file, postgres://, mysql:// and mariadb:// for a database, and memory: for this process";
@@ -80,9 +80,7 @@ impl fmt::Display for DatabaseUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (scheme, rest) = self.url.split_once("://").unwrap_or_default();
         let address = rest.split('?').next().unwrap_or_default();
-        let address = address
-            .rsplit_once('@')
-            .map_or(address, |(_, address)| address);
+        let address = address.rsplit('@').next().unwrap_or_default();
         write!(f, "{scheme}://{address}")
     }
 }
@@ -95,37 +93,36 @@ impl fmt::Debug for DatabaseUrl {
 
 impl<'a> Url<'a> {
     pub(crate) fn parse(url: &'a str) -> Result<Url<'a>, Error> {
-        let (location, query) = match url.split_at_checked(SQLITE_SCHEME.len()) {
-            _ if matches!(url, "memory:" | "memory://") => {
-                (StoreLocation::Memory, UrlQuery::default())
-            }
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case(SQLITE_SCHEME) => {
-                let (path, query) = parse_sqlite_url(rest)?;
-                (StoreLocation::File { path, table: None }, query)
-            }
-            _ if is_database_url(url) => {
-                let (url, query) = parse_database_url(url)?;
-                (StoreLocation::Database(url), query)
-            }
-            _ => return Url::parse_redis_url(url),
+        let (scheme, rest) = url.split_once(':').unwrap_or_default();
+        let scheme = scheme.to_ascii_lowercase();
+        let is_database = DATABASE_SCHEMES.contains(&scheme.as_str()) && rest.starts_with("//");
+        let file_url = |(path, query)| Url::new(StoreLocation::File { path, table: None }, query);
+        let parsed = match url {
+            "memory:" | "memory://" => Ok(Url::new(StoreLocation::Memory, UrlQuery::default())),
+            _ if scheme == "sqlite" => parse_sqlite_url(rest).map(file_url),
+            _ if is_database => parse_database_url(&scheme, rest),
+            _ => Url::parse_redis_url(url),
         };
-        Ok(Url {
+        parsed.map_err(Error::invalid_input)
+    }
+
+    /// Returns a URL without credentials and without TLS.
+    fn new(location: StoreLocation, query: UrlQuery<'a>) -> Url<'a> {
+        Url {
             location,
             connection_config: ConnectionConfig::default(),
             tls: false,
             query,
-        })
+        }
     }
 
-    fn parse_redis_url(url: &'a str) -> Result<Url<'a>, Error> {
+    fn parse_redis_url(url: &'a str) -> Result<Url<'a>, String> {
         let Some((scheme, rest)) = url.split_once("://") else {
             return Err(missing_scheme_error(url));
         };
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if rest.contains('#') || query.contains('#') {
-            return Err(Error::invalid_input(
-                "the URL contains `#`; write `#` in a user or password as %23",
-            ));
+            return Err("the URL contains `#`; write `#` in a user or password as %23".into());
         }
         let (tls, is_unix_socket) = match scheme.to_ascii_lowercase().as_str() {
             "redis" | "valkey" => (false, false),
@@ -134,21 +131,17 @@ impl<'a> Url<'a> {
             _ => return Err(unknown_scheme_error(scheme)),
         };
         if tls && !cfg!(feature = "tls") {
-            return Err(Error::invalid_input(format!(
+            return Err(format!(
                 "`{scheme}://` needs TLS, which is not compiled in; enable the feature `tls` of tenure, or of the crate for the \
                  runtime, such as tenure-tokio"
-            )));
+            ));
         }
         if query.contains('@') && !rest.contains('@') {
-            return Err(Error::invalid_input(
-                "the URL has a `?` before its `@`; write `?` in a user or password as %3F, and `@` in a parameter as %40",
-            ));
+            return Err("the URL has a `?` before its `@`; write `?` in a user or password as %3F, and `@` in a parameter as %40".into());
         }
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         if !is_unix_socket && path.contains('@') {
-            return Err(Error::invalid_input(
-                "the URL has a `/` before its `@`; write `/` in a user or password as %2F, and `@` as %40",
-            ));
+            return Err("the URL has a `/` before its `@`; write `/` in a user or password as %2F, and `@` as %40".into());
         }
         let (mut connection_config, address) = parse_credentials(authority)?;
         let (endpoint, database_in_path) = match is_unix_socket {
@@ -160,25 +153,18 @@ impl<'a> Url<'a> {
         // Parse the query only after the host has been validated. In `redis://:abc?def@host`, the text after the `?` is part of the
         // password, so an error about the query could reveal it.
         let query = UrlQuery::parse(query, &[SERVER_PARAMETERS, TLS_PARAMETERS])?;
-        if !tls
-            && TLS_PARAMETERS
-                .split(", ")
-                .any(|name| query.get(name).is_some())
-        {
-            return Err(Error::invalid_input(
-                "ca, cert, key and server_name need TLS; write rediss:// or valkeys://",
-            ));
+        let is_set = |name| query.get(name).is_some();
+        if !tls && TLS_PARAMETERS.split(", ").any(is_set) {
+            return Err(
+                "ca, cert, key and server_name need TLS; write rediss:// or valkeys://".into(),
+            );
         }
         let database_in_query = query.get("db").map(parse_database_number).transpose()?;
-        if database_in_path.is_some()
-            && database_in_query.is_some()
-            && database_in_path != database_in_query
-        {
-            return Err(Error::invalid_input(
-                "the URL names two databases, one in the path and another in `db`; remove one of them",
-            ));
+        let database = database_in_path.or(database_in_query);
+        if database_in_query.is_some() && database_in_query != database {
+            return Err("the URL names two databases, one in the path and another in `db`; remove one of them".into());
         }
-        connection_config.database = database_in_path.or(database_in_query).unwrap_or(0);
+        connection_config.database = database.unwrap_or(0);
         Ok(Url {
             location: StoreLocation::Server(endpoint),
             connection_config,
@@ -189,106 +175,82 @@ impl<'a> Url<'a> {
 }
 
 /// Parses the part of a `sqlite:` URL after the scheme: the path of the file, and the parameters.
-fn parse_sqlite_url(rest: &str) -> Result<(PathBuf, UrlQuery<'_>), Error> {
+fn parse_sqlite_url(rest: &str) -> Result<(PathBuf, UrlQuery<'_>), String> {
     let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
     if rest.contains('#') {
-        return Err(Error::invalid_input(
-            "the URL contains `#`; write `#` in a path as %23",
-        ));
+        return Err("the URL contains `#`; write `#` in a path as %23".into());
     }
     let path = match path.strip_prefix("//") {
         Some(local) if local.starts_with('/') => local,
         Some(_) => {
-            return Err(Error::invalid_input(format!(
+            return Err(format!(
                 "the URL of a file has no host; write sqlite:path, or three slashes before an absolute path; {FILE_URL_SYNTAX_HINT}"
-            )));
+            ));
         }
         None => path,
     };
     let path = decode(path, "path")?;
     if path.is_empty() || path.ends_with('/') {
-        return Err(Error::invalid_input(format!(
-            "the URL names no file; {FILE_URL_SYNTAX_HINT}"
-        )));
+        return Err(format!("the URL names no file; {FILE_URL_SYNTAX_HINT}"));
     }
     if path == "~" || path.starts_with("~/") {
-        return Err(Error::invalid_input(
-            "`~` is not expanded here; write the path of the home directory",
-        ));
+        return Err("`~` is not expanded here; write the path of the home directory".into());
     }
     if path.starts_with(':') {
-        return Err(Error::invalid_input(
-            "other processes cannot see an SQLite database in memory; for locks within this process, use `memory:`",
-        ));
+        return Err("other processes cannot see an SQLite database in memory; for locks within this process, use `memory:`".into());
     }
     Ok((path.into(), UrlQuery::parse(query, &[FILE_URL_PARAMETERS])?))
 }
 
-fn is_database_url(url: &str) -> bool {
-    let scheme = url.split_once("://").map(|(scheme, _)| scheme);
-    let schemes = ["postgres", "postgresql", "mysql", "mariadb"];
-    scheme.is_some_and(|scheme| {
-        schemes
-            .iter()
-            .any(|known| scheme.eq_ignore_ascii_case(known))
-    })
-}
-
-/// Separates the parameters for Tenure from the parameters for the database driver.
-fn parse_database_url(url: &str) -> Result<(DatabaseUrl, UrlQuery<'_>), Error> {
-    let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    let (query, driver_parameters) = UrlQuery::parse_known_parameters(query, DATABASE_PARAMETERS)?;
+/// Separates the parameters for Tenure from the parameters for the database driver. `rest` is the part of the URL after `scheme:`.
+fn parse_database_url<'a>(scheme: &str, rest: &'a str) -> Result<Url<'a>, String> {
+    let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (query, driver_parameters) = UrlQuery::parse_for_database(query)?;
     if driver_parameters.contains('@') {
         // In `postgres://user:abc?def@host`, the user probably meant the `?` as part of the password. Refuse such a URL, because error
         // messages would otherwise show `user:abc` as the address.
-        return Err(Error::invalid_input(
-            "the URL has an `@` after a `?`; write %3F for a `?` in the password, and %40 for an `@` in a parameter",
-        ));
+        return Err("the URL has an `@` after a `?`; write %3F for a `?` in the password, and %40 for an `@` in a parameter".into());
     }
-    let (scheme, rest) = address.split_once("://").unwrap_or_default();
-    let mut url = format!("{}://{rest}", scheme.to_ascii_lowercase());
-    if !driver_parameters.is_empty() {
-        url = format!("{url}?{driver_parameters}");
-    }
+    let url = match driver_parameters.is_empty() {
+        true => format!("{scheme}:{address}"),
+        false => format!("{scheme}:{address}?{driver_parameters}"),
+    };
     let has_session_locks = match query.get("mode") {
         None | Some("lease") => false,
         Some("session") => true,
         Some(_) => {
-            return Err(Error::invalid_input(
-                "the `mode` of the URL is not known; use mode=lease (the default) for leases in a table, or mode=session for the locks \
-                 of a database session",
-            ));
+            return Err("the `mode` of the URL is not known; use mode=lease (the default) for leases in a table, or mode=session for \
+                 the locks of a database session".into());
         }
     };
     let url = DatabaseUrl {
         url,
         has_session_locks,
     };
-    Ok((url, query))
+    Ok(Url::new(StoreLocation::Database(url), query))
 }
 
-fn unknown_scheme_error(scheme: &str) -> Error {
+fn unknown_scheme_error(scheme: &str) -> String {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"+-.".contains(&b);
-    Error::invalid_input(match scheme.len() <= 32 && scheme.bytes().all(is_plain) {
+    match scheme.len() <= 32 && scheme.bytes().all(is_plain) {
         true => format!("the scheme `{scheme}` is not known; {URL_SYNTAX_HINT}"),
         // This text is not a scheme. Do not show it, because it could be a password.
         false => format!("the URL has no valid scheme; {URL_SYNTAX_HINT}"),
-    })
+    }
 }
 
 /// Returns the error for a URL that has no `://` and does not start with `sqlite:`. The message quotes as little of the URL as possible,
 /// because text that looks like `scheme:path` could be `user:password`.
-fn missing_scheme_error(url: &str) -> Error {
+fn missing_scheme_error(url: &str) -> String {
+    let is_like_sqlite = |scheme: &str| {
+        scheme.to_ascii_lowercase().starts_with("sql") && is_short_plain_word(scheme)
+    };
     match url.split_once(':') {
-        Some((scheme, _))
-            if scheme.to_ascii_lowercase().starts_with("sql") && is_short_plain_word(scheme) =>
-        {
-            unknown_scheme_error(scheme)
+        Some((scheme, _)) if is_like_sqlite(scheme) => unknown_scheme_error(scheme),
+        None if looks_like_a_path(url) => {
+            format!("the URL has no scheme; did you mean sqlite:{url}? {URL_SYNTAX_HINT}")
         }
-        None if looks_like_a_path(url) => Error::invalid_input(format!(
-            "the URL has no scheme; did you mean sqlite:{url}? {URL_SYNTAX_HINT}"
-        )),
-        _ => Error::invalid_input(format!("the URL has no scheme; {URL_SYNTAX_HINT}")),
+        _ => format!("the URL has no scheme; {URL_SYNTAX_HINT}"),
     }
 }
 
@@ -303,71 +265,63 @@ fn looks_like_a_path(text: &str) -> bool {
     is_path && text.len() <= 256 && text.bytes().all(is_plain)
 }
 
-fn parse_unix_endpoint(host: &str, path: &str) -> Result<Endpoint, Error> {
+fn parse_unix_endpoint(host: &str, path: &str) -> Result<Endpoint, String> {
     if path.is_empty() {
-        return Err(Error::invalid_input(format!(
-            "the URL names no socket path; {URL_SYNTAX_HINT}"
-        )));
+        return Err(format!("the URL names no socket path; {URL_SYNTAX_HINT}"));
     }
     if !host.is_empty() {
-        return Err(Error::invalid_input(format!(
+        return Err(format!(
             "the URL of a Unix socket has no host; write three slashes before the path; {URL_SYNTAX_HINT}"
-        )));
+        ));
     }
     let path = decode(path, "path")?.into();
     Ok(Endpoint::Unix { path })
 }
 
 /// Parses `user:password@address`. Only the address is required.
-fn parse_credentials(authority: &str) -> Result<(ConnectionConfig, &str), Error> {
+fn parse_credentials(authority: &str) -> Result<(ConnectionConfig, &str), String> {
     // Split at the last `@`, because users often forget to escape an `@` in a password.
     let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     if !user.is_empty() && password.is_empty() {
-        return Err(Error::invalid_input(
-            "the URL names a user without a password; write user:password@, or :password@ for the default user",
-        ));
+        return Err("the URL names a user without a password; write user:password@, or :password@ for the default user".into());
     }
     let decode_part = |text: &str, what| (!text.is_empty()).then(|| decode(text, what)).transpose();
-    let (user, password) = (
-        decode_part(user, "user")?,
-        decode_part(password, "password")?,
-    );
     let connection_config = ConnectionConfig {
-        user: user.map(Into::into),
-        password: password.map(Into::into),
+        user: decode_part(user, "user")?.map(Into::into),
+        password: decode_part(password, "password")?.map(Into::into),
         ..ConnectionConfig::default()
     };
     Ok((connection_config, address))
 }
 
-fn parse_tcp_endpoint(address: &str) -> Result<Endpoint, Error> {
+fn parse_tcp_endpoint(address: &str) -> Result<Endpoint, String> {
     let (host, port) = match address.strip_prefix('[') {
-        Some(rest) => rest.split_once(']').ok_or_else(|| {
-            Error::invalid_input("the URL has an IPv6 address without its closing bracket")
-        })?,
+        Some(rest) => rest
+            .split_once(']')
+            .ok_or("the URL has an IPv6 address without its closing bracket")?,
         None => address.split_at(address.find(':').unwrap_or(address.len())),
     };
     if port.matches(':').count() > 1 {
-        return Err(Error::invalid_input(
-            "an IPv6 address in a URL must be in brackets, such as [::1]",
-        ));
+        return Err("an IPv6 address in a URL must be in brackets, such as [::1]".into());
     }
     let port = match port {
-        "" | ":" => DEFAULT_PORT,
-        _ => port
-            .strip_prefix(':')
-            .and_then(parse_number)
-            .filter(|port| *port > 0)
-            .ok_or_else(|| Error::invalid_input("the port of the URL must be from 1 to 65535"))?,
+        "" | ":" => Some(DEFAULT_PORT),
+        _ => port.strip_prefix(':').and_then(parse_number),
+    };
+    let Some(port @ 1..) = port else {
+        return Err("the port of the URL must be from 1 to 65535".into());
     };
     if host.is_empty() {
-        return Err(Error::invalid_input(format!(
-            "the URL names no host; {URL_SYNTAX_HINT}"
-        )));
+        return Err(format!("the URL names no host; {URL_SYNTAX_HINT}"));
     }
     let host = decode(host, "host")?;
     Ok(Endpoint::Tcp { host, port })
+}
+
+fn parse_database_number(text: &str) -> Result<u32, &'static str> {
+    let database = parse_number(text).filter(|database| *database <= 999_999_999);
+    database.ok_or("the database of the URL must be a number from 0 to 999999999")
 }
 
 #[cfg(test)]

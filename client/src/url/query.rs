@@ -1,5 +1,6 @@
 //! Parses the parameters after the `?` of a URL.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -9,12 +10,12 @@ pub(super) const SERVER_PARAMETERS: &str =
     "db, prefix, client_name, connect_timeout, reply_timeout, max_reconnect_delay";
 pub(super) const TLS_PARAMETERS: &str = "ca, cert, key, server_name";
 pub(super) const FILE_URL_PARAMETERS: &str = "prefix, label, reply_timeout, table";
-pub(super) const DATABASE_PARAMETERS: &str =
+const DATABASE_PARAMETERS: &str =
     "prefix, label, connect_timeout, reply_timeout, max_reconnect_delay, mode";
 
 /// The parameters of a URL. The values are still percent-encoded.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UrlQuery<'a>(Vec<(&'a str, &'a str)>);
+pub(crate) struct UrlQuery<'a>(BTreeMap<&'a str, &'a str>);
 
 impl<'a> UrlQuery<'a> {
     /// Parses the parameters. Fails if a parameter is unknown or occurs twice, so that typos are noticed. `allowed_lists[0]` lists the
@@ -23,47 +24,43 @@ impl<'a> UrlQuery<'a> {
     /// If a password contains an unescaped `?`, the rest of the password looks like an unknown parameter. To keep the password secret, the
     /// error message normally gives only the position of an unknown parameter. It shows the parameter's name only if the parameter has the
     /// form `word=value` and `text` contains no `@`.
-    pub(super) fn parse(text: &'a str, allowed_lists: &[&str]) -> Result<UrlQuery<'a>, Error> {
-        let mut query = UrlQuery(Vec::new());
+    pub(super) fn parse(text: &'a str, allowed_lists: &[&str]) -> Result<UrlQuery<'a>, String> {
+        let mut query = UrlQuery::default();
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
         for (position, pair) in (1..).zip(pairs) {
-            let name_and_value = pair.split_once('=');
-            let (name, value) =
-                name_and_value.map_or((pair, None), |(name, value)| (name, Some(value)));
-            let mut known_names = allowed_lists.iter().flat_map(|list| list.split(", "));
-            if !known_names.any(|known_name| known_name == name) {
-                let shown_name =
-                    match is_short_plain_word(name) && value.is_some() && !text.contains('@') {
-                        true => format!("`{name}`"),
-                        false => position.to_string(),
-                    };
+            let name = pair.split('=').next().unwrap_or_default();
+            let value = pair.get(name.len() + 1..);
+            if !allowed_lists.iter().any(|list| is_listed(name, list)) {
+                let may_show_name =
+                    is_short_plain_word(name) && value.is_some() && !text.contains('@');
+                let shown_name = match may_show_name {
+                    true => format!("`{name}`"),
+                    false => position.to_string(),
+                };
                 let allowed_names = allowed_lists.join(", and with rediss:// or valkeys:// ");
-                return Err(Error::invalid_input(format!(
+                return Err(format!(
                     "query parameter {shown_name} of the URL is not known; allowed are {allowed_names}"
-                )));
+                ));
             }
+            let Some(value) = value else {
+                return Err(format!("the URL gives `{name}` no value; write {name}=.."));
+            };
             query.add(name, value)?;
         }
         Ok(query)
     }
 
-    /// Parses the parameters listed in `known_names`. Returns them, along with a query string that contains all other parameters.
-    pub(super) fn parse_known_parameters(
-        text: &'a str,
-        known_names: &str,
-    ) -> Result<(UrlQuery<'a>, String), Error> {
+    /// Parses Tenure's parameters in the URL of a database. Returns them, along with a query string that contains all other parameters.
+    pub(super) fn parse_for_database(text: &'a str) -> Result<(UrlQuery<'a>, String), String> {
         let (mut query, mut unknown) = (UrlQuery::default(), Vec::new());
         // Both Tenure and some database drivers have a `connect_timeout` parameter. A value with a unit (`5s`) is for Tenure. A plain
         // number (`5`) is for the driver.
         let is_seconds = |value: &str| value.bytes().all(|byte| byte.is_ascii_digit());
-        let is_known = |name: &str, value: &str| {
-            known_names.split(", ").any(|known_name| known_name == name)
-                && !(name == "connect_timeout" && is_seconds(value))
-        };
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             match pair.split_once('=') {
-                Some((name, value)) if is_known(name, value) => {
-                    query.add(name, Some(value))?;
+                Some(("connect_timeout", value)) if is_seconds(value) => unknown.push(pair),
+                Some((name, value)) if is_listed(name, DATABASE_PARAMETERS) => {
+                    query.add(name, value)?
                 }
                 _ => unknown.push(pair),
             }
@@ -71,35 +68,26 @@ impl<'a> UrlQuery<'a> {
         Ok((query, unknown.join("&")))
     }
 
-    fn add(&mut self, name: &'a str, value: Option<&'a str>) -> Result<(), Error> {
-        let Some(value) = value else {
-            return Err(Error::invalid_input(format!(
-                "the URL gives `{name}` no value; write {name}=.."
-            )));
-        };
-        if self.get(name).is_some() {
-            return Err(Error::invalid_input(format!(
-                "the URL gives `{name}` twice"
-            )));
+    fn add(&mut self, name: &'a str, value: &'a str) -> Result<(), String> {
+        match self.0.insert(name, value) {
+            Some(_) => Err(format!("the URL gives `{name}` twice")),
+            None => Ok(()),
         }
-        self.0.push((name, value));
-        Ok(())
     }
 
     /// Returns the value of a parameter, still percent-encoded.
     pub(crate) fn get(&self, name: &str) -> Option<&'a str> {
-        let mut pairs = self.0.iter();
-        pairs.find_map(|(known_name, value)| (*known_name == name).then_some(*value))
+        self.0.get(name).copied()
     }
 
     pub(crate) fn text(&self, name: &str) -> Result<Option<String>, Error> {
-        let value = self.get(name);
-        value.map(|value| decode(value, name)).transpose()
+        let text = self.get(name).map(|value| decode(value, name));
+        text.transpose().map_err(Error::invalid_input)
     }
 
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Error> {
-        let value = self.get(name);
-        value.map(|value| parse_duration(name, value)).transpose()
+        let duration = self.get(name).map(|value| parse_duration(name, value));
+        duration.transpose().map_err(Error::invalid_input)
     }
 
     /// Returns the value of the parameter `name` as a file path.
@@ -115,17 +103,19 @@ impl<'a> UrlQuery<'a> {
 }
 
 /// Parses a duration such as `250ms`, `5s` or `1m`. `Config::redis_config` later checks that the duration is in the allowed range.
-fn parse_duration(name: &str, value: &str) -> Result<Duration, Error> {
-    let units = [("ms", 1), ("s", 1_000), ("m", 60_000)];
-    let duration = units.iter().find_map(|(unit, ms)| {
-        let number: u32 = parse_number(value.strip_suffix(unit)?)?;
-        Some(Duration::from_millis(u64::from(number) * ms))
-    });
-    duration.ok_or_else(|| {
-        Error::invalid_input(format!(
-            "`{name}` in the URL must be a whole number with the unit ms, s or m, such as 250ms, 5s or 1m"
-        ))
-    })
+fn parse_duration(name: &str, value: &str) -> Result<Duration, String> {
+    for (unit, ms) in [("ms", 1), ("s", 1_000), ("m", 60_000)] {
+        if let Some(number) = value.strip_suffix(unit).and_then(parse_number::<u32>) {
+            return Ok(Duration::from_millis(u64::from(number) * ms));
+        }
+    }
+    Err(format!(
+        "`{name}` in the URL must be a whole number with the unit ms, s or m, such as 250ms, 5s or 1m"
+    ))
+}
+
+fn is_listed(name: &str, list: &str) -> bool {
+    list.split(", ").any(|listed_name| listed_name == name)
 }
 
 /// Returns whether the text is a short, plain word, which is safe to show in an error message.
@@ -139,44 +129,34 @@ pub(super) fn parse_number<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| !text.starts_with('+'))
 }
 
-pub(super) fn parse_database_number(text: &str) -> Result<u32, Error> {
-    let database = parse_number(text).filter(|database| *database <= 999_999_999);
-    database.ok_or_else(|| {
-        Error::invalid_input("the database of the URL must be a number from 0 to 999999999")
-    })
-}
-
-pub(super) fn decode(text: &str, what: &str) -> Result<String, Error> {
+/// Decodes percent-encoded text. `what` names this part of the URL in error messages.
+pub(super) fn decode(text: &str, what: &str) -> Result<String, String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let mut digit = || rest.next().and_then(|b| char::from(b).to_digit(16));
-        match (digit(), digit()) {
-            (Some(high), Some(low)) => bytes.push((high * 16 + low) as u8),
-            _ => {
-                return Err(Error::invalid_input(format!(
+    while let Some(mut byte) = rest.next() {
+        if byte == b'%' {
+            let mut digit = || rest.next().and_then(|b| char::from(b).to_digit(16));
+            let (Some(high), Some(low)) = (digit(), digit()) else {
+                return Err(format!(
                     "the {what} of the URL has a `%` that is not followed by two hexadecimal digits; write a plain `%` as %25"
-                )));
-            }
+                ));
+            };
+            byte = (high * 16 + low) as u8;
         }
+        bytes.push(byte);
     }
-    String::from_utf8(bytes)
-        .map_err(|_| Error::invalid_input(format!("the {what} of the URL is not UTF-8")))
+    String::from_utf8(bytes).map_err(|_| format!("the {what} of the URL is not UTF-8"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<UrlQuery<'_>, Error> {
+    fn parse(text: &str) -> Result<UrlQuery<'_>, String> {
         UrlQuery::parse(text, &[SERVER_PARAMETERS, TLS_PARAMETERS])
     }
 
-    fn parse_file_query(text: &str) -> Result<UrlQuery<'_>, Error> {
+    fn parse_file_query(text: &str) -> Result<UrlQuery<'_>, String> {
         UrlQuery::parse(text, &[FILE_URL_PARAMETERS])
     }
 
@@ -212,10 +192,10 @@ mod tests {
         let values = ["prefix", "label", "reply_timeout", "table"].map(|name| query.get(name));
         assert_eq!(values, ["a:", "me", "1s", "t"].map(Some));
         for (text, parse) in [("db=1", parse_file_query as fn(_) -> _), ("table=t", parse)] {
-            let error: Error = parse(text).unwrap_err();
+            let error: String = parse(text).unwrap_err();
             let (name, _) = text.split_once('=').unwrap();
             let expected_text = format!("parameter `{name}` of the URL is not known");
-            assert!(error.to_string().contains(&expected_text), "{error}");
+            assert!(error.contains(&expected_text), "{error}");
         }
     }
 }
