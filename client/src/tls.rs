@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::{Error as PemError, PemObject};
+use rustls::crypto::ring;
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
@@ -95,7 +95,6 @@ impl Tls {
 pub(crate) struct Connector {
     tls: Tls,
     name: ServerName<'static>,
-    provider: Arc<CryptoProvider>,
     /// The system's root certificates, cached because reading them is slow. Empty if [`Tls::ca`] is set.
     system_root_certificates: Arc<RootCertStore>,
 }
@@ -106,14 +105,8 @@ impl Connector {
     /// # Errors
     /// Returns an error if the server name is missing or invalid, or if a file cannot be used.
     pub(crate) fn new(tls: &Tls, endpoint: &Endpoint) -> Result<Connector, Error> {
-        #[allow(
-            deprecated,
-            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
-        )]
-        let provider = ring::default_provider();
         let connector = Connector {
-            name: server_name(tls, endpoint)?,
-            provider: Arc::new(provider),
+            name: server_name(tls, endpoint).map_err(Error::invalid_input)?,
             system_root_certificates: Arc::new(match tls.ca {
                 None => system_roots().map_err(Error::invalid_input)?,
                 Some(_) => RootCertStore::empty(),
@@ -144,7 +137,12 @@ impl Connector {
             None => Arc::clone(&self.system_root_certificates),
             Some(file) => Arc::new(read_root_certificates(file)?),
         };
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+        #[allow(
+            deprecated,
+            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
+        )]
+        let provider = ring::default_provider();
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots);
@@ -159,24 +157,20 @@ impl Connector {
     }
 }
 
-fn server_name(tls: &Tls, endpoint: &Endpoint) -> Result<ServerName<'static>, Error> {
+fn server_name(tls: &Tls, endpoint: &Endpoint) -> Result<ServerName<'static>, &'static str> {
     let name = match (&tls.server_name, endpoint) {
-        (Some(name), _) => name.clone(),
-        (None, Endpoint::Tcp { host, .. }) => host.clone(),
+        (Some(name), _) | (None, Endpoint::Tcp { host: name, .. }) => name,
         (None, Endpoint::Unix { .. }) => {
-            return Err(Error::invalid_input(
+            return Err(
                 "TLS over a Unix socket needs server_name, the name in the certificate of the server",
-            ));
+            );
         }
     };
-    ServerName::try_from(name).map_err(|_| {
-        Error::invalid_input(
-            "the server name for TLS is not a valid host name or IP address; set server_name",
-        )
-    })
+    let name = ServerName::try_from(name.clone()).ok();
+    name.ok_or("the server name for TLS is not a valid host name or IP address; set server_name")
 }
 
-fn system_roots() -> Result<RootCertStore, String> {
+fn system_roots() -> Result<RootCertStore, &'static str> {
     let certificates = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     // Skip certificates that cannot be parsed, because the other certificates are still usable.
@@ -184,8 +178,7 @@ fn system_roots() -> Result<RootCertStore, String> {
     match roots.is_empty() {
         false => Ok(roots),
         true => Err(
-            "this system has no trusted certificate authorities; install ca-certificates, or set ca"
-                .to_owned(),
+            "this system has no trusted certificate authorities; install ca-certificates, or set ca",
         ),
     }
 }
@@ -200,22 +193,18 @@ fn read_root_certificates(file: &Path) -> Result<RootCertStore, String> {
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = read_file(file)?;
-    let certificates: Result<Vec<_>, PemError> = CertificateDer::pem_slice_iter(&text).collect();
-    let certificates = certificates
-        .ok()
-        .filter(|certificates| !certificates.is_empty());
-    // Do not include the parser's error, because it may contain parts of the file.
-    certificates.ok_or_else(|| format!("{} contains no certificate in PEM format", file.display()))
+    let (text, file) = (read_file(file)?, file.display());
+    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        // Do not include the parser's error, because it may contain parts of the file.
+        _ => Err(format!("{file} contains no certificate in PEM format")),
+    }
 }
 
 fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(&read_file(file)?).map_err(|_| {
-        format!(
-            "{} contains no unencrypted private key in PEM format",
-            file.display()
-        )
-    })
+    let (text, file) = (read_file(file)?, file.display());
+    let key = PrivateKeyDer::from_pem_slice(&text);
+    key.map_err(|_| format!("{file} contains no unencrypted private key in PEM format"))
 }
 
 fn read_file(file: &Path) -> Result<Vec<u8>, String> {

@@ -13,22 +13,16 @@ pub(super) fn temporary_error(why: impl AsRef<str>) -> io::Error {
     io::Error::other(format!("{TEMPORARY_TLS_ERROR_PREFIX}{}", why.as_ref()))
 }
 
-/// Creates an error for a problem that remains until the settings are changed.
-fn permanent_error(why: impl AsRef<str>) -> io::Error {
-    let text = format!("{PERMANENT_TLS_ERROR_PREFIX}{}", why.as_ref());
-    io::Error::new(io::ErrorKind::InvalidData, text)
-}
-
 /// Explains a rustls error. `name` is the name of the server, if it is known.
+///
+/// Most of these errors are permanent: the problem remains until the settings are changed.
 pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io::Error {
     let name = name.map_or("the server".into(), ServerName::to_str);
-    match error {
-        Error::InvalidCertificate(error) => {
-            permanent_error(explain_certificate_error(error, &name))
-        }
+    let why = match error {
+        Error::InvalidCertificate(error) => &explain_certificate_error(error, &name),
         Error::AlertReceived(alert) => match alert {
             AlertDescription::CertificateRequired => {
-                permanent_error("the server requires a client certificate; set cert and key")
+                "the server requires a client certificate; set cert and key"
             }
             AlertDescription::BadCertificate
             | AlertDescription::CertificateExpired
@@ -37,32 +31,34 @@ pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io:
             | AlertDescription::UnsupportedCertificate
             | AlertDescription::UnknownCA
             | AlertDescription::DecryptError
-            | AlertDescription::AccessDenied => permanent_error(format!(
+            | AlertDescription::AccessDenied => &format!(
                 "the server rejected the client certificate ({alert:?}); check that it is valid, and that the server trusts its authority"
-            )),
-            // With TLS 1.2, a missing client certificate can also cause this alert.
-            AlertDescription::HandshakeFailure => permanent_error(
-                "the server ended the handshake (HandshakeFailure); it may require a client certificate, or other ciphers",
             ),
-            AlertDescription::ProtocolVersion => {
-                permanent_error("the server supports neither TLS 1.2 nor TLS 1.3")
+            // With TLS 1.2, a missing client certificate can also cause this alert.
+            AlertDescription::HandshakeFailure => {
+                "the server ended the handshake (HandshakeFailure); it may require a client certificate, or other ciphers"
             }
-            AlertDescription::UnrecognisedName => permanent_error(format!(
-                "the server does not know the name {name}; check server_name"
-            )),
-            alert => temporary_error(format!("the server says {alert:?}")),
+            AlertDescription::ProtocolVersion => "the server supports neither TLS 1.2 nor TLS 1.3",
+            AlertDescription::UnrecognisedName => {
+                &format!("the server does not know the name {name}; check server_name")
+            }
+            alert => return temporary_error(format!("the server says {alert:?}")),
         },
-        Error::InvalidMessage(_) => permanent_error(
-            "the server does not use TLS on this port; connect to its TLS port, or use redis:// or valkey://",
-        ),
-        Error::PeerIncompatible(why) => permanent_error(format!(
-            "the server supports no TLS settings that this client supports: {why:?}"
-        )),
-        error => temporary_error(error.to_string()),
-    }
+        Error::InvalidMessage(_) => {
+            "the server does not use TLS on this port; connect to its TLS port, or use redis:// or valkey://"
+        }
+        Error::PeerIncompatible(why) => {
+            &format!("the server supports no TLS settings that this client supports: {why:?}")
+        }
+        error => return temporary_error(error.to_string()),
+    };
+    let text = format!("{PERMANENT_TLS_ERROR_PREFIX}{why}");
+    io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
+    const SET_SERVER_NAME: &str = "set server_name to a name in the certificate";
+    let wrong_name = |hint: &str| format!("the certificate is not valid for {name}; {hint}");
     let what = match error {
         // `BadSignature` usually means that the certificate authority was recreated with the same name but a new key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
@@ -74,24 +70,14 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "is not valid yet; correct the clock of this machine, or that of its authority"
         }
-        CertificateError::NotValidForName => {
-            return format!(
-                "the certificate is not valid for {name}; set server_name to a name in the certificate"
-            );
-        }
+        CertificateError::NotValidForName => return wrong_name(SET_SERVER_NAME),
         CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
-            return format!("the certificate is not valid for {name}; it contains no name at all");
+            return wrong_name("it contains no name at all");
         }
         CertificateError::NotValidForNameContext { presented, .. } => {
-            let names: Vec<&str> = presented
-                .iter()
-                .take(3)
-                .map(|shown| extract_quoted_name(shown))
-                .collect();
-            let names = names.join(", ");
-            return format!(
-                "the certificate is not valid for {name}; set server_name to a name in the certificate: {names}"
-            );
+            let names = presented.iter().map(|shown| extract_quoted_name(shown));
+            let names: Vec<&str> = names.take(3).collect();
+            return wrong_name(&format!("{SET_SERVER_NAME}: {}", names.join(", ")));
         }
         CertificateError::Revoked => "has been revoked",
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
 
-use super::explain;
+use super::explain::{explain_error, temporary_error};
 use crate::runtime::Stream;
 
 /// An open TLS connection. It wraps the runtime's stream (the inner stream), which carries the encrypted data.
@@ -57,20 +57,15 @@ impl<S: Stream> TlsStream<S> {
                 return Poll::Ready(Ok(()));
             }
             let read = ready!(self.read_tls(Some(cx)));
-            match (read, self.pending_error.take()) {
-                (Ok(1..), pending_error) => self.pending_error = pending_error,
-                (_, Some(pending_error)) => return Poll::Ready(Err(pending_error)),
-                (Ok(0), None) => {
-                    return Poll::Ready(Err(explain::temporary_error(
-                        "the server closed the connection during the TLS handshake; check that this port uses TLS",
-                    )));
-                }
-                (Err(error), None) => return Poll::Ready(Err(error)),
+            if !matches!(read, Ok(1..)) {
+                let closed = "the server closed the connection during the TLS handshake; check that this port uses TLS";
+                let error = self.pending_error.take().or(read.err());
+                return Poll::Ready(Err(error.unwrap_or_else(|| temporary_error(closed))));
             }
             if let Err(error) = self.tls.process_new_packets() {
                 // Try to send the alert that tells the server why the handshake failed. Do not wait if the write would block.
                 let _ = self.flush();
-                return Poll::Ready(Err(explain::explain_error(&error, Some(name))));
+                return Poll::Ready(Err(explain_error(&error, Some(name))));
             }
         }
     }
@@ -79,38 +74,32 @@ impl<S: Stream> TlsStream<S> {
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut has_waited = false;
         loop {
-            match self.flush() {
-                Ok(()) if has_waited || self.stream.is_flushed() => return Poll::Ready(Ok(())),
-                Err(error) if error.kind() != ErrorKind::WouldBlock => {
-                    return Poll::Ready(Err(error));
-                }
-                _ => {}
+            if self.flush()? && (has_waited || self.stream.is_flushed()) {
+                return Poll::Ready(Ok(()));
             }
             ready!(self.stream.poll_write_ready(cx))?;
             has_waited = true;
         }
     }
 
-    /// Writes encrypted data until the buffer is empty or the inner stream accepts no more data.
-    fn flush(&mut self) -> io::Result<()> {
+    /// Writes encrypted data until the buffer is empty or the inner stream accepts no more data. Returns whether the buffer is empty.
+    fn flush(&mut self) -> io::Result<bool> {
         while self.tls.wants_write() {
             match self.tls.write_tls(&mut StreamWriter(&mut self.stream)) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Calls [`flush`](TlsStream::flush). If flushing fails, saves the error for the next read to return.
     fn flush_or_save_error(&mut self) {
-        match self.flush() {
-            Err(error) if error.kind() != ErrorKind::WouldBlock => {
-                self.pending_error.get_or_insert(error);
-            }
-            _ => {}
+        if let Err(error) = self.flush() {
+            self.pending_error.get_or_insert(error);
         }
     }
 
@@ -172,10 +161,8 @@ impl<S: Stream> TlsStream<S> {
         // Send the replies that the TLS protocol requires. If the inner stream does not accept these replies now, the driver sends them
         // later.
         self.flush_or_save_error();
-        match processed {
-            Ok(_) => Poll::Ready(Ok(())),
-            Err(error) => Poll::Ready(Err(explain::explain_error(&error, None))),
-        }
+        processed.map_err(|error| explain_error(&error, None))?;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -196,7 +183,9 @@ impl<S: Stream> Stream for TlsStream<S> {
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.flush()?;
+        if !self.flush()? {
+            return Err(ErrorKind::WouldBlock.into());
+        }
         let written = self.tls.writer().write(bytes)?;
         // Report success even if the flush fails. Some bytes may already have been sent, and an error would tell the caller that none were.
         self.flush_or_save_error();
