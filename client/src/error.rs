@@ -103,6 +103,8 @@ impl Error {
     }
 
     pub(crate) fn from_failure(failure: Failure, text: Option<Box<str>>) -> Error {
+        use ConnectionFault::{Handshake, Protocol, Store, UnexpectedReply};
+        use Failure::{Connection, Server};
         use ServerError::{Denied, NoAuth, NoPerm, WrongPass};
 
         let text_contains = |words| text.as_ref().is_some_and(|text| text.contains(words));
@@ -115,16 +117,12 @@ impl Error {
             Failure::Closed => Error::Closed,
             Failure::QueueFull => Error::QueueFull,
             Failure::OutcomeUnknown => Error::OutcomeUnknown(reason),
-            Failure::Connection(
-                ConnectionFault::Protocol(_) | ConnectionFault::UnexpectedReply,
-            ) => Error::Protocol(reason),
-            Failure::Server(WrongPass | NoAuth | NoPerm | Denied)
-            | Failure::Connection(ConnectionFault::Handshake(
-                WrongPass | NoAuth | NoPerm | Denied,
-            ))
-            | Failure::Connection(ConnectionFault::Store(StoreFault::Denied))
+            Connection(Protocol(_) | UnexpectedReply) => Error::Protocol(reason),
+            Server(WrongPass | NoAuth | NoPerm | Denied)
+            | Connection(Handshake(WrongPass | NoAuth | NoPerm | Denied))
+            | Connection(Store(StoreFault::Denied))
             | Failure::Replicas(ReplicasFault::NotPermitted) => Error::Denied(reason),
-            Failure::Server(ServerError::Other) if is_script_denied => Error::Denied(reason),
+            Server(ServerError::Other) if is_script_denied => Error::Denied(reason),
             Failure::TooManyUnanswered => Error::Unavailable(reason),
             _ if failure.is_temporary() => Error::Unavailable(reason),
             _ => Error::Misconfigured(reason),
@@ -149,8 +147,7 @@ impl From<ConfigError> for Error {
 
 impl From<ErrorReport> for Error {
     fn from(fault: ErrorReport) -> Error {
-        let ErrorReport { failure, text, .. } = fault;
-        Error::from_failure(failure, text)
+        Error::from_failure(fault.failure, fault.text)
     }
 }
 
@@ -158,7 +155,10 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::TimedOut { holder } => write!(f, "timed out: the lock is held by {holder}"),
-            Error::Unavailable(reason) => write!(f, "{} is unavailable: {reason}", reason.failed_component()),
+            Error::Unavailable(reason @ Reason::Failure { failure: Failure::Connection(ConnectionFault::Store(_)), .. }) => {
+                write!(f, "the store is unavailable: {reason}")
+            }
+            Error::Unavailable(reason) => write!(f, "the lock server is unavailable: {reason}"),
             Error::Denied(reason) => write!(f, "access denied: {reason}"),
             Error::Misconfigured(reason) => write!(f, "misconfigured: {reason}"),
             Error::Protocol(reason) => write!(f, "protocol error: {reason}"),
@@ -169,9 +169,7 @@ impl fmt::Display for Error {
             }
             Error::QueueFull => f.write_str("the queue for the lock is full: as many clients as max_waiters allows are already waiting"),
             Error::NotHeld => f.write_str("the lock is no longer held: it was released or abandoned"),
-            Error::Closed => {
-                f.write_str("the client was closed, or its runtime has ended")
-            }
+            Error::Closed => f.write_str("the client was closed, or its runtime has ended"),
             Error::Forked { process } => write!(
                 f,
                 "this client was created in process {process} and does not work in a forked process; connect again in process {}",
@@ -190,41 +188,23 @@ impl std::error::Error for Error {
     }
 }
 
-impl Reason {
-    /// Returns the name of the failed component for an error message: "the store" or "the lock server".
-    fn failed_component(&self) -> &'static str {
-        match self {
-            Reason::Failure {
-                failure: Failure::Connection(ConnectionFault::Store(_)),
-                ..
-            } => "the store",
-            _ => "the lock server",
-        }
-    }
-}
-
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use ConnectionFault::{ConnectFailed, Store, TlsRefused};
+
         match self {
             Reason::Config(error) => error.fmt(f),
             Reason::Input(text) => f.write_str(text),
-            Reason::Failure {
-                failure:
-                    Failure::Connection(ConnectionFault::ConnectFailed | ConnectionFault::TlsRefused),
-                text: Some(text),
-            } => write!(f, "cannot connect to {text}"),
-            Reason::Failure { failure, text } => {
-                failure.fmt(f)?;
-                match (failure, text) {
-                    (_, None) => Ok(()),
-                    // Do not write "the server says" before the text, because the store may be a local file.
-                    (Failure::Connection(ConnectionFault::Store(_)), Some(text)) => {
-                        write!(f, " ({text})")
-                    }
-                    (Failure::Server(ServerError::Other), Some(text)) => write!(f, ": {text}"),
-                    (_, Some(text)) => write!(f, " (the server says: {text})"),
+            Reason::Failure { failure, text } => match (failure, text) {
+                (_, None) => failure.fmt(f),
+                (Failure::Connection(ConnectFailed | TlsRefused), Some(text)) => {
+                    write!(f, "cannot connect to {text}")
                 }
-            }
+                // Do not write "the server says" before the text, because the store may be a local file.
+                (Failure::Connection(Store(_)), Some(text)) => write!(f, "{failure} ({text})"),
+                (Failure::Server(ServerError::Other), Some(text)) => write!(f, "{failure}: {text}"),
+                (_, Some(text)) => write!(f, "{failure} (the server says: {text})"),
+            },
         }
     }
 }

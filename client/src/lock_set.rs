@@ -210,13 +210,12 @@ impl LockSet {
         let held = self.0.iter().map(|lock| (lock.held(), lock.lost()));
         let mut held: Vec<_> = held.collect();
         poll_fn(move |cx| {
-            let lost = held
-                .iter_mut()
-                .find_map(|(held, lost)| match Pin::new(lost).poll(cx) {
-                    Poll::Ready(lost) => Some((held.clone(), lost)),
-                    Poll::Pending => None,
-                });
-            lost.map_or(Poll::Pending, Poll::Ready)
+            for (held, lost) in &mut held {
+                if let Poll::Ready(lost) = Pin::new(lost).poll(cx) {
+                    return Poll::Ready((held.clone(), lost));
+                }
+            }
+            Poll::Pending
         })
     }
 

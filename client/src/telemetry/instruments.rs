@@ -63,11 +63,8 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
         Event::Abandoned { held, .. } => record_hold_end("abandoned", held),
         Event::Lost { lost, held, .. } => {
             record_hold_end("lost", held);
-            write(
-                Metric::Losses,
-                1.0,
-                &[(LOSS_CAUSE, Some(cause_label(&lost.cause)))],
-            );
+            let cause = cause_label(&lost.cause);
+            write(Metric::Losses, 1.0, &[(LOSS_CAUSE, Some(cause))]);
         }
         _ => {}
     }
