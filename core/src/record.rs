@@ -7,20 +7,20 @@ use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
-use core::mem;
 use core::time::Duration;
 
 use crate::config::Sharing;
 use crate::fence::{self, FenceFault};
 use crate::names::ALL_HOLDERS;
 use crate::store::{
-    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, Waiter,
+    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, TokenFactory, Waiter,
 };
 use crate::time::micros;
 
-/// The store remembers who released a lock by force. It keeps this information for the rest of the lease, but for at least one minute and
-/// at most 30 days. These are the two limits, in microseconds.
-const FORCE_RELEASE_MARKER_TTL_RANGE_US: (u64, u64) = (60_000_000, 2_592_000_000_000);
+/// The store remembers who released a lock by force. It keeps this information for the rest of the lease, but for at least one minute.
+const MIN_MARKER_TTL_US: u64 = 60_000_000;
+/// The store remembers a forced release for at most 30 days.
+const MAX_MARKER_TTL_US: u64 = 2_592_000_000_000;
 
 /// One command grants a shared lock to at most this many waiters.
 const MAX_GRANTS_PER_COMMAND: usize = 100;
@@ -87,17 +87,11 @@ impl Record {
     pub fn execute(&mut self, now: u64, command: &Command<'_>) -> Reply<'static> {
         let tokens = &command.tokens;
         match command.action {
-            Action::Acquire {
-                attempt,
-                queue: None,
-            } => match self.is_held(now) {
-                true => Reply::Refused(self.state(now, None)),
-                false => self.grant(now, command, attempt),
+            Action::Acquire { attempt, queue } => match queue {
+                Some(queue) => self.acquire_fair(now, command, attempt, queue),
+                None if self.is_held(now) => Reply::Refused(self.state(now, None)),
+                None => self.grant(now, command, attempt),
             },
-            Action::Acquire {
-                attempt,
-                queue: Some(queue),
-            } => self.acquire_fair(now, command, attempt, queue),
             Action::Swap {
                 old_attempt: old,
                 new_attempt: new,
@@ -109,18 +103,21 @@ impl Record {
                 }
                 Some(_) => self.grant(now, command, new),
             },
-            Action::Read { attempt } => {
-                let own_token = tokens.token(attempt);
-                Reply::Refused(match self.holder_index(own_token.as_bytes()) {
-                    None => self.state_for_non_holder(now, command),
-                    own_index => self.state(now, own_index),
-                })
-            }
+            Action::Read { attempt } => match self.holder_index(tokens.token(attempt).as_bytes()) {
+                None => Reply::Refused(self.state_for_non_holder(now, command)),
+                own_index => Reply::Refused(self.state(now, own_index)),
+            },
             Action::Release {
                 attempts,
                 holder_token_count,
                 after_release,
-            } => self.release(now, command, (attempts, holder_token_count), after_release),
+            } => {
+                let attempts = attempts.split_at(holder_token_count.min(attempts.len()));
+                Reply::Released {
+                    was_held: self.release(now, tokens, attempts, after_release),
+                    force_release_marker: self.force_release_marker_at(now),
+                }
+            }
         }
     }
 
@@ -137,30 +134,18 @@ impl Record {
         if !self.is_held(now) {
             return None;
         }
-        let is_selected = |holder: &HolderEntry| {
-            expected_token.is_none_or(|expected_token| *holder.token == *expected_token)
-        };
+        let is_selected =
+            |holder: &HolderEntry| expected_token.is_none_or(|token| *holder.token == *token);
+        let first = self.holders.iter().find(|holder| is_selected(holder))?;
+        let token = first.token.clone();
         let removes_all = self.is_shared() && expected_token.is_none();
-        let latest_lease_end = self.holders.iter().map(|holder| holder.until).max();
-        let holders = mem::take(&mut self.holders).into_iter();
-        let (removed, kept): (Vec<HolderEntry>, Vec<HolderEntry>) = holders.partition(is_selected);
-        self.holders = kept;
-        let first = removed.first()?;
-        let removed_token = if removes_all {
-            ALL_HOLDERS
-        } else {
-            &first.token
-        };
-        let remaining = latest_lease_end.unwrap_or(now).saturating_sub(now);
+        let removed_token = if removes_all { ALL_HOLDERS } else { &token };
         let marker = [released_by.as_bytes(), b".", removed_token].concat();
-        self.force_release_marker = Some((
-            marker.into(),
-            now + remaining.clamp(
-                FORCE_RELEASE_MARKER_TTL_RANGE_US.0,
-                FORCE_RELEASE_MARKER_TTL_RANGE_US.1,
-            ),
-        ));
-        Some(first.token.clone())
+        let latest_lease_end = self.holders.iter().map(|holder| holder.until).max()?;
+        let marker_ttl = (latest_lease_end - now).clamp(MIN_MARKER_TTL_US, MAX_MARKER_TTL_US);
+        self.force_release_marker = Some((marker.into(), now + marker_ttl));
+        self.remove_holders(is_selected);
+        Some(token)
     }
 
     /// Returns whether the lock is held. A lock also counts as held while the store keeps it for the waiter whose turn has come.
@@ -221,35 +206,31 @@ impl Record {
         self.queue.retain(|entry| entry.until > now);
         self.holders.retain(|holder| holder.until > now);
         if self.is_shared() {
-            let is_earlier = |holder: &HolderEntry| {
-                let mut earlier = command.unanswered_attempts.iter();
-                earlier.any(|attempt| *holder.token == *tokens.token(*attempt).as_bytes())
-            };
-            self.holders.retain(|holder| !is_earlier(holder));
+            self.remove_tokens(tokens, command.unanswered_attempts);
         }
         if !self.is_shared() {
             self.shared_fence = None;
         }
         let waiter_token = tokens.waiter_token();
         let waiter_token = waiter_token.as_bytes();
-        let entry = queue
-            .waiter
-            .map(|waiter| self.queue_entry(now, waiter_token, &waiter));
-        let reservation_index = self.holder_index(waiter_token).filter(|_| entry.is_some());
-        let comes_first = self.first_waiter().is_none_or(|first| {
-            let entry = entry.as_ref();
-            entry.is_some_and(|entry| {
-                first.token == entry.token || entry.joined_at < first.joined_at
-            })
-        });
-        if reservation_index.is_some() || (comes_first && self.has_room(command.sharing)) {
+        let new_entry = |waiter| self.queue_entry(now, waiter_token, &waiter);
+        let entry = queue.waiter.map(new_entry);
+        // When a waiter's turn comes, the store adds a temporary entry to `holders` to keep a place free for that waiter.
+        let is_reserved = entry.is_some() && self.holder_index(waiter_token).is_some();
+        let comes_first = match (self.first_waiter(), &entry) {
+            (None, _) => true,
+            (Some(first), Some(own)) => first.token == own.token || own.joined_at < first.joined_at,
+            (Some(_), None) => false,
+        };
+        if is_reserved || (comes_first && self.has_room(command.sharing)) {
             let reply = match command.sharing.is_shared() {
-                true => self.grant_shared(now, command, attempt, reservation_index),
+                true => self.grant_shared(now, command, attempt),
                 false => self.grant(now, command, attempt),
             };
             if let Reply::Granted { .. } = reply {
                 if entry.is_some() {
                     self.leave_queue(waiter_token);
+                    self.remove_holders(|holder| *holder.token == *waiter_token);
                 }
                 if self.is_shared() {
                     self.grant_shared_lock_to_waiters(now);
@@ -261,106 +242,79 @@ impl Record {
             self.hand_over_to_first_waiter(now);
         }
         let state = self.state(now, None);
-        let is_queued = self.queue.iter().any(|entry| *entry.token == *waiter_token);
-        let max_waiters = queue
-            .max_waiters
-            .map_or(usize::MAX, |max_waiters| max_waiters as usize);
-        match entry {
-            Some(_) if !is_queued && self.queue.len() >= max_waiters => {
+        if let Some(entry) = entry {
+            let was_queued = self.leave_queue(waiter_token).is_some();
+            let is_full = |max_waiters| self.queue.len() >= max_waiters as usize;
+            if !was_queued && queue.max_waiters.is_some_and(is_full) {
                 return Reply::QueueFull(state);
             }
-            Some(entry) => self.join_queue(entry),
-            None => {}
+            self.queue.push(entry);
         }
         Reply::Refused(state)
     }
 
-    /// Adds a holder to a shared lock. When a waiter's turn comes, the store adds a temporary entry to `holders` to keep a place free for
-    /// that waiter. If the new holder has such an entry, `reservation_index` is its index, and this method removes it.
-    fn grant_shared(
-        &mut self,
-        now: u64,
-        command: &Command<'_>,
-        attempt: u32,
-        reservation_index: Option<usize>,
-    ) -> Reply<'static> {
+    /// Adds a holder to a shared lock.
+    fn grant_shared(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply<'static> {
         // All holders share one fence. With different fences, the protected resource would accept only the holder with the highest one.
-        let shared_fence = self
-            .shared_fence
-            .filter(|shared_fence| Some(*shared_fence) > command.fence);
         let fence = match command.fence {
-            Some(_) if shared_fence.is_some() => shared_fence,
+            Some(floor) if self.shared_fence > Some(floor) => self.shared_fence,
             floor => match self.next_fence(now, floor) {
                 Ok(fence) => fence,
                 Err(fault) => return fault.into(),
             },
         };
-        reservation_index.map(|index| self.holders.remove(index));
         self.add_holder(new_holder(now, command, attempt));
         self.shared_fence = fence.or(self.shared_fence);
         Reply::Granted { fence }
     }
 
+    /// Removes the tokens of a request, and returns whether the request held the lock. One of `holder_attempts` wrote the holder's current
+    /// token. The `unanswered_attempts` may have left a token too.
     fn release(
         &mut self,
         now: u64,
-        command: &Command<'_>,
-        (attempts, holder_token_count): (&[u32], usize),
+        tokens: &TokenFactory<'_>,
+        (holder_attempts, unanswered_attempts): (&[u32], &[u32]),
         after_release: AfterRelease<'_>,
-    ) -> Reply<'static> {
-        let tokens = &command.tokens;
+    ) -> bool {
         let was_shared = self.is_shared() && self.is_held(now);
-        let (mut had_own_token, mut was_held) = (false, false);
-        let mut has_own_token = |holder: &HolderEntry| {
-            let wrote_token = |attempt: &u32| *holder.token == *tokens.token(*attempt).as_bytes();
-            let index = attempts.iter().position(wrote_token);
-            had_own_token |= index.is_some();
-            was_held |= index.is_some_and(|index| index < holder_token_count);
-            index.is_some()
-        };
+        if was_shared && matches!(after_release, AfterRelease::Delete) {
+            return false;
+        }
+        let was_held = self.remove_tokens(tokens, holder_attempts);
+        let had_stray_token = self.remove_tokens(tokens, unanswered_attempts);
         match after_release {
-            AfterRelease::Delete if was_shared => {}
-            AfterRelease::Delete => self.holders.retain(|holder| !has_own_token(holder)),
-            AfterRelease::KeepLocked(left) => {
+            AfterRelease::Delete => {}
+            // The placeholder token keeps the lock taken until the minimum hold time ends.
+            AfterRelease::KeepLocked(left) if was_held => self.holders.push(HolderEntry {
+                token: tokens.placeholder().as_bytes().into(),
+                until: now + micros(left),
+                sharing: Sharing::Exclusive,
+            }),
+            // The placeholder already exists if the client is retrying a release whose reply was lost.
+            AfterRelease::KeepLocked(_) => {
                 let placeholder = tokens.placeholder();
-                let is_placeholder = |holder: &HolderEntry| {
-                    holder.until > now && *holder.token == *placeholder.as_bytes()
-                };
-                // The placeholder token keeps the lock taken until the minimum hold time ends. It already exists if the client is retrying
-                // a release whose reply was lost.
-                let had_placeholder = self.holders.iter().any(is_placeholder);
-                self.holders.retain(|holder| !has_own_token(holder));
-                if was_held {
-                    self.holders.push(HolderEntry {
-                        token: placeholder.as_bytes().into(),
-                        until: now + micros(left),
-                        sharing: Sharing::Exclusive,
-                    });
-                }
-                was_held |= had_placeholder;
+                let mut holders = self.current_holders(now);
+                return holders.any(|holder| *holder.token == *placeholder.as_bytes());
             }
-            AfterRelease::HandOver {
-                next_request: next, ..
-            } => {
+            AfterRelease::HandOver { next_request, .. } => {
                 self.queue.retain(|entry| entry.until > now);
                 let waiter_token = tokens.waiter_token();
-                self.leave_queue(waiter_token.as_bytes());
-                self.holders.retain(|holder| !has_own_token(holder));
+                let waiter_token = waiter_token.as_bytes();
+                self.leave_queue(waiter_token);
                 // When a waiter's turn comes, the store saves it a place by adding the waiter's token to `holders`. If `holders` contains
                 // the `waiter_token` of this request, remove that token too.
-                let previous_holder_count = self.holders.len();
-                let is_reserved = |holder: &HolderEntry| {
-                    holder.until > now && *holder.token == *waiter_token.as_bytes()
-                };
-                self.holders.retain(|holder| !is_reserved(holder));
-                had_own_token |= self.holders.len() < previous_holder_count;
-                if let Some((next, waiter)) = next {
+                let was_reserved = self
+                    .remove_holders(|holder| holder.until > now && *holder.token == *waiter_token);
+                if let Some((next, waiter)) = next_request {
                     let entry = self.queue_entry(now, next.waiter_token().as_bytes(), &waiter);
-                    self.join_queue(entry);
+                    self.leave_queue(&entry.token);
+                    self.queue.push(entry);
                 }
                 if was_shared {
                     self.holders.retain(|holder| holder.until > now);
                 }
+                let had_own_token = was_held || had_stray_token || was_reserved;
                 match self.holders.is_empty() {
                     false if was_shared => self.grant_shared_lock_to_waiters(now),
                     true if was_shared || had_own_token => self.hand_over_to_first_waiter(now),
@@ -368,43 +322,55 @@ impl Record {
                 }
             }
         }
-        Reply::Released {
-            was_held,
-            force_release_marker: self.force_release_marker_at(now),
-        }
+        was_held
     }
 
     /// Removes the first waiter from the queue and gives it the lock. Does nothing if nobody is waiting.
     fn hand_over_to_first_waiter(&mut self, now: u64) {
-        let token = self.first_waiter().map(|waiter| waiter.token.clone());
-        let Some(waiter) = token.and_then(|token| self.leave_queue(&token)) else {
-            return;
-        };
-        self.holders = vec![HolderEntry {
-            token: waiter.token,
-            until: now + micros(waiter.lease),
+        if let Some(mut holder) = self.first_waiter_as_holder(now) {
+            self.leave_queue(&holder.token);
             // No other client may get the lock before this waiter acquires it with its next attempt. So make the entry exclusive, even if
             // the waiter wants a shared lock.
-            sharing: Sharing::Exclusive,
-        }];
+            holder.sharing = Sharing::Exclusive;
+            self.holders = vec![holder];
+        }
     }
 
     /// Turns the waiters at the front of the queue into holders of a shared lock, as long as the lock has room for more holders.
     fn grant_shared_lock_to_waiters(&mut self, now: u64) {
         for _ in 0..MAX_GRANTS_PER_COMMAND {
-            let next_waiter = self
-                .first_waiter()
-                .filter(|waiter| waiter.sharing.is_shared() && self.has_room(waiter.sharing));
-            let token = next_waiter.map(|waiter| waiter.token.clone());
-            let Some(waiter) = token.and_then(|token| self.leave_queue(&token)) else {
-                return;
-            };
-            self.add_holder(HolderEntry {
-                token: waiter.token,
-                until: now + micros(waiter.lease),
-                sharing: waiter.sharing,
-            });
+            match self.first_waiter_as_holder(now) {
+                Some(holder) if holder.sharing.is_shared() && self.has_room(holder.sharing) => {
+                    self.leave_queue(&holder.token);
+                    self.add_holder(holder);
+                }
+                _ => return,
+            }
         }
+    }
+
+    /// Returns the entry in `holders` that would keep the lock taken for the first waiter.
+    fn first_waiter_as_holder(&self, now: u64) -> Option<HolderEntry> {
+        self.first_waiter().map(|waiter| HolderEntry {
+            token: waiter.token.clone(),
+            until: now + micros(waiter.lease),
+            sharing: waiter.sharing,
+        })
+    }
+
+    /// Removes the tokens that `attempts` have written. Returns whether there was such a token.
+    fn remove_tokens(&mut self, tokens: &TokenFactory<'_>, attempts: &[u32]) -> bool {
+        self.remove_holders(|holder| {
+            let wrote_token = |attempt: &u32| *holder.token == *tokens.token(*attempt).as_bytes();
+            attempts.iter().any(wrote_token)
+        })
+    }
+
+    /// Removes the holders for which `matches` returns `true`. Returns whether there was such a holder.
+    fn remove_holders(&mut self, matches: impl Fn(&HolderEntry) -> bool) -> bool {
+        let previous_count = self.holders.len();
+        self.holders.retain(|holder| !matches(holder));
+        self.holders.len() < previous_count
     }
 
     /// Adds a holder to a shared lock. Replaces any entry with the same token, so that a retried command does not add the holder twice.
@@ -416,10 +382,7 @@ impl Record {
     /// Whether one more client can hold the lock. The current holders and the new client each specify a maximum number of holders. The
     /// lowest maximum applies.
     fn has_room(&self, sharing: Sharing) -> bool {
-        let limits = self
-            .holders
-            .iter()
-            .map(|holder| holder.sharing.max_holders());
+        let limits = self.holders.iter().map(|other| other.sharing.max_holders());
         self.holders.len() < limits.fold(sharing.max_holders(), u32::min) as usize
     }
 
@@ -429,22 +392,18 @@ impl Record {
     }
 
     fn holder_index(&self, token: &[u8]) -> Option<usize> {
-        self.holders
-            .iter()
-            .position(|holder| *holder.token == *token)
+        self.holders.iter().position(|entry| *entry.token == *token)
     }
 
     /// Returns the state of the lock, as reported to a request that is not one of the holders.
     fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
-        match self.is_shared() && command.sharing.is_shared() {
-            // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten
-            // the client's token.
-            true => KeyState {
-                force_release_marker: self.force_release_marker_at(now),
-                ..KeyState::new(KeyHolder::Nobody)
-            },
-            false => self.state(now, None),
+        let mut state = self.state(now, None);
+        // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten the
+        // client's token.
+        if self.is_shared() && command.sharing.is_shared() {
+            (state.holder, state.remaining) = (KeyHolder::Nobody, None);
         }
+        state
     }
 
     /// Returns the state of the lock. If the calling request has an entry in `holders`, pass the index of that entry as `own_index`. The
@@ -474,11 +433,8 @@ impl Record {
     }
 
     fn force_release_marker_at(&self, now: u64) -> Option<Cow<'static, [u8]>> {
-        let marker = self
-            .force_release_marker
-            .as_ref()
-            .filter(|(_, until)| *until > now);
-        marker.map(|(marker, _)| Cow::Owned(marker.to_vec()))
+        let (marker, until) = self.force_release_marker.as_ref()?;
+        (*until > now).then(|| Cow::Owned(marker.to_vec()))
     }
 
     fn next_fence(&mut self, now: u64, floor: Option<u64>) -> Result<Option<u64>, FenceFault> {
@@ -495,18 +451,11 @@ impl Record {
         let joined_at = now.saturating_sub(micros(waiter.waited));
         QueueEntry {
             token: token.into(),
-            joined_at: existing_entry.map_or(joined_at, |existing_entry| {
-                existing_entry.joined_at.min(joined_at)
-            }),
+            joined_at: existing_entry.map_or(joined_at, |entry| entry.joined_at.min(joined_at)),
             until: now + micros(waiter.lease),
             lease: waiter.lease,
             sharing: waiter.sharing,
         }
-    }
-
-    fn join_queue(&mut self, entry: QueueEntry) {
-        self.leave_queue(&entry.token);
-        self.queue.push(entry);
     }
 
     fn leave_queue(&mut self, token: &[u8]) -> Option<QueueEntry> {
