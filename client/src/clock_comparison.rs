@@ -52,14 +52,10 @@ impl ClockComparison {
         let store_ahead_of = |tick: Tick| i128::from(store_us) - i128::from(tick.as_micros());
         let (min_ahead, max_ahead) = (store_ahead_of(after), store_ahead_of(before));
         let previous_ahead = *self.0.get_or_insert(max_ahead);
-        self.0 = Some(previous_ahead.clamp(min_ahead, max_ahead));
-        let forwards = min_ahead > previous_ahead;
-        let by = if forwards {
-            min_ahead - previous_ahead
-        } else {
-            previous_ahead - max_ahead
-        };
-        let by = Duration::from_micros(u64::try_from(by.max(0)).unwrap_or(u64::MAX));
+        // The readings allow any offset in this range. Assume the offset that is closest to the previous one.
+        let ahead = *self.0.insert(previous_ahead.clamp(min_ahead, max_ahead));
+        let by_us = u64::try_from(ahead.abs_diff(previous_ahead)).unwrap_or(u64::MAX);
+        let (by, forwards) = (Duration::from_micros(by_us), ahead > previous_ahead);
         (by > MIN_MARGIN && by > margin()).then_some(ClockStep { by, forwards })
     }
 }
