@@ -149,18 +149,16 @@ impl From<queries::StoreFacts> for StoreInfo {
 
 impl From<queries::LockInfo> for Inspection {
     fn from(info: queries::LockInfo) -> Inspection {
+        let others = info.other_holders.into_iter();
+        let (others, others_since) = others.map(|(label, ms)| (label, time_from_ms(ms))).unzip();
         Inspection {
             label: info.label,
             since: time_from_ms(info.requested_at_ms),
             remaining: info.remaining,
             fence: info.fence,
             released_early: info.released_early,
-            others: info.other_holders,
-            others_since: info
-                .other_holder_request_times_ms
-                .into_iter()
-                .map(time_from_ms)
-                .collect(),
+            others,
+            others_since,
             warnings: info.warnings,
         }
     }
@@ -192,11 +190,9 @@ fn time_from_ms(ms: Option<u64>) -> Option<SystemTime> {
 
 impl fmt::Debug for Listed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = self.names.iter().map(|(name, inspection)| {
-            // Escape the name, so that it is readable and contains no control characters that a terminal would interpret.
-            let name = QuotedName(name);
-            (name, inspection)
-        });
+        // Escape each name, so that it is readable and contains no control characters that a terminal would interpret.
+        let names = self.names.iter();
+        let names = names.map(|(name, inspection)| (QuotedName(name), inspection));
         f.debug_struct("Listed")
             .field("names", &names.collect::<Vec<_>>())
             .field("more", &self.more)
@@ -253,10 +249,8 @@ impl fmt::Display for Removed {
         if let Some(since) = self.since {
             write!(f, ", held since {}", rfc3339(since))?;
         }
-        match self.warning {
-            Some(warning) => write!(f, "; {warning}"),
-            None => Ok(()),
-        }
+        self.warning
+            .map_or(Ok(()), |warning| write!(f, "; {warning}"))
     }
 }
 

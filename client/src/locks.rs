@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tenure_core::config::Wait;
 use tenure_core::leases::Holder;
+use tenure_core::queries::Query;
 use tenure_core::time::Tick;
 
 use crate::debug::opaque_debug;
@@ -16,9 +17,7 @@ use crate::error::Error;
 use crate::lock::Lock;
 use crate::lock_state::LockState;
 use crate::options::LockOptions;
-use crate::queries::{
-    DEFAULT_LIST_LIMIT, ForceRelease, GetStoreInfo, Inspect, List, OwnedQuery, QueryFuture,
-};
+use crate::queries::{DEFAULT_LIST_LIMIT, ForceRelease, GetStoreInfo, Inspect, List, QueryFuture};
 use crate::store::{EndAction, Store};
 use crate::token::OwnerToken;
 
@@ -162,10 +161,8 @@ impl Locks {
     /// default). [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`] are returned at once.
     /// `docs/operations.md` lists the permissions that the user needs on the server.
     pub fn inspect(&self, name: impl AsRef<[u8]>) -> Inspect {
-        Inspect(QueryFuture::new(
-            &self.store,
-            OwnedQuery::Inspect(name.as_ref().into()),
-        ))
+        let name = name.as_ref().to_vec().into();
+        Inspect(QueryFuture::new(&self.store, Query::Inspect { name }))
     }
 
     /// Returns the locks whose names begin with `start`, and their holders. An empty `start` returns all locks.
@@ -190,10 +187,8 @@ impl Locks {
     /// Returns the same errors as [`inspect`](Locks::inspect). The client reads the names in pages, and the timeout applies to each page,
     /// not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
-        List(QueryFuture::new(
-            &self.store,
-            OwnedQuery::List(start.as_ref().into(), DEFAULT_LIST_LIMIT),
-        ))
+        let (start, limit) = (start.as_ref().to_vec().into(), DEFAULT_LIST_LIMIT);
+        List(QueryFuture::new(&self.store, Query::List { start, limit }))
     }
 
     /// Releases a lock that another process holds. Returns who held the lock, or `None` if the lock was free.
@@ -222,10 +217,8 @@ impl Locks {
     /// client does not try again. All other errors are the same as for [`inspect`](Locks::inspect), and mean that the lock was not
     /// released.
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> ForceRelease {
-        ForceRelease(QueryFuture::new(
-            &self.store,
-            OwnedQuery::ForceRelease(name.as_ref().into()),
-        ))
+        let name = name.as_ref().to_vec().into();
+        ForceRelease(QueryFuture::new(&self.store, Query::ForceRelease { name }))
     }
 
     /// Releases the lock if it is still held with this token, and returns who held it. Returns `None` if the lock is free or has another
@@ -251,11 +244,10 @@ impl Locks {
     /// # Errors
     /// See [`force_release`](Locks::force_release).
     pub fn release_by_token(&self, name: impl AsRef<[u8]>, token: &OwnerToken) -> ForceRelease {
-        let token = token.as_str().as_bytes().into();
-        ForceRelease(QueryFuture::new(
-            &self.store,
-            OwnedQuery::ReleaseByToken(name.as_ref().into(), token),
-        ))
+        let name = name.as_ref().to_vec().into();
+        let token = token.as_str().as_bytes().to_vec().into();
+        let query = Query::ReleaseByToken { name, token };
+        ForceRelease(QueryFuture::new(&self.store, query))
     }
 
     /// Returns what the server reports about itself: version, memory, persistence, replication and clock.
@@ -275,7 +267,7 @@ impl Locks {
     /// Returns the same errors as [`inspect`](Locks::inspect). If the server refuses to report some of the information, the query still
     /// succeeds.
     pub fn store_info(&self) -> GetStoreInfo {
-        GetStoreInfo(QueryFuture::new(&self.store, OwnedQuery::StoreInfo))
+        GetStoreInfo(QueryFuture::new(&self.store, Query::StoreInfo))
     }
 
     /// Waits until the client is connected, or the first attempt to connect has failed.

@@ -19,26 +19,13 @@ pub(crate) const DEFAULT_LIST_LIMIT: usize = 10_000;
 pub(crate) struct QueryFuture {
     store: Arc<dyn Store>,
     /// The query to send. `None` after the first poll.
-    unsent_query: Option<OwnedQuery>,
+    unsent_query: Option<Query<'static>>,
     /// The state of the query, from the first poll until the result is known.
     pending_query: Option<Arc<PendingQuery>>,
 }
 
-/// A query that owns its arguments.
-pub(crate) enum OwnedQuery {
-    /// The name of the lock.
-    Inspect(Box<[u8]>),
-    /// The prefix of the names to list, and the maximum number of names.
-    List(Box<[u8]>, usize),
-    /// The name of the lock.
-    ForceRelease(Box<[u8]>),
-    /// The name of the lock, and the holder's token.
-    ReleaseByToken(Box<[u8]>, Box<[u8]>),
-    StoreInfo,
-}
-
 impl QueryFuture {
-    pub(crate) fn new(store: &Arc<dyn Store>, query: OwnedQuery) -> QueryFuture {
+    pub(crate) fn new(store: &Arc<dyn Store>, query: Query<'static>) -> QueryFuture {
         QueryFuture {
             store: Arc::clone(store),
             unsent_query: Some(query),
@@ -47,15 +34,8 @@ impl QueryFuture {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>> {
-        if let Some(unsent_query) = self.unsent_query.take() {
+        if let Some(query) = self.unsent_query.take() {
             let pending_query = self.pending_query.insert(Arc::default());
-            let query = match &unsent_query {
-                OwnedQuery::Inspect(name) => Query::Inspect { name },
-                &OwnedQuery::List(ref start, limit) => Query::List { start, limit },
-                OwnedQuery::ForceRelease(name) => Query::ForceRelease { name },
-                OwnedQuery::ReleaseByToken(name, token) => Query::ReleaseByToken { name, token },
-                OwnedQuery::StoreInfo => Query::StoreInfo,
-            };
             self.store.start_query(&query, pending_query);
         }
         // If a caller polls the future again after it was ready, return an error.
@@ -137,7 +117,7 @@ impl List {
     /// # Ok(()) }
     /// ```
     pub fn limit(mut self, max_names: usize) -> List {
-        if let Some(OwnedQuery::List(_, limit)) = &mut self.0.unsent_query {
+        if let Some(Query::List { limit, .. }) = &mut self.0.unsent_query {
             *limit = max_names;
         }
         self

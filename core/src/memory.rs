@@ -4,8 +4,8 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
-use crate::record::{Bytes, KeyInfo, Record};
+use crate::queries::{Queries, QueryId, QueryReply, QueryStep, StoreFacts};
+use crate::record::{Bytes, Record};
 use crate::store::{Command, Reply};
 use crate::time::Tick;
 
@@ -54,44 +54,36 @@ impl MemoryStore {
         id: QueryId,
     ) -> Option<Bytes> {
         let unix_us = self.unix_us(now);
-        match queries.step(id)? {
+        let mut released_key = None;
+        let reply = match queries.step(id)? {
             QueryStep::Read { keys } => {
-                let keys = keys.to_vec();
-                for key in keys {
-                    let record = self.records.get(&*key);
-                    let info =
-                        record.map_or_else(KeyInfo::default, |record| record.inspect(unix_us));
-                    queries.handle_key_info(now, id, &info, Ttl::NeverExpires);
-                }
+                let inspect = |key| Some(self.records.get(key)?.inspect(unix_us));
+                let keys = keys.iter().map(|key| inspect(key).unwrap_or_default());
+                QueryReply::of_keys(keys, false)
             }
             QueryStep::Scan { start, .. } => {
-                let start = start.to_vec();
-                let held = self
+                let records = self
                     .records
                     .iter()
-                    .filter(|(_, record)| record.is_held(unix_us));
-                let keys = held.filter(|(key, _)| key.starts_with(&start));
-                queries.handle_page(now, id, 0, keys.map(|(key, _)| &**key));
+                    .filter(|(key, _)| key.starts_with(start));
+                let held = records.filter(|(_, record)| record.is_held(unix_us));
+                let keys = held.map(|(key, _)| key.clone()).collect();
+                QueryReply::Scan { cursor: 0, keys }
             }
             // This store has no settings to report.
-            QueryStep::StoreInfo => queries.finish_store_info_query(id),
-            QueryStep::ForceRelease {
-                key,
-                released_by,
-                expected_token,
-            } => {
-                let key = Bytes::from(key);
-                let record = self.records.get_mut(&key);
-                let removed = record
-                    .and_then(|record| record.force_release(unix_us, released_by, expected_token));
-                queries.handle_force_release_reply(
-                    id,
-                    removed.as_deref().map(|token| LockInfo::of(Some(token))),
-                );
-                return removed.map(|_| key);
+            QueryStep::StoreInfo => QueryReply::StoreInfo(StoreFacts::default()),
+            QueryStep::ForceRelease(release) => {
+                let (by, expected_token) =
+                    (&release.released_by, release.expected_token.as_deref());
+                let record = self.records.get_mut(&release.key);
+                let token =
+                    record.and_then(|record| record.force_release(unix_us, by, expected_token));
+                released_key = token.is_some().then(|| release.key.clone());
+                QueryReply::of_removed_token(token.as_deref())
             }
-        }
-        None
+        };
+        queries.handle_reply(now, id, reply);
+        released_key
     }
 
     /// Removes all keys.

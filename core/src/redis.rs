@@ -503,13 +503,8 @@ impl RedisClient {
                             let reply = with_tag(query_exchange, &reply);
                             let (queries, capabilities) =
                                 (&mut self.queries, &mut self.capabilities);
-                            QueryExchange::notify_leases_of_deleted_keys(
-                                &reply,
-                                now,
-                                queries,
-                                &mut self.leases,
-                            );
-                            QueryExchange::handle_reply(&reply, now, queries, capabilities);
+                            let leases = &mut self.leases;
+                            QueryExchange::handle_reply(&reply, now, queries, leases, capabilities);
                         }
                         RequestTag::ServerCheck(section) => {
                             let (events, value) = (&mut self.connection_events, &reply.value);

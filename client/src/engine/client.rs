@@ -10,13 +10,13 @@ use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
-use tenure_core::queries::{LockInfo, Queries, Query, QueryId, QueryStep, Ttl};
+use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep};
 use tenure_core::redis::{ConnectionEvent, RedisConfig};
 use tenure_core::store::{Reply, ReplyPart};
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
-use super::engine_trait::{Bytes, Engine, PollingSettings, StoreError};
-use super::queue::{FinishedJob, Job, JobQueue, JobResult, QueryJob, SHORT_JOB_TIMEOUT};
+use super::engine_trait::{Engine, PollingSettings, StoreError};
+use super::queue::{FinishedJob, Job, JobQueue, JobResult, SHORT_JOB_TIMEOUT};
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
 use crate::error::Error;
@@ -56,11 +56,8 @@ pub fn open_with<R: Runtime, E: Engine>(
     let has_session_locks = engine.has_session_locks();
     let jobs = JobQueue::new(engine, settings.names.clone(), now);
     let create_client = |seed| EngineClient::new(settings, seed, jobs, has_session_locks);
-    open(
-        config,
-        create_shared_state(runtime, config, create_client)?,
-        None,
-    )
+    let shared = create_shared_state(runtime, config, create_client)?;
+    open(config, shared, None)
 }
 
 /// The state of a client of a file or a database: its locks, its requests and its queued calls to the store.
@@ -133,11 +130,9 @@ impl<E: Engine> EngineClient<E> {
                 let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
                 // Opening the store can hang. Keep the timeout short, so that the client can try again before its locks are lost.
                 let time_left = time_left.min(self.leases.max_connect_time(now));
-                let timeout = self
-                    .settings
-                    .connect_timeout
-                    .min(time_left.max(MIN_JOB_TIMEOUT));
-                self.jobs.push(Job::Open, timeout);
+                let timeout = time_left.max(MIN_JOB_TIMEOUT);
+                self.jobs
+                    .push(Job::Open, timeout.min(self.settings.connect_timeout));
             }
             EngineState::Open => {}
             EngineState::Closed(_) | EngineState::Opening => {
@@ -159,8 +154,8 @@ impl<E: Engine> EngineClient<E> {
             let Some(id) = self.queries.next_ready_query() else {
                 break;
             };
-            if let Some(job) = create_query_job(&self.queries, id) {
-                self.jobs.push(Job::Query(id, job), self.job_timeout());
+            if let Some(step) = self.queries.step(id).cloned() {
+                self.jobs.push(Job::Query(id, step), self.job_timeout());
             }
         }
         if self.change_poll_due_at().is_some_and(|due| due <= now) {
@@ -176,10 +171,8 @@ impl<E: Engine> EngineClient<E> {
             Some(Deadline::At(at, DeadlineReason::WaitTimeout)) => at.saturating_since(now),
             _ => Duration::MAX,
         };
-        let timeout = time_left
-            .max(MIN_JOB_TIMEOUT)
-            .min(self.leases.reply_timeout(op));
-        timeout.min(self.job_timeout())
+        let max_timeout = self.leases.reply_timeout(op).min(self.job_timeout());
+        time_left.max(MIN_JOB_TIMEOUT).min(max_timeout)
     }
 
     /// Returns the longest time that any call to the store may take. These calls run one at a time, so one that hangs delays all renewals.
@@ -194,7 +187,7 @@ impl<E: Engine> EngineClient<E> {
     /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
     fn remove_cancelled_jobs(&mut self, now: Tick) {
         while let Some(op) = self.leases.poll_cancelled_op() {
-            let is_cancelled = |job: &Job<E>| matches!(job, Job::Execute(queued, _) if queued.id == op.id && queued.seq == op.seq);
+            let is_cancelled = |job: &Job| matches!(job, Job::Execute(queued, _) if queued.id == op.id && queued.seq == op.seq);
             if !self.jobs.withdraw(is_cancelled).is_empty() {
                 self.leases.handle_unsent_op(now, op);
             }
@@ -205,17 +198,16 @@ impl<E: Engine> EngineClient<E> {
     fn change_poll_due_at(&self) -> Option<Tick> {
         // If `poll_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
         // `Engine::changes` even if notifications are disabled.
-        let is_enabled = self.settings.notifications || self.polling_settings.poll_while_idle;
+        let polling = &self.polling_settings;
+        let is_enabled = self.settings.notifications || polling.poll_while_idle;
         let can_check = is_enabled && self.connection == EngineState::Open;
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
-        let checks_without_waiters =
-            self.leases.holds_any_lock() || self.polling_settings.poll_while_idle;
+        let checks_without_waiters = self.leases.holds_any_lock() || polling.poll_while_idle;
         let interval = match (self.leases.has_waiters_in_backoff(), checks_without_waiters) {
-            (true, _) => self.polling_settings.interval_while_waiting,
-            (false, true) => self
-                .polling_settings
-                .interval_while_waiting
-                .max(self.polling_settings.interval_while_held),
+            (true, _) => polling.interval_while_waiting,
+            (false, true) => {
+                Duration::max(polling.interval_while_waiting, polling.interval_while_held)
+            }
             (false, false) => return None,
         };
         Some(last_checked_at + interval)
@@ -223,26 +215,19 @@ impl<E: Engine> EngineClient<E> {
 
     /// Processes the result of a call to the store.
     fn handle_finished_job(&mut self, now: Tick, job: FinishedJob) {
-        let FinishedJob {
-            result,
-            clock_readings,
-            polling_settings,
-        } = job;
-        self.polling_settings = polling_settings;
-        let sent_at = clock_readings.0;
+        self.polling_settings = job.polling_settings;
+        let (clock_readings, sent_at) = (job.clock_readings, job.clock_readings.0);
         let margin = || self.leases.shortest_margin();
         if let Some(step) = self.clock_comparison.detect_step(clock_readings, margin) {
-            self.unreported_events
-                .push_back(MachineEvent::ClockStepped(step));
+            self.report(MachineEvent::ClockStepped(step));
             // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
             self.leases.handle_connection_up(now);
         }
-        match result {
+        match job.result {
             JobResult::Opened(Ok(())) => {
                 self.connection = EngineState::Open;
                 let up = ConnectionEvent::Up(ServerInfo::default());
-                self.unreported_events
-                    .push_back(MachineEvent::Connection(up));
+                self.report(MachineEvent::Connection(up));
                 self.leases.handle_connection_up(now);
                 self.queries.handle_connection_up();
             }
@@ -271,26 +256,32 @@ impl<E: Engine> EngineClient<E> {
                     }
                 }
             }
-            JobResult::QueryFinished(_, Ok(apply)) => {
+            JobResult::QueryFinished(id, step, Ok(reply)) => {
                 self.consecutive_failures = 0;
-                apply(now, &mut self.queries, &mut self.leases);
+                if let (QueryStep::ForceRelease(release), QueryReply::ForceRelease(Some(_))) =
+                    (step, &reply)
+                {
+                    // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
+                    self.leases.handle_key_changed(now, &release.key);
+                }
+                self.queries.handle_reply(now, id, reply);
             }
-            JobResult::QueryFinished(id, Err(error)) => {
+            JobResult::QueryFinished(id, _, Err(error)) => {
                 let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
+                let queries = &mut self.queries;
                 match error.fault {
                     // The client reopens the store and retries the query. It does not retry a forced release that the store may already
                     // have executed.
-                    StoreFault::Io => {
-                        self.queries
-                            .handle_no_reply(id, error.maybe_executed, fault);
-                    }
-                    _ => self
-                        .queries
-                        .finish_with_error(id, Failure::Connection(fault), text),
+                    StoreFault::Io => queries.handle_no_reply(id, error.maybe_executed, fault),
+                    _ => queries.finish_with_error(id, Failure::Connection(fault), text),
                 }
                 self.handle_fault(now, error);
             }
         }
+    }
+
+    fn report(&mut self, event: MachineEvent) {
+        self.unreported_events.push_back(event);
     }
 
     fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, mut reply: Reply<'static>) {
@@ -303,10 +294,8 @@ impl<E: Engine> EngineClient<E> {
         }
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
             key_state.will_notify = self.settings.notifications;
-            if op.waits
-                && !self.polling_settings.reports_all_changed_keys
-                && matches!(op.kind, OpKind::Acquire { .. })
-            {
+            let is_waiter = op.waits && matches!(op.kind, OpKind::Acquire { .. });
+            if is_waiter && !self.polling_settings.reports_all_changed_keys {
                 self.waiters_in_backoff.insert(op.id);
             }
         }
@@ -353,17 +342,18 @@ impl<E: Engine> EngineClient<E> {
         }
         let was_open = self.connection == EngineState::Open;
         let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
+        let failure = Failure::Connection(fault);
         let delay = FIRST_REOPEN_DELAY * (1 << self.consecutive_failures.min(10));
         // Limit the delay, so that held locks are renewed soon after the store is available again.
         let delay = delay.min(FIRST_REOPEN_DELAY.max(self.leases.shortest_reply_timeout() / 4));
         self.consecutive_failures += 1;
         self.connection = EngineState::Closed(now + delay.min(self.settings.max_reconnect_delay));
-        let is_command_or_query = |job: &Job<E>| matches!(job, Job::Execute(..) | Job::Query(..));
+        let is_command_or_query = |job: &Job| matches!(job, Job::Execute(..) | Job::Query(..));
         for (job, _) in self.jobs.withdraw(is_command_or_query) {
             match job {
                 Job::Execute(op, _) => {
                     let reply = Reply::Unanswered {
-                        failure: Failure::Connection(fault),
+                        failure,
                         maybe_executed: false,
                     };
                     self.leases.handle_reply(now, &op, now, reply);
@@ -375,19 +365,15 @@ impl<E: Engine> EngineClient<E> {
         // For each lock, set the deadline after which the client stops retrying a release. Do this even if the store failed to open.
         // Queuing a renewal clears the deadline, and the client may have queued one while it was opening the store.
         self.leases.handle_connection_down(now);
-        let failure = Failure::Connection(fault);
         self.queries.handle_connection_failed(failure, text);
         if !was_open || !fault.is_temporary() {
             self.leases.handle_connection_failed(now, failure, text);
         }
-        self.unreported_events
-            .push_back(MachineEvent::Connection(match was_open {
-                true => ConnectionEvent::Down(fault),
-                false => ConnectionEvent::ConnectFailed {
-                    fault,
-                    text: Some(error.text.into()),
-                },
-            }));
+        let text = Some(error.text.into());
+        self.report(MachineEvent::Connection(match was_open {
+            true => ConnectionEvent::Down(fault),
+            false => ConnectionEvent::ConnectFailed { fault, text },
+        }));
     }
 }
 
@@ -407,74 +393,8 @@ fn first_option_unsupported_by_session_locks(request: &LeaseRequest<'_>) -> Opti
 
 /// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
 fn withdraw_query<E: Engine>(jobs: &JobQueue<E>, id: QueryId) -> bool {
-    let is_job_of_query = |job: &Job<E>| matches!(job, Job::Query(queued, _) if *queued == id);
+    let is_job_of_query = |job: &Job| matches!(job, Job::Query(queued, _) if *queued == id);
     !jobs.withdraw(is_job_of_query).is_empty()
-}
-
-/// Creates a closure that makes a query's next call to the store. The closure returns a callback, which processes the store's answer.
-fn create_query_job<E: Engine>(queries: &Queries, id: QueryId) -> Option<QueryJob<E>> {
-    Some(match queries.step(id)? {
-        QueryStep::Read { keys } => {
-            let keys: Vec<Bytes> = keys.iter().map(|key| key[..].into()).collect();
-            Box::new(move |engine, timeout| {
-                let key_infos = engine.inspect(&keys, timeout)?;
-                let default_ttl = match engine.has_session_locks() {
-                    true => Ttl::UntilSessionEnds,
-                    false => Ttl::NeverExpires,
-                };
-                Ok(Box::new(move |now, queries, _| {
-                    for info in &key_infos {
-                        queries.handle_key_info(now, id, info, default_ttl);
-                    }
-                }))
-            })
-        }
-        QueryStep::Scan { start, .. } => {
-            let start = Bytes::from(start);
-            Box::new(move |engine, timeout| {
-                let keys = engine.list(&start, timeout)?;
-                Ok(Box::new(move |now, queries, _| {
-                    queries.handle_page(now, id, 0, keys.iter().map(|key| &**key));
-                }))
-            })
-        }
-        QueryStep::ForceRelease {
-            key,
-            released_by,
-            expected_token,
-            ..
-        } => {
-            let (key, released_by, expected_token) = (
-                Bytes::from(key),
-                released_by.to_owned(),
-                expected_token.map(Bytes::from),
-            );
-            Box::new(move |engine, timeout| {
-                let token =
-                    engine.force_release(&key, &released_by, expected_token.as_deref(), timeout)?;
-                Ok(Box::new(move |now, queries, leases| {
-                    if token.is_some() {
-                        // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
-                        leases.handle_key_changed(now, &key);
-                    }
-                    queries.handle_force_release_reply(
-                        id,
-                        token.map(|token| LockInfo::of(Some(&token))),
-                    );
-                }))
-            })
-        }
-        QueryStep::StoreInfo => Box::new(move |engine, timeout| {
-            let facts = engine.facts(timeout)?;
-            Ok(Box::new(move |_, queries, _| {
-                let facts = facts.iter().map(|(name, value)| (&**name, &**value));
-                if let Some(store_facts) = queries.store_facts(id) {
-                    store_facts.add_facts(facts);
-                }
-                queries.finish_store_info_query(id);
-            }))
-        }),
-    })
 }
 
 impl<E: Engine> Machine for EngineClient<E> {

@@ -5,16 +5,15 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::task::{Context, Waker};
-use std::thread;
 use std::time::Duration;
+use std::{iter, thread};
 
 use tenure_core::error::StoreFault;
-use tenure_core::leases::{LeaseTable, Op};
+use tenure_core::leases::Op;
 use tenure_core::names::Names;
-use tenure_core::queries::{Queries, QueryId};
+use tenure_core::queries::{QueryId, QueryReply, QueryStep, StoreFacts};
 use tenure_core::store::{Command, OwnedCommand, Reply};
 use tenure_core::time::Tick;
 
@@ -32,31 +31,23 @@ pub(super) const SHORT_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
 /// A blocking call to the store. The store can be a file or a database, for example.
-pub(super) enum Job<E> {
+pub(super) enum Job {
     Open,
     /// Check whether other clients have changed anything.
     CheckForChanges,
     Execute(Op, Box<OwnedCommand>),
-    Query(QueryId, QueryJob<E>),
+    Query(QueryId, QueryStep),
 }
-
-/// A function that executes one step of a query, such as reading some keys. Its arguments are the store and a timeout.
-pub(super) type QueryJob<E> =
-    Box<dyn FnOnce(&mut E, Duration) -> Result<QueryResultHandler, StoreError> + Send>;
-/// A callback that passes the result of a query step to [`Queries`]. After a forced release, it also notifies the lease table.
-pub(super) type QueryResultHandler = Box<dyn FnOnce(Tick, &mut Queries, &mut LeaseTable) + Send>;
 
 /// A lease operation, and the command that performs it.
 type OpWithCommand = (Op, Box<OwnedCommand>);
-/// A lease operation, and the store's reply to it.
-type OpWithReply = (Op, Result<Reply<'static>, StoreError>);
 
 /// The result of a call to the store. There is one variant for each variant of `Job`.
 pub(super) enum JobResult {
     Opened(Result<(), StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
-    Executed(Vec<OpWithReply>),
-    QueryFinished(QueryId, Result<QueryResultHandler, StoreError>),
+    Executed(Vec<(Op, Result<Reply<'static>, StoreError>)>),
+    QueryFinished(QueryId, QueryStep, Result<QueryReply, StoreError>),
 }
 
 /// The result of a call to the store, and the clock readings that were taken just before the call.
@@ -73,9 +64,7 @@ pub(super) struct FinishedJob {
 pub(super) struct JobQueue<E> {
     /// The store. `None` once the queue has stopped and its last call has finished.
     engine: Mutex<Option<E>>,
-    state: Arc<Mutex<QueueState<E>>>,
-    /// Whether the store has reported a change since the last call of [`Engine::changes`].
-    was_notified: Arc<AtomicBool>,
+    state: Arc<Mutex<QueueState>>,
     /// Wakes the worker thread when a call to the store is waiting in the queue, or when the queue is stopped.
     worker_condvar: Condvar,
     names: Names,
@@ -84,32 +73,27 @@ pub(super) struct JobQueue<E> {
 }
 
 /// Calls to the store, in the order in which they will run. Each call has its own timeout.
-type Jobs<E> = VecDeque<(Job<E>, Duration)>;
+type Jobs = VecDeque<(Job, Duration)>;
 
 /// The state of the queue. A thread locks this state only for a short time, and never keeps it locked during a call to the store.
-struct QueueState<E> {
-    jobs: Jobs<E>,
+#[derive(Default)]
+struct QueueState {
+    jobs: Jobs,
     finished: VecDeque<FinishedJob>,
     driver_waker: Option<Waker>,
+    /// Whether the store has reported a change since the last call of [`Engine::changes`].
+    was_notified: bool,
     has_worker: bool,
     is_stopped: bool,
 }
 
 impl<E: Engine> JobQueue<E> {
     pub(super) fn new(mut engine: E, names: Names, clock: ClockFn) -> Arc<JobQueue<E>> {
-        let state = Arc::new(Mutex::new(QueueState {
-            jobs: VecDeque::new(),
-            finished: VecDeque::new(),
-            driver_waker: None,
-            has_worker: false,
-            is_stopped: false,
-        }));
-        let was_notified = Arc::new(AtomicBool::new(false));
-        engine.set_change_notifier(create_change_notifier(&state, &was_notified));
+        let state = Arc::default();
+        engine.set_change_notifier(create_change_notifier(Arc::clone(&state)));
         Arc::new(JobQueue {
             engine: Mutex::new(Some(engine)),
             state,
-            was_notified,
             worker_condvar: Condvar::new(),
             names,
             clock,
@@ -121,12 +105,12 @@ impl<E: Engine> JobQueue<E> {
         (self.clock)()
     }
 
-    pub(super) fn push(&self, job: Job<E>, timeout: Duration) {
+    pub(super) fn push(&self, job: Job, timeout: Duration) {
         lock(&self.state).jobs.push_back((job, timeout));
     }
 
     /// Removes and returns every queued store call for which `matches` returns `true`. Calls that have started are not affected.
-    pub(super) fn withdraw(&self, matches: impl Fn(&Job<E>) -> bool) -> Jobs<E> {
+    pub(super) fn withdraw(&self, matches: impl Fn(&Job) -> bool) -> Jobs {
         let mut state = lock(&self.state);
         let jobs = std::mem::take(&mut state.jobs).into_iter();
         let (withdrawn, kept) = jobs.partition(|(job, _)| matches(job));
@@ -150,13 +134,11 @@ impl<E: Engine> JobQueue<E> {
         if !self.owner_process.is_current() {
             return;
         }
-        let has_worker = {
-            let mut state = lock(&self.state);
-            state.is_stopped = true;
-            self.worker_condvar.notify_all();
-            state.has_worker
-        };
-        if !has_worker {
+        let mut state = lock(&self.state);
+        state.is_stopped = true;
+        self.worker_condvar.notify_all();
+        if !state.has_worker {
+            drop(state);
             self.finish_and_drop_engine();
         }
     }
@@ -170,10 +152,10 @@ impl<E: Engine> JobQueue<E> {
     /// The main loop of the worker thread. Executes the queued calls to the store until the queue is stopped.
     fn run_worker(&self) {
         loop {
-            while let Some(driver_waker) = self.run_next_job(true) {
-                driver_waker.into_iter().for_each(Waker::wake);
+            while self.run_one_job(true) {
+                wake_driver(lock(&self.state));
             }
-            let is_idle = |state: &mut QueueState<E>| state.jobs.is_empty() && !state.is_stopped;
+            let is_idle = |state: &mut QueueState| state.jobs.is_empty() && !state.is_stopped;
             let state = self.worker_condvar.wait_while(lock(&self.state), is_idle);
             let mut state = state.unwrap_or_else(PoisonError::into_inner);
             if state.is_stopped {
@@ -185,10 +167,8 @@ impl<E: Engine> JobQueue<E> {
     }
 
     /// Executes the next queued call to the store, or several queued commands in one batch. If another thread is using the store and `wait`
-    /// is `false`, returns `None` instead of blocking.
-    ///
-    /// Returns `Some` if a call was executed. The inner `Option` contains the driver's waker, if there is one.
-    fn run_next_job(&self, wait: bool) -> Option<Option<Waker>> {
+    /// is `false`, returns `None` instead of blocking. Also returns `None` if no call is queued.
+    fn run_next_job(&self, wait: bool) -> Option<()> {
         let mut engine = match self.engine.try_lock() {
             Ok(engine) => engine,
             Err(TryLockError::WouldBlock) if !wait => return None,
@@ -202,67 +182,47 @@ impl<E: Engine> JobQueue<E> {
         let result = match job {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),
             Job::CheckForChanges => {
-                self.was_notified.store(false, Ordering::Release);
+                lock(&self.state).was_notified = false;
                 JobResult::ChangesChecked(catch_panic(|| engine.changes(timeout)))
             }
-            Job::Execute(op, command) => {
-                let mut commands = vec![(op, command)];
-                if engine.max_batch_size() > 1 {
-                    self.fill_batch(&mut commands, engine.max_batch_size(), timeout);
-                }
-                JobResult::Executed(self.execute(engine, &commands, timeout))
-            }
-            Job::Query(id, query) => {
-                JobResult::QueryFinished(id, catch_panic(|| query(engine, timeout)))
+            Job::Execute(op, command) => self.execute_batch(engine, (op, command), timeout),
+            Job::Query(id, step) => {
+                let reply = catch_panic(|| execute_query_step(engine, &step, timeout));
+                JobResult::QueryFinished(id, step, reply)
             }
         };
-        let polling_settings = engine.polling_settings();
-        let mut state = lock(&self.state);
-        state.finished.push_back(FinishedJob {
+        let job = FinishedJob {
             result,
             clock_readings,
-            polling_settings,
-        });
-        Some(state.driver_waker.clone())
+            polling_settings: engine.polling_settings(),
+        };
+        lock(&self.state).finished.push_back(job);
+        Some(())
     }
 
-    /// Moves commands from the front of the queue into the batch `commands`, until the batch has `max_commands` entries. Stops early at a
-    /// queue entry that is not a command, or at a command whose timeout is shorter than `timeout`.
-    fn fill_batch(
-        &self,
-        commands: &mut Vec<OpWithCommand>,
-        max_commands: usize,
-        timeout: Duration,
-    ) {
+    /// Removes and returns the job at the front of the queue, if it is a command whose timeout is at least `timeout`.
+    fn pop_command(&self, timeout: Duration) -> Option<OpWithCommand> {
         let jobs = &mut lock(&self.state).jobs;
-        while commands.len() < max_commands {
-            match jobs.pop_front() {
-                Some((Job::Execute(op, command), job_timeout)) if job_timeout >= timeout => {
-                    commands.push((op, command));
-                }
-                Some(job) => return jobs.push_front(job),
-                None => return,
+        match jobs.pop_front()? {
+            (Job::Execute(op, command), job_timeout) if job_timeout >= timeout => {
+                return Some((op, command));
             }
+            job => jobs.push_front(job),
         }
+        None
     }
 
-    fn execute(
-        &self,
-        engine: &mut E,
-        commands: &[OpWithCommand],
-        timeout: Duration,
-    ) -> Vec<OpWithReply> {
-        let ops = commands.iter().map(|(op, _)| *op);
-        let commands = commands
-            .iter()
-            .map(|(_, command)| command.borrow(&self.names));
+    /// Executes `first`, together with as many of the commands at the front of the queue as fit into one batch.
+    fn execute_batch(&self, engine: &mut E, first: OpWithCommand, timeout: Duration) -> JobResult {
+        let following = iter::from_fn(|| self.pop_command(timeout));
+        let batch = iter::once(first).chain(following);
+        let (ops, commands): (Vec<_>, Vec<_>) = batch.take(engine.max_batch_size().max(1)).unzip();
+        let commands = commands.iter().map(|command| command.borrow(&self.names));
         let commands: Vec<Command<'_>> = commands.collect();
         let replies = catch_panic(|| Ok(engine.execute(&commands, timeout)));
         let replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
-        let missing_replies =
-            std::iter::repeat_with(|| Err(engine_bug_error("it has not answered")));
-        ops.zip(replies.into_iter().chain(missing_replies))
-            .collect()
+        let missing_replies = iter::repeat_with(|| Err(engine_bug_error("it has not answered")));
+        JobResult::Executed(iter::zip(ops, replies.into_iter().chain(missing_replies)).collect())
     }
 }
 
@@ -282,8 +242,8 @@ impl<E: Engine> JobRunner for JobQueue<E> {
         if thread_builder.spawn(move || queue.run_worker()).is_err() {
             // The worker thread could not be started, so the current thread executes the queued store calls.
             lock(&self.state).has_worker = false;
-            let driver_waker = std::iter::from_fn(|| self.run_next_job(true)).last();
-            driver_waker.flatten().into_iter().for_each(Waker::wake);
+            while self.run_one_job(true) {}
+            wake_driver(lock(&self.state));
         }
     }
 
@@ -306,20 +266,46 @@ impl<E> Drop for JobQueue<E> {
 
 /// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckForChanges`], which asks
 /// the store what has changed. The notifier also wakes the driver, which makes sure that the queued call runs.
-fn create_change_notifier<E: Engine>(
-    state: &Arc<Mutex<QueueState<E>>>,
-    was_notified: &Arc<AtomicBool>,
-) -> ChangeNotifier {
-    let (state, was_notified) = (Arc::clone(state), Arc::clone(was_notified));
+fn create_change_notifier(state: Arc<Mutex<QueueState>>) -> ChangeNotifier {
     ChangeNotifier::new(move || {
-        if !was_notified.swap(true, Ordering::AcqRel) {
-            let mut state = lock(&state);
-            state
-                .jobs
-                .push_back((Job::CheckForChanges, SHORT_JOB_TIMEOUT));
-            let driver_waker = state.driver_waker.clone();
-            drop(state);
-            driver_waker.into_iter().for_each(Waker::wake);
+        let mut state = lock(&state);
+        if !std::mem::replace(&mut state.was_notified, true) {
+            let job = (Job::CheckForChanges, SHORT_JOB_TIMEOUT);
+            state.jobs.push_back(job);
+            wake_driver(state);
+        }
+    })
+}
+
+/// Unlocks the state, and then wakes the driver.
+fn wake_driver(state: MutexGuard<'_, QueueState>) {
+    let driver_waker = state.driver_waker.clone();
+    drop(state);
+    driver_waker.into_iter().for_each(Waker::wake);
+}
+
+fn execute_query_step(
+    engine: &mut impl Engine,
+    step: &QueryStep,
+    timeout: Duration,
+) -> Result<QueryReply, StoreError> {
+    Ok(match step {
+        QueryStep::Read { keys } => {
+            QueryReply::of_keys(engine.inspect(keys, timeout)?, engine.has_session_locks())
+        }
+        QueryStep::Scan { start, .. } => {
+            let keys = engine.list(start, timeout)?;
+            QueryReply::Scan { cursor: 0, keys }
+        }
+        QueryStep::ForceRelease(release) => {
+            let (by, expected_token) = (&release.released_by, release.expected_token.as_deref());
+            let token = engine.force_release(&release.key, by, expected_token, timeout)?;
+            QueryReply::of_removed_token(token.as_deref())
+        }
+        QueryStep::StoreInfo => {
+            let (pairs, mut facts) = (engine.facts(timeout)?, StoreFacts::default());
+            facts.add_facts(pairs.iter().map(|(name, value)| (&**name, &**value)));
+            QueryReply::StoreInfo(facts)
         }
     })
 }
@@ -348,7 +334,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use tenure_core::queries::Query;
+    use tenure_core::queries::{Queries, Query};
 
     use super::super::engine_trait::KeyInfo;
     use super::*;
@@ -401,13 +387,10 @@ mod tests {
         let names = Names::new("lock:", "me").unwrap();
         let jobs = JobQueue::new(SlowEngine(clock), names.clone(), Box::new(now));
         let mut queries = Queries::new(names, Duration::MAX);
-        let query = Query::Inspect { name: b"a" };
+        let query = Query::Inspect { name: b"a".into() };
         let id = queries.start_query(Tick::ZERO, &query).unwrap();
-        let query = |engine: &mut SlowEngine, timeout| -> Result<QueryResultHandler, StoreError> {
-            engine.inspect(&[], timeout)?;
-            Ok(Box::new(|_, _, _| ()))
-        };
-        jobs.push(Job::Query(id, Box::new(query)), Duration::MAX);
+        let step = queries.step(id).unwrap().clone();
+        jobs.push(Job::Query(id, step), Duration::MAX);
         assert!(jobs.run_one_job(true));
         let job = jobs.next_finished().unwrap();
         assert_eq!(job.clock_readings.0, Tick::from_micros(7));

@@ -5,7 +5,7 @@ use core::fmt;
 
 use crate::decimal::parse;
 use crate::names::escape;
-use crate::queries::{Queries, QueryId};
+use crate::queries::StoreFacts;
 use crate::resp::{Arg, Value};
 
 /// The sections of `INFO` that [`build_info_commands`] requests, in this order.
@@ -66,10 +66,8 @@ impl InfoSection {
             |name: &[u8]| fields(text).find_map(|(fact, value)| (fact == name).then_some(value));
         match self {
             InfoSection::Memory => {
-                let (max_memory, policy) = (
-                    parse::<u64>(field(b"maxmemory")?)?,
-                    field(b"maxmemory_policy")?,
-                );
+                let max_memory = parse::<u64>(field(b"maxmemory")?)?;
+                let policy = field(b"maxmemory_policy")?;
                 let evicts = max_memory > 0 && policy != b"noeviction";
                 Some(evicts.then(|| Risk::MayEvictKeys {
                     policy: escape(policy, 40).into(),
@@ -92,34 +90,19 @@ pub(super) fn build_info_commands(mut on_command: impl FnMut(&[Arg<'_>])) {
     }
 }
 
-/// Handles a reply to one of the commands of [`build_info_commands`]. `remaining_replies` is the number of replies that have not arrived
-/// yet.
-pub(super) fn handle_info_reply(
-    id: QueryId,
-    value: &Value<'_>,
-    remaining_replies: u8,
-    queries: &mut Queries,
-) {
-    let Some(store_facts) = queries.store_facts(id) else {
-        return;
-    };
-    let text = value.error().unwrap_or_default();
-    match STORE_INFO_SECTIONS
-        .iter()
-        .rev()
-        .nth(usize::from(remaining_replies))
-    {
+/// Adds the reply to one of the commands of [`build_info_commands`] to `facts`. `remaining_replies` is the number of replies that have not
+/// arrived yet.
+pub(super) fn add_info_reply(facts: &mut StoreFacts, value: &Value<'_>, remaining_replies: usize) {
+    let error = value.error().unwrap_or_default();
+    match STORE_INFO_SECTIONS.iter().rev().nth(remaining_replies) {
         None => match parse_time(value) {
-            Some(us) => store_facts.clock_us = Some(us),
-            None => store_facts.record_info_error("TIME", text),
+            Some(us) => facts.clock_us = Some(us),
+            None => facts.record_info_error("TIME", error),
         },
         Some(section) => match value.as_bytes() {
-            Some(text) => store_facts.add_facts(fields(text)),
-            None => store_facts.record_info_error(section, text),
+            Some(text) => facts.add_facts(fields(text)),
+            None => facts.record_info_error(section, error),
         },
-    }
-    if remaining_replies == 0 {
-        queries.finish_store_info_query(id);
     }
 }
 
@@ -150,9 +133,8 @@ fn fields(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 fn parse_time(value: &Value<'_>) -> Option<u64> {
     let items = value.as_items()?;
     let number_at = |index| parse::<u64>(items.get(index)?.as_bytes()?);
-    number_at(0)?
-        .checked_mul(1_000_000)?
-        .checked_add(number_at(1)?)
+    let (seconds, micros) = (number_at(0)?, number_at(1)?);
+    seconds.checked_mul(1_000_000)?.checked_add(micros)
 }
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
 //! Sends one step of a query to the server, and handles the replies.
 
 use alloc::vec::Vec;
+use core::mem;
 use core::time::Duration;
 
-use super::info::{build_info_commands, handle_info_reply};
+use super::info::{add_info_reply, build_info_commands};
 use super::{Capabilities, FORCE_RELEASE, ScriptForm};
 use crate::connection::Response;
 use crate::decimal;
 use crate::error::{Failure, ServerError};
 use crate::leases::LeaseTable;
-use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX};
-use crate::queries::{LockInfo, Queries, QueryId, QueryStep, Ttl};
+use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, Names, glob_pattern};
+use crate::queries::{LockInfo, PartialQueryReply, Queries, QueryId, QueryReply, QueryStep};
+use crate::record::Bytes;
 use crate::resp::{Arg, Value};
 use crate::time::Tick;
 
@@ -21,6 +23,10 @@ const TOKEN_GETRANGE_END: u64 = 255;
 const MAX_LISTED_HOLDERS: u64 = 100;
 /// The end index for the `GETRANGE` that reads the fence counter.
 const FENCE_COUNTER_GETRANGE_END: u64 = 19;
+/// The number of commands that read one key.
+const COMMANDS_PER_KEY: usize = 4;
+/// The reply to `PTTL` if the key does not exist.
+const KEY_NOT_FOUND: i64 = -2;
 
 /// One step of a query. Send its [commands](QueryExchange::commands), and pass each reply to [`QueryExchange::handle_reply`]. If the
 /// connection ends before the last reply, call [`Queries::handle_no_reply`].
@@ -29,15 +35,18 @@ const FENCE_COUNTER_GETRANGE_END: u64 = 19;
 /// use core::time::Duration;
 /// use tenure_core::queries::{Queries, Answer, Query};
 /// use tenure_core::connection::{Response, ServerInfo};
+/// use tenure_core::leases::LeaseTable;
 /// use tenure_core::names::Names;
 /// use tenure_core::commands::{Capabilities, QueryExchange};
 /// use tenure_core::resp::Value;
 /// use tenure_core::time::Tick;
 ///
 /// let now = Tick::from_micros(0);
-/// let mut queries = Queries::new(Names::new("lock:", "doc")?, Duration::from_secs(10));
+/// let names = Names::new("lock:", "doc")?;
+/// let mut leases = LeaseTable::new(names.clone(), 1);
+/// let mut queries = Queries::new(names, Duration::from_secs(10));
 /// let mut capabilities = Capabilities::of(&ServerInfo::default());
-/// queries.start_query(now, &Query::ForceRelease { name: b"a" })?;
+/// queries.start_query(now, &Query::ForceRelease { name: b"a".into() })?;
 ///
 /// while let Some(id) = queries.next_ready_query() {
 ///     let query_exchange = QueryExchange::new(&capabilities, id);
@@ -45,7 +54,7 @@ const FENCE_COUNTER_GETRANGE_END: u64 = 19;
 ///     assert_eq!(replies, 1);
 ///     // The server replies that there was nothing to remove.
 ///     let reply = Response { tag: query_exchange, value: Value::Int(0), sent_at: now, remaining_replies: 0 };
-///     QueryExchange::handle_reply(&reply, now, &mut queries, &mut capabilities);
+///     QueryExchange::handle_reply(&reply, now, &mut queries, &mut leases, &mut capabilities);
 /// }
 /// assert_eq!(queries.poll_result().unwrap().result, Ok(Answer::Removed(None)));
 /// # Ok::<(), tenure_core::error::ConfigError>(())
@@ -73,193 +82,177 @@ impl QueryExchange {
             command_count += 1;
             on_command(args);
         };
+        let names = queries.names();
         match queries.step(self.id) {
             None => {}
             Some(QueryStep::Read { keys }) => {
                 for key in keys {
-                    let fence_counter = queries.names().helper_key_parts(key, FENCE_SUFFIX);
-                    let (key, fence_counter) = (Arg::Bytes(key), Arg::Parts(&fence_counter));
-                    let (getrange, start) = ("GETRANGE".into(), Arg::Int(0));
-                    on_command(&[getrange, key, start, Arg::Int(TOKEN_GETRANGE_END)]);
-                    // The key of a shared lock is a sorted set. Members with a positive score are tokens of holders.
-                    let (zrangebyscore, positive_score, max_score) =
-                        (Arg::Bytes(b"ZRANGEBYSCORE"), "(0".into(), "+inf".into());
-                    let (limit, holders) = ("LIMIT".into(), Arg::Int(MAX_LISTED_HOLDERS));
-                    on_command(&[
-                        zrangebyscore,
-                        key,
-                        positive_score,
-                        max_score,
-                        limit,
-                        start,
-                        holders,
-                        "WITHSCORES".into(),
-                    ]);
-                    on_command(&[
-                        getrange,
-                        fence_counter,
-                        start,
-                        Arg::Int(FENCE_COUNTER_GETRANGE_END),
-                    ]);
-                    on_command(&["PTTL".into(), key]);
+                    build_read_commands(names, key, &mut on_command);
                 }
             }
             Some(QueryStep::StoreInfo) => build_info_commands(on_command),
             Some(QueryStep::Scan {
+                start,
                 cursor,
-                pattern,
                 count,
-                ..
             }) => {
-                let (cursor, count) = (Arg::Int(cursor), Arg::Int(count));
-                let (match_option, pattern) = ("MATCH".into(), pattern.into());
-                let (scan_command, count_option) = ("SCAN".into(), "COUNT".into());
-                on_command(&[
-                    scan_command,
-                    cursor,
-                    match_option,
-                    pattern,
-                    count_option,
-                    count,
-                ]);
+                let pattern = glob_pattern(start);
+                let scan = ["SCAN".into(), Arg::Int(*cursor)];
+                let filter = ["MATCH".into(), Arg::Bytes(&pattern)];
+                on_command(&[scan, filter, ["COUNT".into(), Arg::Int(*count)]].concat());
             }
-            Some(QueryStep::ForceRelease {
-                key,
-                released_by,
-                expected_token,
-            }) => {
-                let force_release_key = queries.names().helper_key_parts(key, FORCE_RELEASE_SUFFIX);
-                let ([eval, script], key_count) = (
-                    FORCE_RELEASE.eval_command_prefix(self.script_form),
-                    Arg::Int(2),
-                );
-                let (key, force_release_key, released_by) = (
-                    Arg::Bytes(key),
-                    Arg::Parts(&force_release_key),
-                    released_by.into(),
-                );
-                match expected_token {
-                    None => {
-                        on_command(&[eval, script, key_count, key, force_release_key, released_by])
-                    }
-                    Some(expected_token) => on_command(&[
-                        eval,
-                        script,
-                        key_count,
-                        key,
-                        force_release_key,
-                        released_by,
-                        expected_token.into(),
-                    ]),
-                }
+            Some(QueryStep::ForceRelease(release)) => {
+                let marker_key = names.helper_key_parts(&release.key, FORCE_RELEASE_SUFFIX);
+                let (key, marker_key) = (Arg::Bytes(&release.key), Arg::Parts(&marker_key));
+                let mut args = Vec::from(FORCE_RELEASE.eval_command_prefix(self.script_form));
+                args.extend([Arg::Int(2), key, marker_key, (*release.released_by).into()]);
+                args.extend(release.expected_token.as_deref().map(Arg::Bytes));
+                on_command(&args);
             }
         }
         command_count
     }
 
-    /// Tells `leases` which keys this query may have deleted. The server sends no notification for these keys, because this client made the
-    /// change itself. Call this method before [`handle_reply`](QueryExchange::handle_reply).
-    ///
-    /// A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a command accesses
-    /// it.
-    pub fn notify_leases_of_deleted_keys(
-        reply: &Response<'_, QueryExchange>,
-        now: Tick,
-        queries: &Queries,
-        leases: &mut LeaseTable,
-    ) {
-        let remaining_replies = usize::from(reply.remaining_replies);
-        match (queries.step(reply.tag.id), &reply.value) {
-            (Some(QueryStep::ForceRelease { key, .. }), Value::Bulk(_) | Value::Int(_)) => {
-                leases.handle_key_changed(now, key);
-            }
-            (Some(QueryStep::Read { keys }), Value::Int(-2)) if remaining_replies % 4 == 0 => {
-                if let Some(key) = keys.iter().rev().nth(remaining_replies / 4) {
-                    leases.handle_key_changed(now, key);
-                }
-            }
-            // The server deletes any expired key that a query reads. After a `SCAN`, the client cannot tell which keys were deleted,
-            // because the reply omits them. After a cancelled query (`None`), the client no longer knows which keys it asked for.
-            (Some(QueryStep::Scan { .. }) | None, _) if remaining_replies == 0 => {
-                leases.handle_possible_key_expiry(now);
-            }
-            _ => {}
-        }
-    }
-
     /// Handles a reply. `reply.tag` is the step to which the reply belongs.
+    ///
+    /// Also tells `leases` which keys the step may have deleted. The server sends no notification for these keys, because this client made
+    /// the change itself. A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a
+    /// command accesses it.
     pub fn handle_reply(
         reply: &Response<'_, QueryExchange>,
         now: Tick,
         queries: &mut Queries,
+        leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
     ) {
         let (QueryExchange { id, script_form }, value) = (reply.tag, &reply.value);
+        let remaining_replies = usize::from(reply.remaining_replies);
         let error = value.error().map(ServerError::of);
-        // The failure to report if the reply is an error or has an unexpected type.
-        let failure = Failure::Server(error.unwrap_or(ServerError::Other));
-        let text = value.error().unwrap_or_default();
-        match queries.step(id) {
-            None => {}
-            Some(QueryStep::Read { .. }) => match (reply.remaining_replies % 4, value) {
-                (3, _) if error == Some(ServerError::WrongType) => {
-                    queries.handle_stored_token(id, None)
+        let Some((step, partial)) = queries.step_with_partial_reply(id) else {
+            // The query was cancelled, so the client no longer knows which keys it asked for.
+            if remaining_replies == 0 {
+                leases.handle_possible_key_expiry(now);
+            }
+            return;
+        };
+        // `None` if the reply is an error or has an unexpected type.
+        let query_reply = match step {
+            QueryStep::Read { keys } => {
+                let remaining_for_key = remaining_replies % COMMANDS_PER_KEY;
+                let is_gone = remaining_for_key == 0 && value.as_int() == Some(KEY_NOT_FOUND);
+                if let Some(key) = keys.get(partial.locks.len()).filter(|_| is_gone) {
+                    leases.handle_key_changed(now, key);
                 }
-                (3, Value::Bulk(token)) => queries.handle_stored_token(id, Some(token)),
-                (2, _) => queries.handle_shared_holders(id, members_with_scores(value)),
-                // If the counter cannot be read, the fence is unknown.
-                (1, _) => queries.handle_last_fence(id, value.as_bytes()),
-                (0, Value::Int(-2)) => queries.handle_ttl(now, id, Ttl::KeyNotFound),
-                (0, Value::Int(ms)) => {
-                    let remaining = u64::try_from(*ms).ok().map(Duration::from_millis);
-                    queries.handle_ttl(
-                        now,
-                        id,
-                        remaining.map_or(Ttl::NeverExpires, Ttl::Remaining),
-                    );
-                }
-                _ => queries.finish_with_error(id, failure, text),
-            },
-            Some(QueryStep::Scan { .. }) => {
-                // The reply consists of the cursor for the next page, and an array of keys.
-                let item_at = |index| value.as_items()?.get(index);
-                let cursor = item_at(0).and_then(|cursor| decimal::parse(cursor.as_bytes()?));
-                match (cursor, item_at(1)) {
-                    (Some(cursor), Some(Value::Array(keys))) => {
-                        let keys = keys.iter().filter_map(|key| key.as_bytes());
-                        queries.handle_page(now, id, cursor, keys);
-                    }
-                    _ => queries.finish_with_error(id, failure, text),
+                match add_read_reply(partial, value, remaining_for_key) {
+                    true if remaining_replies > 0 => return,
+                    true => Some(QueryReply::Read(mem::take(&mut partial.locks))),
+                    false => None,
                 }
             }
-            Some(QueryStep::StoreInfo) => {
-                handle_info_reply(id, value, reply.remaining_replies, queries)
+            QueryStep::Scan { .. } => {
+                // The client cannot tell which expired keys a `SCAN` has deleted, because the reply omits them.
+                leases.handle_possible_key_expiry(now);
+                parse_page(value)
             }
-            Some(QueryStep::ForceRelease { .. }) => {
+            QueryStep::StoreInfo => {
+                add_info_reply(&mut partial.facts, value, remaining_replies);
+                if remaining_replies > 0 {
+                    return;
+                }
+                Some(QueryReply::StoreInfo(mem::take(&mut partial.facts)))
+            }
+            QueryStep::ForceRelease(release) => {
                 capabilities.scripts.handle_reply(&FORCE_RELEASE, error);
-                match value {
-                    _ if (error, script_form) == (Some(ServerError::NoScript), ScriptForm::Sha) => {
-                        queries.schedule(id)
-                    }
-                    Value::Int(0) => queries.handle_force_release_reply(id, None),
-                    Value::Int(1) => {
-                        queries.handle_force_release_reply(id, Some(LockInfo::of(Some(b""))))
-                    }
-                    Value::Int(2) => {
-                        queries.handle_force_release_reply(id, Some(LockInfo::of(None)))
-                    }
-                    Value::Bulk(token) => {
-                        queries.handle_force_release_reply(id, Some(LockInfo::of(Some(token))))
-                    }
-                    _ => queries.finish_with_error(id, failure, text),
+                if (error, script_form) == (Some(ServerError::NoScript), ScriptForm::Sha) {
+                    return queries.schedule(id);
                 }
+                if let Value::Bulk(_) | Value::Int(_) = value {
+                    leases.handle_key_changed(now, &release.key);
+                }
+                parse_removed_holder(value)
             }
+        };
+        let failure = Failure::Server(error.unwrap_or(ServerError::Other));
+        match query_reply {
+            Some(query_reply) => queries.handle_reply(now, id, query_reply),
+            None => queries.finish_with_error(id, failure, value.error().unwrap_or_default()),
         }
     }
 }
 
+/// Builds the [`COMMANDS_PER_KEY`] commands that read a key: its token, its shared holders, its last fence and its TTL.
+fn build_read_commands(names: &Names, key: &[u8], mut on_command: impl FnMut(&[Arg<'_>])) {
+    let fence_counter = names.helper_key_parts(key, FENCE_SUFFIX);
+    let (key, fence_counter) = (Arg::Bytes(key), Arg::Parts(&fence_counter));
+    let (getrange, start) = ("GETRANGE".into(), Arg::Int(0));
+    on_command(&[getrange, key, start, Arg::Int(TOKEN_GETRANGE_END)]);
+    // The key of a shared lock is a sorted set. Members with a positive score are tokens of holders.
+    let holders = ["ZRANGEBYSCORE".into(), key, "(0".into(), "+inf".into()];
+    let limit = ["LIMIT".into(), start, Arg::Int(MAX_LISTED_HOLDERS)];
+    on_command(&[&holders[..], &limit, &["WITHSCORES".into()]].concat());
+    let fence_end = Arg::Int(FENCE_COUNTER_GETRANGE_END);
+    on_command(&[getrange, fence_counter, start, fence_end]);
+    on_command(&["PTTL".into(), key]);
+}
+
+/// Adds the reply to one of the commands of [`build_read_commands`] to `partial`. `remaining` is the number of replies for the same key
+/// that have not arrived yet. Returns `false` if the query must fail, because the reply is an error or has an unexpected type.
+fn add_read_reply(partial: &mut PartialQueryReply, value: &Value<'_>, remaining: usize) -> bool {
+    let key = &mut partial.key;
+    match (remaining, value) {
+        (3, Value::Bulk(token)) => key.tokens = [Bytes::from(*token)].into(),
+        (3, _) if value.error().map(ServerError::of) == Some(ServerError::WrongType) => {}
+        (2, _) => partial.shared_holders = members_with_scores(value),
+        // If the counter cannot be read, the fence is unknown.
+        (1, _) => key.fence = value.as_bytes().and_then(decimal::parse),
+        (0, &Value::Int(ttl)) => {
+            let (mut key, ttl_ms) = (mem::take(key), u64::try_from(ttl).ok());
+            key.remaining = ttl_ms.map(Duration::from_millis);
+            if !partial.shared_holders.is_empty() {
+                key.tokens = unexpired_tokens(&partial.shared_holders, ttl_ms);
+            }
+            let lock = (ttl != KEY_NOT_FOUND).then(|| LockInfo::of_key(key, false));
+            partial.locks.push(lock);
+        }
+        _ => return false,
+    }
+    true
+}
+
+/// Returns the tokens of the holders of a shared lock whose leases have not expired. `ttl_ms` is the TTL of the key.
+fn unexpired_tokens(holders: &[(Bytes, u64)], ttl_ms: Option<u64>) -> Vec<Bytes> {
+    // The key expires together with its last holder, at `last_expiry`. So the server's current time is `last_expiry` minus the key's TTL.
+    let last_expiry = holders.iter().map(|(_, expiry)| *expiry).max().unwrap_or(0);
+    let now_ms = ttl_ms.map_or(0, |ttl_ms| last_expiry.saturating_sub(ttl_ms));
+    let unexpired = holders.iter().filter(|(_, expiry)| *expiry >= now_ms);
+    unexpired.map(|(token, _)| token.clone()).collect()
+}
+
+/// Parses the reply to `SCAN`, which consists of the cursor for the next page, and an array of keys.
+fn parse_page(value: &Value<'_>) -> Option<QueryReply> {
+    let items = value.as_items()?;
+    let cursor = decimal::parse(items.get(0)?.as_bytes()?)?;
+    let Value::Array(keys) = items.get(1)? else {
+        return None;
+    };
+    let keys = keys.iter().filter_map(|key| key.as_bytes());
+    let keys = keys.map(Bytes::from).collect();
+    Some(QueryReply::Scan { cursor, keys })
+}
+
+/// Parses the reply of the script [`FORCE_RELEASE`].
+fn parse_removed_holder(value: &Value<'_>) -> Option<QueryReply> {
+    Some(QueryReply::ForceRelease(match value {
+        Value::Int(0) => None,
+        Value::Int(1) => Some(LockInfo::of(Some(b""))),
+        Value::Int(2) => Some(LockInfo::of(None)),
+        Value::Bulk(token) => Some(LockInfo::of(Some(token))),
+        _ => return None,
+    }))
+}
+
 /// Parses the reply to `ZRANGEBYSCORE .. WITHSCORES`. After an error, such as a missing permission, the result is empty.
-fn members_with_scores(reply: &Value<'_>) -> Vec<(Vec<u8>, u64)> {
+fn members_with_scores(reply: &Value<'_>) -> Vec<(Bytes, u64)> {
     let Value::Array(items) = reply else {
         return Vec::new();
     };
@@ -274,7 +267,7 @@ fn members_with_scores(reply: &Value<'_>) -> Vec<(Vec<u8>, u64)> {
             Value::Double(score) => score as u64,
             text => decimal::parse(text.as_bytes()?)?,
         };
-        Some((member.as_bytes()?.to_vec(), score))
+        Some((member.as_bytes()?.into(), score))
     };
     core::iter::from_fn(next_member).collect()
 }

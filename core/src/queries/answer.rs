@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
 
-use super::Ttl;
 use crate::names::{Token, TokenKind, escape_text};
+use crate::record::KeyInfo;
 
 /// The result of a successful query.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,11 +36,8 @@ pub struct LockInfo {
     pub fence: Option<u64>,
     /// Whether the lock was released, but stays taken until its minimum hold time ends.
     pub released_early: bool,
-    /// For a shared lock, the labels of all holders except the one in `label`.
-    pub other_holders: Vec<Box<str>>,
-    /// The times at which the other holders requested the lock, in the same order as `other_holders`. Each entry is a Unix time in
-    /// milliseconds on that holder's clock, and is for display only.
-    pub other_holder_request_times_ms: Vec<Option<u64>>,
+    /// For a shared lock, all holders except the one in `label`. Each entry is the holder's `label` and its `requested_at_ms`.
+    pub other_holders: Vec<(Box<str>, Option<u64>)>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
 }
@@ -103,40 +100,38 @@ impl LockInfo {
     /// Returns the information that a token contains. It is enough to pass the first 256 bytes of the token. Pass `None` if the value of
     /// the key is not a string.
     pub fn of(token: Option<&[u8]>) -> LockInfo {
-        let parsed = token.and_then(Token::parse);
-        let kind = parsed.map(|parsed| parsed.kind);
-        LockInfo {
-            label: parsed.map(|parsed| parsed.label.into()),
-            requested_at_ms: parsed.and_then(|parsed| parsed.requested_at_ms),
-            remaining: None,
-            // A token shows whether the holder has a fence, but does not contain the fence. Store 0 until `with_last_fence` sets the real
-            // value.
-            fence: (kind == Some(TokenKind::Fenced)).then_some(0),
-            released_early: kind == Some(TokenKind::MinHoldPlaceholder),
-            other_holders: Vec::new(),
-            other_holder_request_times_ms: Vec::new(),
-            warnings: match (token, kind) {
-                (Some(_), Some(_)) => Vec::new(),
-                (Some(_), None) => [Warning::ForeignValue].into(),
-                (None, _) => [Warning::NotAString].into(),
-            },
+        let mut info = LockInfo::default();
+        match token.map(Token::parse) {
+            Some(Some(token)) => {
+                info.label = Some(token.label.into());
+                info.requested_at_ms = token.requested_at_ms;
+                info.released_early = token.kind == TokenKind::MinHoldPlaceholder;
+            }
+            Some(None) => info.warnings.push(Warning::ForeignValue),
+            None => info.warnings.push(Warning::NotAString),
         }
+        info
     }
 
-    /// Sets `fence` to `last_fence`. Does nothing if the holder did not request a fence.
-    pub(super) fn with_last_fence(mut self, last_fence: Option<u64>) -> LockInfo {
-        self.fence = self.fence.and(last_fence);
-        self
-    }
-
-    pub(super) fn with_ttl_unless_gone(mut self, ttl: Ttl) -> Option<LockInfo> {
-        match ttl {
-            Ttl::KeyNotFound => return None,
-            Ttl::NeverExpires => self.warnings.push(Warning::NeverExpires),
-            Ttl::UntilSessionEnds => {}
-            Ttl::Remaining(left) => self.remaining = Some(left),
+    /// Returns the information about a key that exists. If the key has no token, its value is not a string. The holders are listed in the
+    /// order in which they requested the lock.
+    pub(crate) fn of_key(mut key: KeyInfo, has_session_locks: bool) -> LockInfo {
+        key.tokens
+            .sort_by_key(|token| Token::parse(token)?.requested_at_ms);
+        let mut tokens = key.tokens.iter().map(|token| &**token);
+        let first = tokens.next();
+        let mut info = LockInfo::of(first);
+        let others = tokens.filter_map(Token::parse);
+        let others = others.map(|token| (token.label.into(), token.requested_at_ms));
+        info.other_holders = others.collect();
+        // A token shows whether the holder has a fence, but does not contain the fence.
+        let kind = first.and_then(Token::parse).map(|token| token.kind);
+        info.fence = key.fence.filter(|_| kind == Some(TokenKind::Fenced));
+        info.remaining = key.remaining;
+        if key.remaining.is_none() && !has_session_locks {
+            info.warnings.push(Warning::NeverExpires);
         }
-        Some(self)
+        info
     }
 }
 

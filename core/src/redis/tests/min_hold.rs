@@ -96,7 +96,7 @@ fn rule_s6_released_lock_blocks_waiters_during_its_minimum_hold_time() {
         assert!(holder.released_early && holder.label.as_deref() == Some("me"));
         assert!(holder.remaining > Some(ms(59_000)));
         assert!(std::format!("{holder}").ends_with("(already released, free in 60 s)"));
-        let inspection = world.query(&Query::Inspect { name: b"a" });
+        let inspection = world.query(&Query::Inspect { name: b"a".into() });
         let waiter = world.acquire("a", with_min_hold(ms(3_000)), Wait::Forever);
         world.run(ms(50_000));
         let Ok(Answer::Inspected(Some(found))) = world.query_result(inspection).1 else {

@@ -2,7 +2,7 @@
 //! during a query.
 
 use core::time::Duration;
-use std::borrow::ToOwned;
+use std::borrow::{Cow, ToOwned};
 use std::format;
 use std::string::String;
 use std::vec::Vec;
@@ -18,8 +18,12 @@ use crate::queries::{Answer, LockInfo, LockList, Query, Warning};
 use crate::time::Tick;
 
 const LEASE: Duration = ms(30_000);
-const INSPECT: Query<'_> = Query::Inspect { name: b"a" };
-const FORCE_RELEASE: Query<'_> = Query::ForceRelease { name: b"a" };
+const INSPECT: Query<'_> = Query::Inspect {
+    name: Cow::Borrowed(b"a"),
+};
+const FORCE_RELEASE: Query<'_> = Query::ForceRelease {
+    name: Cow::Borrowed(b"a"),
+};
 
 fn token_of(label: &str) -> Vec<u8> {
     Token::new(label, 7, &[9; 16], 1).as_bytes().to_vec()
@@ -39,7 +43,7 @@ fn connected_world(server: Server) -> World {
 
 fn inspect(world: &mut World, name: &str) -> Option<LockInfo> {
     let id = world.query(&Query::Inspect {
-        name: name.as_bytes(),
+        name: name.as_bytes().into(),
     });
     world.run(ms(5));
     match world.query_result(id).1 {
@@ -49,7 +53,7 @@ fn inspect(world: &mut World, name: &str) -> Option<LockInfo> {
 }
 
 fn list(world: &mut World, start: &str, limit: usize) -> LockList {
-    let start = start.as_bytes();
+    let start = start.as_bytes().into();
     let id = world.query(&Query::List { start, limit });
     world.run(ms(5_000));
     match world.query_result(id).1 {
@@ -89,7 +93,8 @@ fn rule_s3_release_by_token_does_nothing_if_the_token_does_not_match() {
         let (theirs, ours) = (token_of("them"), token_of("me"));
         put(&mut world, "lock:a", &theirs, Some(LEASE));
         for (token, expected) in [(&ours, None), (&theirs, Some("them")), (&theirs, None)] {
-            let id = world.query(&Query::ReleaseByToken { name: b"a", token });
+            let (name, token) = (b"a".into(), token.into());
+            let id = world.query(&Query::ReleaseByToken { name, token });
             world.run(ms(5));
             let Ok(Answer::Removed(removed)) = &world.query_result(id).1 else {
                 panic!("{:?}", world.query_result(id));
@@ -351,7 +356,7 @@ fn permanent_connection_error_fails_an_admin_query_at_once() {
 fn queries_are_resent_after_a_disconnect_but_a_forced_release_is_not() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
-    let start: &[u8] = b"";
+    let start = b"".into();
     let reads = [
         world.query(&INSPECT),
         world.query(&Query::List { start, limit: 9 }),
@@ -417,7 +422,7 @@ fn list_query_ends_even_if_connections_keep_failing() {
         );
     }
     let id = world.query(&Query::List {
-        start: b"",
+        start: b"".into(),
         limit: 1_000,
     });
     let mut disconnects = 0;

@@ -115,9 +115,9 @@ proptest! {
                     let name = [b'a' + (arg % 4) as u8];
                     let query = match arg % 4 {
                         3 => Query::StoreInfo,
-                        0 => Query::Inspect { name: &name },
-                        1 => Query::ForceRelease { name: &name },
-                        _ => Query::List { start: &name[1..], limit: arg as usize % 5 },
+                        0 => Query::Inspect { name: name[..].into() },
+                        1 => Query::ForceRelease { name: name[..].into() },
+                        _ => Query::List { start: name[1..].into(), limit: arg as usize % 5 },
                     };
                     queries.push(client.start_query(now, &query).unwrap());
                 }

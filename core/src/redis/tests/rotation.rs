@@ -393,7 +393,7 @@ fn rule_s8_force_release_is_recognized_after_a_token_rotation() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     renew(&mut world, id);
-    world.query(&Query::ForceRelease { name: b"a" });
+    world.query(&Query::ForceRelease { name: b"a".into() });
     world.run(ms(1_000));
     assert_eq!(loss_cause(&world, id), Cause::Forced);
 }

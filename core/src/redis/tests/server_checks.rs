@@ -111,7 +111,7 @@ fn strict_client_takes_no_lock_on_a_server_that_evicts_keys() {
         let mut world = world_with_checks(Server::redis(), true);
         world.server.memory_info = memory;
         let waiter = world.acquire("a", timing(ms(30_000)), Wait::Forever);
-        let query = world.query(&Query::Inspect { name: b"a" });
+        let query = world.query(&Query::Inspect { name: b"a".into() });
         world.run(ms(50));
         let (_, kind) = world.last_event(waiter);
         let EventKind::Failed(report) = kind else {
