@@ -211,7 +211,6 @@ impl RedisClient {
         !(is_unused || self.is_finished())
     }
 
-
     /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). Always call [`poll_output`](RedisClient::poll_output) before
     /// you sleep: the deadline can be in the future even though output is pending.
     #[inline]
@@ -239,12 +238,6 @@ impl RedisClient {
     pub fn leases_mut(&mut self) -> &mut LeaseTable {
         &mut self.leases
     }
-
-
-
-
-
-
 
     /// Closes the client. All requests and queries fail, and all held locks are reported as lost. The client continues to release locks
     /// until [`is_finished`](RedisClient::is_finished) returns `true`.
@@ -313,7 +306,6 @@ impl RedisClient {
     pub fn handle_transmitted(&mut self, _now: Tick, n: usize) {
         self.connection.handle_transmitted(n);
     }
-
 
     /// Handles every timeout that is due at `now`. Process all bytes that have arrived before you call this.
     pub fn handle_timeout(&mut self, now: Tick) {
@@ -472,13 +464,8 @@ impl RedisClient {
                             let reply = with_tag(query_exchange, &reply);
                             let (queries, capabilities) =
                                 (&mut self.queries, &mut self.capabilities);
-                            QueryExchange::notify_leases_of_deleted_keys(
-                                &reply,
-                                now,
-                                queries,
-                                &mut self.leases,
-                            );
-                            QueryExchange::handle_reply(&reply, now, queries, capabilities);
+                            let leases = &mut self.leases;
+                            QueryExchange::handle_reply(&reply, now, queries, leases, capabilities);
                         }
                         RequestTag::ServerCheck(section) => {
                             let (events, value) = (&mut self.connection_events, &reply.value);

@@ -578,7 +578,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     }
     let sent = String::from_utf8(sent)?;
     assert!(sent.contains(PASSWORD) && sent.contains(&hex), "{sent:?}");
-    
+
     // `Debug` could also show the bytes as numbers.
     let text = output.text();
     for part in [

@@ -8,9 +8,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tenure_client::runtime::{
-    BlockingReader, Driver,  SocketReadPermit, connect_with,
-};
+use tenure_client::runtime::{BlockingReader, Driver, SocketReadPermit, connect_with};
 use tenure_client::{Config, Error, Locks};
 
 use crate::machine::Client;
@@ -129,9 +127,8 @@ impl CallerReader<'_> {
             std::task::ready!(Pin::new(delay).poll(cx));
             self.delay = None;
         }
-        self.permit.take_if(|permit| {
-            !blocking_reader.read_available_data(*permit)
-        });
+        self.permit
+            .take_if(|permit| !blocking_reader.read_available_data(*permit));
         Poll::Ready(())
     }
 
