@@ -248,18 +248,18 @@ impl Held {
     /// Dropping the future does not cancel the renewal.
     pub async fn renew_now(&self) -> Result<(), Error> {
         let (lock_state, mut is_sent) = (&*self.lock_state, false);
-        let count_at_start = lock_state.finished_renewal_count();
+        let previous_renewal = lock_state.last_renewal();
         let mut watcher = self.watcher(lock_state);
-        let renewal = std::future::poll_fn(|cx| {
-            let store = self.handle.store()?;
-            let is_waiting = lock_state.finished_renewal_count() == count_at_start;
+        let renewal = std::future::poll_fn(move |cx| {
+            let (store, watcher) = (self.handle.store()?, &mut watcher);
+            let is_waiting = lock_state.last_renewal() == previous_renewal;
             let is_reading = match std::mem::replace(&mut is_sent, true) {
                 false => store.renew(lock_state, cx),
                 true => is_waiting && store.try_read_own_reply(cx),
             };
             match is_reading {
                 true => Poll::Pending,
-                false => lock_state.poll_renewed(count_at_start, &mut watcher.id, cx),
+                false => lock_state.poll_renewed(previous_renewal, &mut watcher.id, cx),
             }
         });
         renewal.await
@@ -357,7 +357,7 @@ opaque_debug! { Release WaitLost }
 
 #[cfg(all(test, unix))]
 mod tests {
-    use std::fmt::Write;
+
     use std::process;
     use std::task::Waker;
     use std::thread;
@@ -366,38 +366,6 @@ mod tests {
 
     use super::*;
 
-    /// A writer that forks the process when it receives the `Debug` output of a `LockState`. `LockState` holds its mutex while it writes
-    /// that output, so the mutex is locked during the fork.
-    struct ForkingWriter(Option<WaitLost>);
-
-    impl Write for ForkingWriter {
-        fn write_str(&mut self, text: &str) -> fmt::Result {
-            if !text.contains("Pending") {
-                return Ok(());
-            }
-            match fork().unwrap() {
-                Fork::Child => {
-                    thread::spawn(|| {
-                        thread::sleep(Duration::from_secs(10));
-                        process::exit(2);
-                    });
-                    let mut wait = self.0.take().unwrap();
-                    let polled = poll(&mut wait);
-                    drop(wait);
-                    process::exit(i32::from(polled != Poll::Ready(Lost::closed())));
-                }
-                Fork::Parent(child) => {
-                    let status = waitpid(child).unwrap();
-                    assert_eq!(
-                        status, 0,
-                        "the forked process did not report the loss, or it hangs"
-                    );
-                }
-            }
-            Ok(())
-        }
-    }
-
     fn poll(wait: &mut WaitLost) -> Poll<Lost> {
         Pin::new(wait).poll(&mut Context::from_waker(Waker::noop()))
     }
@@ -405,12 +373,26 @@ mod tests {
     #[test]
     fn rule_s18_forked_process_reports_the_loss_even_if_a_mutex_was_locked_at_the_fork() {
         let lock_state = Arc::new(LockState::new(b"a".as_slice().into()));
-        let mut wait = WaitLost {
+        let mut wait = WaitLost(LockWatcher {
             lock_state: Arc::clone(&lock_state),
-            watcher_id: None,
-            owner_process: Some(OwnerProcess::current()),
-        };
+            id: None,
+            owner_process: OwnerProcess::current(),
+        });
         assert!(poll(&mut wait).is_pending());
-        write!(ForkingWriter(Some(wait)), "{lock_state:?}").unwrap();
+        let _locked = lock_state.lock_mutex();
+        let Fork::Parent(child) = fork().unwrap() else {
+            thread::spawn(|| {
+                thread::sleep(Duration::from_secs(10));
+                process::exit(2);
+            });
+            let polled = poll(&mut wait);
+            drop(wait);
+            process::exit(i32::from(polled != Poll::Ready(Lost::closed())));
+        };
+        let status = waitpid(child).unwrap();
+        assert_eq!(
+            status, 0,
+            "the forked process did not report the loss, or it hangs"
+        );
     }
 }

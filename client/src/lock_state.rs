@@ -26,8 +26,9 @@ pub(crate) struct LockState {
     /// The time until which the lock is valid, in microseconds. Stored as time + 1, because zero means `NOT_HELD`.
     valid_until: AtomicU64,
     fence: AtomicU64,
-    /// The number of finished renewals, including failed ones. Change this counter only while `inner` is locked.
-    finished_renewal_count: AtomicU32,
+    /// Identifies the last finished renewal. The value increases with each renewal, and is odd if that renewal has failed. Change this
+    /// value only while `inner` is locked.
+    last_renewal: AtomicU32,
     inner: Mutex<MutableLockState>,
 }
 
@@ -46,6 +47,7 @@ struct MutableLockState {
 struct LockExtras {
     /// The futures that wait for a renewal or for the end of the lock.
     watchers: Watchers,
+    /// The error of the last renewal that has failed.
     renewal_error: Option<Error>,
     /// Information about this lock for observers. `None` if the client has no observers.
     details: Option<Arc<LockDetails>>,
@@ -61,6 +63,7 @@ impl MutableLockState {
     }
 
     /// Takes the waker of each future that waits for `reason`, and adds it to `wakers`.
+    #[inline]
     fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Wakers) {
         if let Some(extras) = &mut self.extras {
             extras.watchers.take_wakers(reason, wakers);
@@ -104,7 +107,7 @@ impl LockState {
             id: AtomicU64::new(NO_ID),
             valid_until: AtomicU64::new(NOT_HELD),
             fence: AtomicU64::new(NO_FENCE),
-            finished_renewal_count: AtomicU32::new(0),
+            last_renewal: AtomicU32::new(0),
             inner: Mutex::new(MutableLockState {
                 phase: LockPhase::Pending,
                 caller_waker: None,
@@ -147,6 +150,7 @@ impl LockState {
     ///
     /// Returns the time at which the lock was acquired if that was before this event, and the start time of the request otherwise. Also
     /// returns whether the request or lock has ended, so that the store can drop this state.
+    #[inline(always)]
     pub(crate) fn handle_event(
         &self,
         kind: &EventKind,
@@ -173,15 +177,12 @@ impl LockState {
             EventKind::Renewed { .. } if !was_held => return (began_at, false),
             EventKind::Renewed { valid_until } => {
                 self.set_valid_until(Some(*valid_until));
-                if let Some(extras) = &mut inner.extras {
-                    extras.renewal_error = None;
-                }
-                self.finish_renewal(&mut inner, wakers);
+                self.finish_renewal(&mut inner, false, wakers);
                 return (began_at, false);
             }
             EventKind::RenewalFailed(report) => {
                 inner.extras().renewal_error = Some(report.clone().into());
-                self.finish_renewal(&mut inner, wakers);
+                self.finish_renewal(&mut inner, true, wakers);
                 return (began_at, false);
             }
             // Make `is_held` return `false` at once. The phase stays `Held` until the `Lost` event arrives with the cause of the loss.
@@ -209,8 +210,10 @@ impl LockState {
         (began_at, has_ended)
     }
 
-    fn finish_renewal(&self, inner: &mut MutableLockState, wakers: &mut Wakers) {
-        self.finished_renewal_count.fetch_add(1, Ordering::Release);
+    #[inline]
+    fn finish_renewal(&self, inner: &mut MutableLockState, has_failed: bool, wakers: &mut Wakers) {
+        let renewal = (self.last_renewal() | 1).wrapping_add(1) | u32::from(has_failed);
+        self.last_renewal.store(renewal, Ordering::Release);
         inner.take_wakers(WaitReason::Renewal, wakers);
     }
 
@@ -317,38 +320,49 @@ impl LockState {
         Poll::Pending
     }
 
-    /// Returns how many renewals have succeeded or failed.
-    pub(crate) fn finished_renewal_count(&self) -> u32 {
-        self.finished_renewal_count.load(Ordering::Acquire)
+    /// Returns a number that changes whenever a renewal succeeds or fails.
+    pub(crate) fn last_renewal(&self) -> u32 {
+        self.last_renewal.load(Ordering::Acquire)
     }
 
-    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `renewal_count_at_start` is the value of
-    /// `finished_renewal_count` at the start of the wait.
+    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `previous` is the value of `last_renewal`
+    /// at the start of the wait.
+    #[inline]
     pub(crate) fn poll_renewed(
         &self,
-        renewal_count_at_start: u32,
+        previous: u32,
         id: &mut WatcherId,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Error>> {
+        let has_succeeded = |renewal: u32| renewal != previous && renewal % 2 == 0;
+        // The usual result needs no mutex.
+        if has_succeeded(self.last_renewal()) && self.valid_until().is_some() {
+            return Poll::Ready(Ok(()));
+        }
         let _dropped_after_unlock;
         let mut inner = self.inner();
-        match &inner.phase {
-            LockPhase::Lost(lost) => Poll::Ready(Err(Error::Lost(Lost::clone(lost)))),
-            LockPhase::Held if self.finished_renewal_count() != renewal_count_at_start => {
-                let extras = inner.extras.as_ref();
-                let error = extras.and_then(|extras| extras.renewal_error.clone());
-                Poll::Ready(error.map_or(Ok(()), Err))
+        Poll::Ready(match &inner.phase {
+            LockPhase::Lost(lost) => Err(Error::Lost(Lost::clone(lost))),
+            LockPhase::Held if has_succeeded(self.last_renewal()) => Ok(()),
+            LockPhase::Held if self.last_renewal() != previous => {
+                inner.extras().renewal_error.clone().map_or(Ok(()), Err)
             }
             LockPhase::Held => {
                 _dropped_after_unlock = inner.watchers().watch(id, WaitReason::Renewal, cx);
-                Poll::Pending
+                return Poll::Pending;
             }
-            _ => Poll::Ready(Err(Error::NotHeld)),
-        }
+            _ => Err(Error::NotHeld),
+        })
     }
 
     pub(crate) fn unwatch(&self, id: WatcherId) {
         let _dropped_after_unlock = self.inner().watchers().remove(id);
+    }
+
+    /// Keeps the mutex locked until the result is dropped.
+    #[cfg(all(test, unix))]
+    pub(crate) fn lock_mutex(&self) -> impl Sized {
+        self.inner()
     }
 
     fn set_valid_until(&self, tick: Option<Tick>) {

@@ -78,14 +78,7 @@ impl LockOptions {
         LockOptions {
             lease: LeaseConfig::new(DEFAULT_LEASE),
             wait: Wait::Forever,
-            options: Options {
-                fence_above: None,
-                fair_waiter_lease: None,
-                max_waiters: None,
-                sharing: Sharing::Exclusive,
-                replicas: None,
-                rotate_token: false,
-            },
+            options: Options::NONE,
             metric_name: None,
             uses_default_lease: true,
         }

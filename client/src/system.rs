@@ -216,6 +216,7 @@ pub fn start_measuring_suspensions() -> impl Fn() -> Duration + Send + Sync + 's
 type ClockReadings = [u64; 3];
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
+#[inline]
 fn read_clocks() -> ClockReadings {
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
@@ -223,9 +224,8 @@ fn read_clocks() -> ClockReadings {
     // machine is really suspended between two of these readings, the next call detects the suspension.
     [ClockId::Boottime, ClockId::MonotonicRaw, ClockId::Monotonic].map(|clock| {
         let Timespec { tv_sec, tv_nsec } = clock_gettime(clock);
-        // A `u64` can hold 584 years in nanoseconds, so this does not overflow.
-        let (secs, nanos) = (u64::try_from(tv_sec), u64::try_from(tv_nsec));
-        secs.unwrap_or(0) * 1_000_000_000 + nanos.unwrap_or(0)
+        // These clocks are never negative. A `u64` can hold 584 years in nanoseconds, so this does not overflow.
+        tv_sec as u64 * 1_000_000_000 + tv_nsec as u64
     })
 }
 

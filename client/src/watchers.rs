@@ -67,9 +67,12 @@ impl Watchers {
 
     /// Moves wakers into `wakers`. With [`WaitReason::End`], moves all of them. With any other `reason`, moves only the wakers of the
     /// futures that wait for a renewal.
+    #[inline]
     pub(crate) fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Wakers) {
         let must_wake = |awaited| reason == WaitReason::End || awaited == WaitReason::Renewal;
-        self.take_wakers_if(must_wake, wakers);
+        if !self.entries.is_empty() {
+            self.take_wakers_if(must_wake, wakers);
+        }
     }
 
     /// Takes the wakers of the futures whose deadline is `now` or earlier. Returns the earliest remaining deadline, or `Tick::MAX` if there
@@ -84,7 +87,6 @@ impl Watchers {
         deadlines.min().unwrap_or(Tick::MAX)
     }
 
-    #[inline]
     fn take_wakers_if(&mut self, must_wake: impl Fn(WaitReason) -> bool, wakers: &mut Wakers) {
         self.entries.retain_mut(|(_, reason, waker)| {
             let must_wake = must_wake(*reason);

@@ -96,9 +96,8 @@ pub struct Capabilities {
 }
 
 /// Whether the server notifies the client of changes to the keys that the client has read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tracking {
-    #[default]
     Off,
     /// `CLIENT TRACKING` was sent, but has no reply yet. Later commands do not have to wait for that reply, because the server executes
     /// commands in order.
@@ -118,15 +117,14 @@ pub(crate) enum ParsedReply {
 impl Capabilities {
     /// Returns what a server of this kind and version is expected to support.
     pub fn of(info: &ServerInfo) -> Capabilities {
-        let is_at_least =
-            |major, minor| info.version.is_none_or(|version| version >= (major, minor));
+        let is_at_least = |least| info.version.is_none_or(|version| version >= least);
         let (supports_set_ifeq, native_release_command) = match info.server_kind {
             // The client avoids `SET .. IFEQ` on Redis, although versions 8.4 and later support it. Redis 8.6 can lose the key or crash if
             // it resizes its hash table during this command.
-            ServerKind::Redis => (false, is_at_least(8, 4).then_some(CommandForm::Delex)),
+            ServerKind::Redis => (false, is_at_least((8, 4)).then_some(CommandForm::Delex)),
             ServerKind::Valkey => (
-                is_at_least(8, 1),
-                is_at_least(9, 0).then_some(CommandForm::Delifeq),
+                is_at_least((8, 1)),
+                is_at_least((9, 0)).then_some(CommandForm::Delifeq),
             ),
             // Do not use `SET .. IFEQ`, because the server could be Redis 8.6, where this command is not safe. Release locks with a script,
             // because every server supports scripts.
@@ -151,10 +149,9 @@ impl Capabilities {
     /// Sets whether the server sends notifications. Call this after the reply to `CLIENT TRACKING`, and whenever notifications turn out to
     /// be unreliable.
     pub fn set_tracking(&mut self, is_tracking: bool) {
-        self.tracking = if is_tracking {
-            Tracking::On
-        } else {
-            Tracking::Off
+        self.tracking = match is_tracking {
+            true => Tracking::On,
+            false => Tracking::Off,
         };
     }
 
@@ -164,6 +161,7 @@ impl Capabilities {
     }
 
     /// Chooses the commands for an operation, based on what the server supports.
+    #[inline(always)]
     pub fn form(&self, op: &Op) -> CommandForm {
         let native_form = match op.kind {
             OpKind::Read { .. } if op.shared => Some(CommandForm::CheckSharedHolder),
@@ -202,71 +200,51 @@ impl Capabilities {
         error: ServerError,
         maybe_executed: bool,
     ) -> ParsedReply {
+        use CommandForm::{
+            CheckForLoss, Delex, Delifeq, ReadAndSubscribe, ReadToken, Set, SetWithGet,
+        };
+        use ServerError::{NoPerm, NoScript, Other, OutOfMemory, WrongType};
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
         let server_failure = |maybe_executed| failure_reply(Failure::Server(error), maybe_executed);
         match (form, error) {
-            (CommandForm::Script(ScriptForm::Sha), ServerError::NoScript) => {
+            (CommandForm::Script(ScriptForm::Sha), NoScript) => {
                 return ParsedReply::Resend(CommandForm::Script(ScriptForm::Text));
             }
             (CommandForm::Script(_), _) => {
                 return server_failure(maybe_executed || may_have_written(error));
             }
-            (CommandForm::SetWithGet, ServerError::NoPerm) => self.can_read_keys = false,
-            (CommandForm::Set, ServerError::NoPerm) => {
+            (SetWithGet, NoPerm) => self.can_read_keys = false,
+            (Set, NoPerm) => {
                 // Earlier, the server denied `SET ... GET`, and the client guessed that the user lacks read permission. Now the server has
                 // also denied a plain `SET`, so the user lacks write permission. That explains both errors, so undo the guess.
                 self.can_read_keys = true;
                 return server_failure(false);
             }
-            (CommandForm::SetWithGet, ServerError::Other) if is_acquire => {
-                self.supports_set_nx_get = false
-            }
-            (CommandForm::SetWithGet | CommandForm::Set, ServerError::Other) if !is_acquire => {
-                self.supports_set_ifeq = false
-            }
+            (SetWithGet, Other) if is_acquire => self.supports_set_nx_get = false,
+            (SetWithGet | Set, Other) if !is_acquire => self.supports_set_ifeq = false,
             // A server whose memory is full refuses `SET`, but still executes a script that extends the TTL.
-            (CommandForm::SetWithGet | CommandForm::Set, ServerError::OutOfMemory)
-                if matches!(op.kind, OpKind::Renew { .. }) =>
-            {
+            (SetWithGet | Set, OutOfMemory) if matches!(op.kind, OpKind::Renew { .. }) => {
                 return ParsedReply::Resend(self.script(op));
             }
             // The command is unknown or denied, so use a script to release locks from now on. The error can also mean that the key is not a
             // string. The script handles that case too.
-            (
-                CommandForm::Delex | CommandForm::Delifeq,
-                ServerError::Other | ServerError::NoPerm,
-            ) => {
-                self.native_release_command = None;
-            }
-            (CommandForm::SetWithGet | CommandForm::Set, ServerError::WrongType) if is_acquire => {
-                return ParsedReply::Resend(CommandForm::ReadKeyType);
-            }
-            (CommandForm::ReadToken, ServerError::WrongType) => {
+            (Delex | Delifeq, Other | NoPerm) => self.native_release_command = None,
+            (SetWithGet | Set | ReadToken, WrongType) if is_acquire => {
                 return ParsedReply::Resend(CommandForm::ReadKeyType);
             }
             // The key is no longer a string, so the holder's token is gone. Read the key again, and check whether the lock was released by
             // force.
-            (CommandForm::ReadAndSubscribe, ServerError::WrongType) => {
-                return ParsedReply::Resend(CommandForm::CheckForLoss);
-            }
+            (ReadAndSubscribe, WrongType) => return ParsedReply::Resend(CheckForLoss),
             // The key is not a string, so it cannot contain a token of this request. There is nothing to release.
-            (CommandForm::Delex | CommandForm::Delifeq, ServerError::WrongType) => {
-                return release_reply(false);
-            }
-            (
-                CommandForm::SetWithGet
-                | CommandForm::Set
-                | CommandForm::CheckForLoss
-                | CommandForm::CheckSharedHolder,
-                ServerError::WrongType,
-            ) => {
+            (Delex | Delifeq, WrongType) => return ParsedReply::Reply(Reply::released(false)),
+            (SetWithGet | Set | CheckForLoss | CommandForm::CheckSharedHolder, WrongType) => {
                 return refusal_reply(KeyHolder::Unknown);
             }
-            (CommandForm::ReadToken, ServerError::NoPerm) => {
+            (ReadToken, NoPerm) => {
                 self.can_read_keys = false;
                 return refusal_reply(KeyHolder::Unknown);
             }
-            (CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe, ServerError::NoPerm) => {
+            (CheckForLoss | ReadAndSubscribe, NoPerm) => {
                 // This user is not allowed to read the key, so the server will send no notifications.
                 self.tracking = Tracking::Off;
                 return server_failure(false);
@@ -280,10 +258,7 @@ impl Capabilities {
 impl CommandForm {
     /// Returns whether the last command is `PTTL`, which reads the remaining time of the holder's lease.
     fn reads_ttl(self) -> bool {
-        matches!(
-            self,
-            CommandForm::ReadToken | CommandForm::ReadTtl | CommandForm::ReadKeyType
-        )
+        matches!(self, Self::ReadToken | Self::ReadTtl | Self::ReadKeyType)
     }
 
     /// Returns the result to report if the server does not reply. Some commands just add details, such as the TTL, to an outcome that is
@@ -291,10 +266,7 @@ impl CommandForm {
     fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
         let holder = match self {
             CommandForm::ReadForceReleaseMarker(KeyLoss::Gone) if kind == OpKind::Release => {
-                return Some(Reply::Released {
-                    was_held: false,
-                    force_release_marker: None,
-                });
+                return Some(Reply::released(false));
             }
             CommandForm::ReadForceReleaseMarker(KeyLoss::Gone) => KeyHolder::Nobody,
             CommandForm::ReadForceReleaseMarker(KeyLoss::Replaced) => KeyHolder::KnownToken(None),
@@ -307,13 +279,6 @@ impl CommandForm {
 
 fn refusal_reply(holder: KeyHolder<'static>) -> ParsedReply {
     ParsedReply::Reply(Reply::Refused(KeyState::new(holder)))
-}
-
-fn release_reply(was_held: bool) -> ParsedReply {
-    ParsedReply::Reply(Reply::Released {
-        was_held,
-        force_release_marker: None,
-    })
 }
 
 fn failure_reply(failure: Failure, maybe_executed: bool) -> ParsedReply {

@@ -241,6 +241,7 @@ impl<T: Copy> Connection<T> {
     /// # Errors
     /// Fails if the server violates the protocol or refuses the handshake. After an error, call [`end`](Connection::end) and abort the
     /// transport.
+    #[inline]
     pub fn poll(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         match self.received.has_remaining() {
             true => self.poll_frame(),
@@ -250,44 +251,50 @@ impl<T: Copy> Connection<T> {
 
     // ---- helpers ----
 
-    /// Handles the next frame. For short replies, which are the most common ones, this uses a faster parser.
+    #[inline(never)] // Without inlining, the reply is written once, to the place where the caller reads it.
     fn poll_frame(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
-        let bytes = self.received.chunk();
-        let value = if self.phase != ConnectionPhase::Ready {
-            return self.poll_frame_slow_path();
-        } else if let Some((value, len)) = self.scanner.scan_common_reply(bytes) {
-            self.received.advance(len);
-            value
-        } else if let Some(string) = self.scanner.scan_short_string(bytes) {
-            let frame = self.received.split_to(string.end + 2);
-            Value::Bulk(&frame[string])
+        // Short replies are the most common ones, so try the faster parsers first. The replies of the handshake do not use them.
+        let was_ready = self.is_ready();
+        let bytes = if was_ready {
+            self.received.chunk()
         } else {
-            return self.poll_frame_slow_path();
+            &[]
         };
-        self.requests.handle_reply(value)
+        let reply = if let Some((reply, len)) = self.scanner.scan_common_reply(bytes) {
+            self.received.advance(len);
+            reply
+        } else if let Some(string) = self.scanner.scan_short_string(bytes) {
+            Value::Bulk(&self.received.split_to(string.end + 2)[string])
+        } else if let Some(len) = self.next_message()? {
+            let value = read(self.received.split_to(len));
+            if let Value::Push(_) = value {
+                return Ok(Some(Incoming::Push(value)));
+            }
+            let text = || self.config.error_text_without_password(value);
+            check_reply(&self.requests, value, self.phase)
+                .inspect_err(|_| self.fault_text = text())?;
+            value
+        } else {
+            let has_become_ready = self.is_ready() && !was_ready;
+            return Ok(has_become_ready.then_some(Incoming::Ready(self.info)));
+        };
+        self.requests.handle_reply(reply)
     }
 
+    /// Returns the length of the next push message or reply to a request. Handles the replies of the handshake itself. Returns `None` if no
+    /// such message is complete, or if the handshake has just ended.
     #[inline(never)] // Inlining would slow down the handling of common replies.
-    fn poll_frame_slow_path(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
-        let len = loop {
-            let Some(len) = self.next_frame()? else {
-                return Ok(None);
-            };
-            let is_push = || matches!(read(&self.received.chunk()[..len]), Value::Push(_));
-            if self.phase == ConnectionPhase::Ready || is_push() {
-                break len;
+    fn next_message(&mut self) -> Result<Option<usize>, ConnectionFault> {
+        while let Some(len) = self.next_frame()? {
+            if self.is_ready() || matches!(read(&self.received.chunk()[..len]), Value::Push(_)) {
+                return Ok(Some(len));
             }
             self.handle_handshake_reply(len)?;
             if self.is_ready() {
-                return Ok(Some(Incoming::Ready(self.info)));
+                break;
             }
-        };
-        let value = read(self.received.split_to(len));
-        if let Value::Push(_) = value {
-            return Ok(Some(Incoming::Push(value)));
         }
-        match_reply_to_request(&mut self.requests, value, self.phase)
-            .inspect_err(|_| self.fault_text = self.config.error_text_without_password(value))
+        Ok(None)
     }
 
     /// Returns the length of the next frame, or `None` if it is not complete.
@@ -325,7 +332,8 @@ impl<T: Copy> Connection<T> {
     /// reply to the previous one.
     fn handle_handshake_reply(&mut self, len: usize) -> Result<(), ConnectionFault> {
         let reply = read(self.received.split_to(len));
-        let next_phase = match_reply_to_request(&mut self.requests, reply, self.phase)
+        let next_phase = check_reply(&self.requests, reply, self.phase)
+            .and_then(|()| self.requests.handle_reply(reply))
             .and_then(|_| self.phase.next(reply, &mut self.info))
             .inspect_err(|_| self.fault_text = self.config.error_text_without_password(reply))?;
         self.start_handshake_phase(next_phase);
@@ -408,37 +416,36 @@ impl ConnectionConfig {
     }
 }
 
-/// Finds the request to which a reply belongs. Fails if no request expects a reply, or if the server reports a protocol error.
-fn match_reply_to_request<'a, T: Copy>(
-    requests: &mut Requests<T>,
-    reply: Value<'a>,
+/// Fails if no request expects this reply, or if the server reports a protocol error.
+fn check_reply<T: Copy>(
+    requests: &Requests<T>,
+    reply: Value<'_>,
     phase: ConnectionPhase,
-) -> Result<Option<Incoming<'a, T>>, ConnectionFault> {
-    let is_expected = requests.expects_reply();
-    match reply.error() {
-        None => requests.handle_reply(reply),
-        Some(text) if is_expected && !text.starts_with(b"ERR Protocol error") => {
-            requests.handle_reply(reply)
-        }
-        Some(_) if is_expected => Err(ConnectionFault::UnexpectedReply),
+) -> Result<(), ConnectionFault> {
+    match (reply.error(), requests.expects_reply()) {
+        (None, true) => Ok(()),
+        (Some(text), true) if !text.starts_with(b"ERR Protocol error") => Ok(()),
+        (None, false) | (Some(_), true) => Err(ConnectionFault::UnexpectedReply),
         // A server that refuses a connection sends an error with the reason, and then closes the connection.
-        Some(text) if phase != ConnectionPhase::Ready && !text.starts_with(TOO_MANY_CLIENTS) => {
+        (Some(text), _)
+            if phase != ConnectionPhase::Ready && !text.starts_with(TOO_MANY_CLIENTS) =>
+        {
             Err(ConnectionFault::Handshake(ServerError::of(text)))
         }
-        Some(_) => Err(ConnectionFault::Closed),
+        (Some(_), _) => Err(ConnectionFault::Closed),
     }
 }
 
-/// If `bytes` begins with a string of more than `limit` bytes, returns the length of the string's frame. Returns `None` if the string is
-/// longer than `MAX_STRING_LENGTH`, the most that a server stores by default.
+/// If `bytes` begins with a string whose frame has more than `limit` bytes, returns the length of that frame. Returns `None` if the
+/// string is longer than `MAX_STRING_LENGTH`, the most that a server stores by default.
 fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> Option<usize> {
     let after_type = bytes.strip_prefix(b"$")?;
     let digits = after_type.iter().take(10);
     let digit_count = digits.take_while(|byte| byte.is_ascii_digit()).count();
     let (digits, rest) = after_type.split_at(digit_count);
-    let len: usize = decimal::parse(digits)?;
-    let is_oversized = rest.starts_with(b"\r\n") && len > limit && len <= MAX_STRING_LENGTH;
-    is_oversized.then(|| 1 + digit_count + 2 + len + 2)
+    let len = decimal::parse(digits).filter(|len: &usize| *len <= MAX_STRING_LENGTH)?;
+    let frame_len = 1 + digit_count + 2 + len + 2;
+    (rest.starts_with(b"\r\n") && frame_len > limit).then_some(frame_len)
 }
 
 // Shows only the lengths of the buffers, because the buffers contain tokens and the password.

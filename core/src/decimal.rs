@@ -10,6 +10,7 @@ const HUNDRED_MILLION: u64 = 100_000_000;
 /// Writes the decimal digits of `number` to the start of `out` and returns the number of digits.
 ///
 /// The rest of `out` may be overwritten too.
+#[inline(always)]
 pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
     if number < 10 {
         out[0] = b'0' + number as u8;

@@ -61,12 +61,11 @@ mod server_checks;
 #[cfg(test)]
 mod tests;
 
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::commands::{Capabilities, Exchange, PartialReply, QueryExchange};
-use crate::connection::{Connection, Incoming, Response, ServerInfo, UnansweredRequest};
+use crate::commands::{Capabilities, Exchange, InfoSection, PartialReply, QueryExchange};
+use crate::connection::{Connection, Incoming, Response, ServerInfo};
 use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::OpKind;
 use crate::leases::{self, LeaseTable, Op};
@@ -74,12 +73,12 @@ use crate::names::escape_text;
 use crate::queries::{Queries, QueryResult};
 use crate::resp::encode_to;
 use crate::rng::Rng;
-use crate::time::{Deadline, DeadlineReason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick, micros};
 pub use config::RedisConfig;
 pub use events::{ConnectionEvent, NoNotifications};
-use events::{handle_push, report_notifications_unavailable};
+use events::{ConnectionEvents, handle_push};
 use queries::RequestTag;
-use server_checks::ServerChecks;
+use server_checks::{FaultWithText, ServerChecks};
 
 /// When the transmit buffer reaches this size, further operations wait in their queue, where they are easier to cancel.
 const MAX_UNSENT_BYTES: usize = 16 * 1024;
@@ -139,45 +138,42 @@ pub struct RedisClient {
     server_checks: ServerChecks,
     capabilities: Capabilities,
     state: ConnectionState,
-    connection_events: VecDeque<ConnectionEvent>,
+    events: ConnectionEvents,
     must_disconnect: bool,
     /// The number of failed connections since the last successful write to a lock.
     failed_connection_count: u32,
     /// A fault and its error message. The client first processes the remaining replies, and then ends the connection with this fault.
-    pending_fault: Option<(ConnectionFault, Vec<u8>)>,
+    pending_fault: Option<FaultWithText>,
     client_tracking_retry: ClientTrackingRetry,
     partial_reply: PartialReply,
-    /// The longest time that the server may wait for replicas during any one of the unanswered commands.
-    longest_replica_wait: Duration,
-    /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to `None` when a notification arrives.
-    last_reported_polling_reason: Option<NoNotifications>,
+    /// The longest time that the server may wait for replicas during any one of the unanswered commands, in milliseconds.
+    longest_replica_wait_ms: u32,
+
     rng: Rng,
 }
 
 impl RedisClient {
     /// Creates a client that is not connected yet. `seed` initializes the random jitter of all delays.
     pub fn new(config: RedisConfig, seed: u64) -> RedisClient {
+        let query_timeout = config.connect_timeout + config.reply_timeout;
         RedisClient {
             connection: Connection::new(config.connection.clone()),
             leases: LeaseTable::new(config.names.clone(), seed)
                 .with_timeouts(config.connect_timeout, config.reply_timeout)
                 .with_max_poll_interval(config.max_poll_interval),
-            queries: Queries::new(
-                config.names.clone(),
-                config.connect_timeout + config.reply_timeout,
-            ),
+            queries: Queries::new(config.names.clone(), query_timeout),
             server_checks: ServerChecks::default(),
             config,
             capabilities: Capabilities::of(&ServerInfo::default()),
             state: ConnectionState::Down(Tick::ZERO),
-            connection_events: VecDeque::new(),
+            events: ConnectionEvents::default(),
             must_disconnect: false,
             failed_connection_count: 0,
             pending_fault: None,
             client_tracking_retry: ClientTrackingRetry::No,
             partial_reply: PartialReply::default(),
-            longest_replica_wait: Duration::ZERO,
-            last_reported_polling_reason: None,
+            longest_replica_wait_ms: 0,
+
             rng: Rng::new(seed ^ 0x6a09_e667_f3bc_c908),
         }
     }
@@ -287,15 +283,13 @@ impl RedisClient {
     /// bytes.
     pub fn received(&mut self, now: Tick, n: usize) {
         self.connection.received(n);
-        let fault = self.process_received(now);
-        if fault.is_none() && self.client_tracking_retry == ClientTrackingRetry::Now {
-            self.client_tracking_retry = ClientTrackingRetry::No;
-            self.capabilities.start_tracking();
-            self.connection.start_tracking();
+        if let Err(fault) = self.process_received(now) {
+            return self.handle_fault(now, fault, &[]);
         }
-        if let Some(fault) = fault {
-            self.handle_fault(now, fault, &[]);
-        } else if let Some((fault, reason_text)) = self.pending_fault.take() {
+        if self.client_tracking_retry == ClientTrackingRetry::Now {
+            self.start_tracking();
+        }
+        if let Some((fault, reason_text)) = self.pending_fault.take() {
             self.handle_fault(now, fault, &reason_text);
         }
     }
@@ -338,7 +332,7 @@ impl RedisClient {
         if let Some(result) = self.queries.poll_result() {
             return Output::Query(result);
         }
-        if let Some(event) = self.connection_events.pop_front() {
+        if let Some(event) = self.events.queue.pop_front() {
             return Output::Connection(event);
         }
         if core::mem::take(&mut self.must_disconnect) {
@@ -365,110 +359,60 @@ impl RedisClient {
 
     // ---- helpers ----
 
-    /// Processes everything that has arrived. Returns a fault if the server violates the protocol or refuses the handshake.
-    fn process_received(&mut self, now: Tick) -> Option<ConnectionFault> {
+    /// Processes everything that has arrived. Fails if the server violates the protocol or refuses the handshake.
+    fn process_received(&mut self, now: Tick) -> Result<(), ConnectionFault> {
         loop {
+            let (leases, capabilities) = (&mut self.leases, &mut self.capabilities);
             match self.connection.poll() {
-                Ok(None) => return None,
+                Err(fault) => return Err(fault),
+                Ok(None) => return Ok(()),
                 Ok(Some(Incoming::Ready(info)))
                     if self.config.refuse_server_that_may_evict_keys =>
                 {
                     self.check_eviction(info)
                 }
                 Ok(Some(Incoming::Ready(info))) => self.handle_connection_ready(now, info),
-                Ok(Some(Incoming::TrackingReply(error_text))) => {
-                    self.capabilities.set_tracking(error_text.is_none());
-                    let is_temporary = |text| ServerError::of(text).is_temporary();
-                    if error_text.is_some_and(is_temporary) {
-                        self.client_tracking_retry = ClientTrackingRetry::AfterNextWrite;
-                    } else if let Some(text) = error_text {
-                        let reason = NoNotifications::Refused(escape_text(text).into());
-                        report_notifications_unavailable(
-                            &mut self.last_reported_polling_reason,
-                            &mut self.connection_events,
-                            reason,
-                        );
+                Ok(Some(Incoming::TrackingReply(None))) => capabilities.set_tracking(true),
+                Ok(Some(Incoming::TrackingReply(Some(text)))) => {
+                    capabilities.set_tracking(false);
+                    let reason = NoNotifications::Refused(escape_text(text).into());
+                    match ServerError::of(text).is_temporary() {
+                        true => self.client_tracking_retry = ClientTrackingRetry::AfterNextWrite,
+                        false => self.events.report_polling(reason),
                     }
                 }
                 Ok(Some(Incoming::Push(push))) => {
-                    if handle_push(&push, now, &mut self.leases) && self.capabilities.is_tracking()
-                    {
-                        self.last_reported_polling_reason = None;
+                    if handle_push(&push, now, leases) && capabilities.is_tracking() {
+                        self.events.last_polling_reason = None;
                     }
                 }
-                Ok(Some(Incoming::Response(reply))) => {
+                Ok(Some(Incoming::Response(ref reply))) => {
                     let error = reply.value.error().map(ServerError::of);
                     if error == Some(ServerError::ReadOnly) {
                         self.pending_fault = Some((ConnectionFault::BecameReplica, Vec::new()));
                     }
-                    // Treat the server as healthy again only after a successful write. A read is not enough: a replica answers reads, but
-                    // cannot grant locks.
-                    let is_write = || match reply.tag {
-                        RequestTag::Lease(exchange)
-                            if reply.remaining_replies < exchange.extra_reply_count() =>
-                        {
-                            false
-                        }
-                        RequestTag::Lease(exchange) => {
-                            !matches!(exchange.op.kind, OpKind::Read { .. })
-                        }
-                        RequestTag::Query(_) | RequestTag::ServerCheck(_) => false,
-                    };
-                    let awaits_write = self.failed_connection_count > 0
-                        || self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite;
-                    if awaits_write
-                        && error.is_none()
-                        && is_write()
-                        && self.state == ConnectionState::Up
-                    {
-                        self.failed_connection_count = 0;
-                        if self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite {
-                            self.client_tracking_retry = ClientTrackingRetry::Now;
-                        }
-                    }
                     match reply.tag {
-                        RequestTag::Lease(exchange) => {
-                            let was_tracking = self.capabilities.is_tracking();
-                            let (leases, capabilities) = (&mut self.leases, &mut self.capabilities);
-                            let (reply, partial_reply) =
-                                (with_tag(exchange, &reply), &mut self.partial_reply);
-                            let next_exchange = Exchange::handle_reply(
-                                &reply,
-                                now,
-                                leases,
-                                capabilities,
-                                partial_reply,
-                            );
-                            if let Some(next_exchange) = next_exchange {
-                                self.submit(&next_exchange);
+                        RequestTag::Lease(ref exchange) => {
+                            let (reply, partial) =
+                                (with_tag(exchange, reply), &mut self.partial_reply);
+                            let (was_tracking, remaining_replies) =
+                                (capabilities.is_tracking(), reply.remaining_replies);
+                            let next =
+                                Exchange::handle_reply(&reply, now, leases, capabilities, partial);
+                            if error.is_none() {
+                                self.handle_success(exchange, remaining_replies);
                             }
-                            let reason = if self.leases.take_missed_notification() {
-                                Some(NoNotifications::MissedNotification)
-                            } else if self.leases.take_tracking_overflow() {
-                                Some(NoNotifications::TrackingTableFull)
-                            } else {
-                                let lost_permission =
-                                    was_tracking && !self.capabilities.is_tracking();
-                                lost_permission.then_some(NoNotifications::NoPermission)
-                            };
-                            if let Some(reason) = reason {
-                                self.capabilities.set_tracking(false);
-                                report_notifications_unavailable(
-                                    &mut self.last_reported_polling_reason,
-                                    &mut self.connection_events,
-                                    reason,
-                                );
+                            if let Some(next_exchange) = next {
+                                self.submit_follow_up(next_exchange);
                             }
+                            self.check_notifications(was_tracking);
                         }
-                        RequestTag::Query(query_exchange) => {
-                            let reply = with_tag(query_exchange, &reply);
-                            let (queries, capabilities) =
-                                (&mut self.queries, &mut self.capabilities);
-                            let leases = &mut self.leases;
+                        RequestTag::Query(exchange) => {
+                            let (reply, queries) = (with_tag(exchange, reply), &mut self.queries);
                             QueryExchange::handle_reply(&reply, now, queries, leases, capabilities);
                         }
                         RequestTag::ServerCheck(section) => {
-                            let (events, value) = (&mut self.connection_events, &reply.value);
+                            let (events, value) = (&mut self.events, &reply.value);
                             match self.server_checks.handle_reply(section, value, events) {
                                 Ok(Some(info)) => self.handle_connection_ready(now, info),
                                 Ok(None) => {}
@@ -477,9 +421,44 @@ impl RedisClient {
                         }
                     }
                 }
-                Err(fault) => return Some(fault),
             }
         }
+    }
+
+    /// Treats the server as healthy again if it has answered a write without an error. A read is not enough: a replica answers reads, but
+    /// cannot grant locks.
+    fn handle_success(&mut self, exchange: &Exchange, remaining_replies: u8) {
+        let awaits_write = self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite;
+        if (awaits_write || self.failed_connection_count > 0)
+            && remaining_replies >= exchange.extra_reply_count()
+            && !matches!(exchange.op.kind, OpKind::Read { .. })
+        {
+            self.failed_connection_count = 0;
+            if awaits_write {
+                self.client_tracking_retry = ClientTrackingRetry::Now;
+            }
+        }
+    }
+
+    /// Switches to polling if the last reply has shown that notifications are unreliable or not permitted.
+    fn check_notifications(&mut self, was_tracking: bool) {
+        let reason = if self.leases.take_missed_notification() {
+            NoNotifications::MissedNotification
+        } else if self.leases.take_tracking_overflow() {
+            NoNotifications::TrackingTableFull
+        } else if was_tracking && !self.capabilities.is_tracking() {
+            NoNotifications::NoPermission
+        } else {
+            return;
+        };
+        self.capabilities.set_tracking(false);
+        self.events.report_polling(reason);
+    }
+
+    fn start_tracking(&mut self) {
+        self.client_tracking_retry = ClientTrackingRetry::No;
+        self.capabilities.start_tracking();
+        self.connection.start_tracking();
     }
 
     fn wants_to_send(&self) -> bool {
@@ -493,33 +472,48 @@ impl RedisClient {
     fn encode_next_request(&mut self, now: Tick) {
         if let Some(op) = self.leases.poll_op(now) {
             self.submit(&Exchange::new(&self.capabilities, op));
-        } else if !self.submit_query_step() {
-            self.submit_next_server_check();
+        } else if let Some(id) = self.queries.next_ready_query() {
+            self.submit_query_step(id);
+        } else if let Some(section) = self.server_checks.pending_sections.pop() {
+            self.submit_info_command(section);
         }
     }
 
+    #[inline(always)]
     fn submit(&mut self, exchange: &Exchange) {
-        let replica_delay = self.replica_delay(exchange.replicas);
-        let Some(command) = &self.leases.command(&exchange.op) else {
+        let replica_delay_us = self.replica_delay_us(exchange.replicas);
+        let op = &exchange.op;
+        let (Some(lease), Some(command)) = (self.leases.lease(op.id), &self.leases.command(op))
+        else {
             return;
         };
-        let timeout = self.leases.reply_timeout(&exchange.op) + replica_delay;
-        if self.connection.is_ready() {
-            self.connection
-                .submit(RequestTag::Lease(*exchange), timeout, |out| {
-                    exchange.commands(command, |args| encode_to(args, out))
-                });
-        }
+        // Adding microseconds is faster than adding two `Duration`s.
+        let timeout_us = micros(lease.reply_timeout()).saturating_add(replica_delay_us);
+        let timeout = Duration::from_micros(timeout_us);
+        let tag = RequestTag::Lease(*exchange);
+        self.connection.submit(tag, timeout, |out| {
+            exchange.commands(
+                command,
+                #[inline(always)]
+                |args| encode_to(args, out),
+            )
+        });
+    }
+
+    /// Submits the next commands of an operation that needs several round trips.
+    #[cold]
+    fn submit_follow_up(&mut self, exchange: Exchange) {
+        self.submit(&exchange);
     }
 
     /// Removes a cancelled operation from the transmit buffer, unless part of it has already been sent.
     #[cold]
     fn withdraw(&mut self, now: Tick, op: &Op) {
-        let is_same = |exchange: &Exchange| exchange.op.id == op.id && exchange.op.seq == op.seq;
-        if self
-            .connection
-            .remove_unsent(|tag| matches!(tag, RequestTag::Lease(exchange) if is_same(exchange)))
-        {
+        let is_same = |tag: &RequestTag| match tag {
+            RequestTag::Lease(exchange) => exchange.op.id == op.id && exchange.op.seq == op.seq,
+            _ => false,
+        };
+        if self.connection.remove_unsent(is_same) {
             self.leases.handle_unsent_op(now, *op);
         }
     }
@@ -527,20 +521,16 @@ impl RedisClient {
     fn handle_connection_ready(&mut self, now: Tick, info: ServerInfo) {
         self.state = ConnectionState::Up;
         self.capabilities = Capabilities::of(&info);
-        self.connection_events.push_back(ConnectionEvent::Up(info));
+        self.events.report(ConnectionEvent::Up(info));
         if self.config.notifications && info.protocol >= 3 {
-            self.capabilities.start_tracking();
-            self.connection.start_tracking();
+            self.start_tracking();
         } else if self.config.notifications {
-            let reason = NoNotifications::NoResp3;
-            report_notifications_unavailable(
-                &mut self.last_reported_polling_reason,
-                &mut self.connection_events,
-                reason,
-            );
+            self.events.report_polling(NoNotifications::NoResp3);
         }
-        self.server_checks
-            .schedule_if_enabled(self.config.check_server_settings);
+        if self.config.check_server_settings {
+            let sections = [InfoSection::Persistence, InfoSection::Memory];
+            self.server_checks.pending_sections = sections.into();
+        }
         self.leases.handle_connection_up(now);
         self.queries.handle_connection_up();
     }
@@ -550,24 +540,22 @@ impl RedisClient {
     fn handle_fault(&mut self, now: Tick, fault: ConnectionFault, reason_text: &[u8]) {
         let was_up = self.state == ConnectionState::Up;
         let failure = Failure::Connection(fault);
-        let (leases, queries, partial_reply) =
-            (&mut self.leases, &mut self.queries, &mut self.partial_reply);
-        self.connection
-            .end(|request: UnansweredRequest<RequestTag>| match request.tag {
-                RequestTag::Lease(exchange) => {
-                    exchange.handle_no_reply(
-                        now,
-                        leases,
-                        partial_reply,
-                        request.maybe_executed,
-                        failure,
-                    );
-                }
-                RequestTag::Query(query_exchange) => {
-                    queries.handle_no_reply(query_exchange.id, request.maybe_executed, fault)
+        self.connection.end(|request| {
+            let (partial, maybe_executed) = (&mut self.partial_reply, request.maybe_executed);
+            match request.tag {
+                RequestTag::Lease(exchange) => exchange.handle_no_reply(
+                    now,
+                    &mut self.leases,
+                    partial,
+                    maybe_executed,
+                    failure,
+                ),
+                RequestTag::Query(step) => {
+                    self.queries.handle_no_reply(step.id, maybe_executed, fault)
                 }
                 RequestTag::ServerCheck(_) => {}
-            });
+            }
+        });
         self.server_checks.clear();
         self.partial_reply = PartialReply::default();
         (self.pending_fault, self.client_tracking_retry) = (None, ClientTrackingRetry::No);
@@ -579,12 +567,11 @@ impl RedisClient {
         };
         if was_up {
             self.leases.handle_connection_down(now);
-            self.connection_events
-                .push_back(ConnectionEvent::Down(fault));
+            self.events.report(ConnectionEvent::Down(fault));
         } else {
             let text = (!text.is_empty()).then(|| escape_text(text).into_boxed_str());
             let event = ConnectionEvent::ConnectFailed { fault, text };
-            self.connection_events.push_back(event);
+            self.events.report(event);
         }
         self.queries.handle_connection_failed(failure, text);
         if !was_up || !fault.is_temporary() {
@@ -605,9 +592,8 @@ impl RedisClient {
     }
 
     fn connect_timeout(&self, now: Tick) -> Duration {
-        self.config
-            .connect_timeout
-            .min(self.leases.max_connect_time(now))
+        let limit = self.leases.max_connect_time(now);
+        self.config.connect_timeout.min(limit)
     }
 }
 

@@ -37,10 +37,13 @@ impl Rng {
 
     /// Returns a random duration from zero to `max`, both included, in whole microseconds.
     pub fn duration_up_to(&mut self, max: Duration) -> Duration {
-        let range = u128::from(micros(max)) + 1;
+        Duration::from_micros(self.number_up_to(micros(max)))
+    }
+
+    /// Returns a random number from zero to `max`, both included.
+    pub(crate) fn number_up_to(&mut self, max: u64) -> u64 {
         // Scale the number to the range with a multiplication and a shift, which is faster than `%`. The small bias does not matter for a
         // delay.
-        let micros = (u128::from(self.next_u64()) * range) >> 64;
-        Duration::from_micros(micros as u64)
+        ((u128::from(self.next_u64()) * (u128::from(max) + 1)) >> 64) as u64
     }
 }

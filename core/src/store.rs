@@ -255,6 +255,14 @@ impl<'a> TokenFactory<'a> {
 
     /// Returns the token that an attempt writes.
     pub fn token(&self, attempt: u32) -> Token {
+        let mut token = Token::empty();
+        self.write_token(&mut token, attempt);
+        token
+    }
+
+    /// Like [`token`](Self::token), but writes the token in place, which saves a copy.
+    #[inline(always)]
+    pub(crate) fn write_token(&self, token: &mut Token, attempt: u32) {
         let mut rotated_token_secrets = self.rotated_token_secrets.iter();
         let secret = rotated_token_secrets.find(|(rotated_attempt, _)| *rotated_attempt == attempt);
         let secret = secret.map_or(self.secret, |(_, secret)| secret);
@@ -262,18 +270,24 @@ impl<'a> TokenFactory<'a> {
             true => TokenKind::Fenced,
             false => TokenKind::Unfenced,
         };
-        self.make_token(kind, secret, attempt)
+        token.write(
+            kind,
+            self.names.label(),
+            self.requested_at_ms,
+            secret,
+            attempt,
+        );
     }
 
     /// Returns the token that identifies this request in the queue. When the request's turn comes, the store reserves the lock by writing
     /// this token to the key.
     pub fn waiter_token(&self) -> Token {
-        self.make_token(TokenKind::Reserved, self.secret, 0)
+        self.token_without_attempt(TokenKind::Reserved)
     }
 
     /// Returns the placeholder, which keeps the key taken until the minimum hold time ends.
     pub fn placeholder(&self) -> Token {
-        self.make_token(TokenKind::MinHoldPlaceholder, self.secret, 0)
+        self.token_without_attempt(TokenKind::MinHoldPlaceholder)
     }
 
     /// Returns the number of the attempt that wrote `token`, or `None` if the token belongs to another request.
@@ -283,14 +297,9 @@ impl<'a> TokenFactory<'a> {
         is_own.then_some(attempt)
     }
 
-    fn make_token(&self, kind: TokenKind, secret: &[u8; 16], attempt: u32) -> Token {
-        Token::with_kind(
-            kind,
-            self.names.label(),
-            self.requested_at_ms,
-            secret,
-            attempt,
-        )
+    fn token_without_attempt(&self, kind: TokenKind) -> Token {
+        let label = self.names.label();
+        Token::with_kind(kind, label, self.requested_at_ms, self.secret, 0)
     }
 }
 
@@ -301,6 +310,16 @@ impl<'a> KeyState<'a> {
             holder,
             remaining: None,
             will_notify: false,
+            force_release_marker: None,
+        }
+    }
+}
+
+impl Reply<'_> {
+    /// Returns [`Reply::Released`] without a force-release marker.
+    pub const fn released(was_held: bool) -> Self {
+        Reply::Released {
+            was_held,
             force_release_marker: None,
         }
     }

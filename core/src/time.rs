@@ -105,12 +105,15 @@ pub enum Deadline {
 impl Deadline {
     /// Returns the earlier of the two deadlines, or `self` if they are equal.
     #[must_use]
+    #[inline]
     pub fn or_earlier(self, other: Deadline) -> Deadline {
         match (self, other) {
-            (Deadline::Now, _) | (_, Deadline::Never) => self,
-            (_, Deadline::Now) | (Deadline::Never, _) => other,
-            (Deadline::At(a, _), Deadline::At(b, _)) if b < a => other,
-            (Deadline::At(..), Deadline::At(..)) => self,
+            (Deadline::Now, _) | (_, Deadline::Now) => Deadline::Now,
+            (Deadline::At(at, _), Deadline::At(earlier, why)) if earlier < at => {
+                Deadline::At(earlier, why)
+            }
+            (Deadline::At(at, why), _) | (_, Deadline::At(at, why)) => Deadline::At(at, why),
+            (Deadline::Never, Deadline::Never) => Deadline::Never,
         }
     }
 

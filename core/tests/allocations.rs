@@ -49,7 +49,10 @@ impl World {
             options: Options::default(),
             requested_at_ms: 1_700_000_000_000,
         };
-        self.client.acquire(self.now, &request).unwrap()
+        self.client
+            .leases_mut()
+            .acquire(self.now, &request)
+            .unwrap()
     }
 
     fn drive(&mut self) {
@@ -176,7 +179,7 @@ fn each_renewal_allocates_at_most_once() {
         }
         world.run(Duration::from_secs(120));
         for id in ids.drain(..) {
-            world.client.release(world.now, id);
+            world.client.leases_mut().release(world.now, id);
         }
         world.run(Duration::from_secs(1));
         assert!(world.client.leases().is_empty());

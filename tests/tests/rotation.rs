@@ -96,9 +96,11 @@ impl Process {
         }
         self.redis.handle_timeout(now);
         loop {
-            if self.redis.needs_random_bytes() {
+            if self.redis.leases().needs_random_bytes() {
                 self.entropy += 1;
-                self.redis.provide_random_bytes(Some([self.entropy; 16]));
+                self.redis
+                    .leases_mut()
+                    .provide_random_bytes(Some([self.entropy; 16]));
             }
             let now = self.now();
             match self.redis.poll_output(now) {
@@ -158,26 +160,31 @@ fn assumption_a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome
                 secret: [7; 16],
                 requested_at_ms: 0,
             };
-            let id = one.redis.acquire(one.now(), &request)?;
+            let now = one.now();
+            let id = one.redis.leases_mut().acquire(now, &request)?;
             one.run_until(server, |one| one.holds(id))?;
             for _ in 0..copied_after {
-                one.redis.renew_now(one.now(), id);
+                let now = one.now();
+                one.redis.leases_mut().renew_now(now, id);
                 one.run_until(server, |one| one.renewed() == 1)?;
             }
             let renewed = one.renewed();
             let mut other = one.copy();
             assert!(one.holds(id) && other.holds(id));
-            one.redis.renew_now(one.now(), id);
+            let now = one.now();
+            one.redis.leases_mut().renew_now(now, id);
             one.run_until(server, |one| one.renewed() > renewed)?;
             // The copy renews the lock as soon as it has connected.
             other.run_until(server, |other| other.lost().is_some())?;
             assert_eq!(other.lost(), Some(Cause::Replaced));
             let token = client.get(&key_of("a"))?;
-            other.redis.drop_guard(other.now(), id);
+            let now = other.now();
+            other.redis.leases_mut().drop_guard(now, id);
             other.run_until(server, |other| other.redis.leases().is_empty())?;
             assert_eq!(client.get(&key_of("a"))?, token);
             assert!(one.holds(id));
-            one.redis.release(one.now(), id);
+            let now = one.now();
+            one.redis.leases_mut().release(now, id);
             one.run_until(server, |one| one.redis.leases().is_empty())?;
             assert!(!client.exists(&key_of("a"))?);
         }

@@ -548,7 +548,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     output.debug(&leases);
 
     let mut redis = RedisClient::new(config, 1);
-    redis.acquire(now, &request)?;
+    redis.leases_mut().acquire(now, &request)?;
     let mut sent = Vec::new();
     // The commands are in the client's buffer. The transport accepts first half of the bytes, and then the rest.
     for half in [true, false, true, false, true, false] {

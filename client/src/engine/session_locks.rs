@@ -137,7 +137,7 @@ impl<S: Session> SessionLocks<S> {
                 None
             }
             (Action::Release { attempts, .. }, _) if self.may_hold_lock(named, attempts) => None,
-            (Action::Release { .. }, _) => Some(release_reply(false)),
+            (Action::Release { .. }, _) => Some(Reply::released(false)),
             (_, None) => Some(Reply::Refused(KeyState::new(KeyHolder::Nobody))),
             (_, Some(locked)) => Some(Reply::Refused(KeyState {
                 remaining: Some(locked.held_until.saturating_since(self.session.now())),
@@ -244,7 +244,7 @@ impl<S: Session> SessionLocks<S> {
         };
         let was_held: Vec<bool> = commands.iter().map(was_held).collect();
         match self.unlock(&names(commands), timeout) {
-            Ok(()) => was_held.into_iter().map(release_reply).map(Ok).collect(),
+            Ok(()) => was_held.into_iter().map(Reply::released).map(Ok).collect(),
             Err(error) => self.handle_failed_statement(commands, error),
         }
     }
@@ -524,11 +524,4 @@ fn new_token(command: &Command<'_>) -> Bytes {
 fn token_for_display(label: &str) -> Vec<u8> {
     let label = escape(label.as_bytes(), usize::MAX);
     Token::new(&label, 0, &[0; 16], 0).as_bytes().to_vec()
-}
-
-fn release_reply(was_held: bool) -> Reply<'static> {
-    Reply::Released {
-        was_held,
-        force_release_marker: None,
-    }
 }

@@ -55,11 +55,11 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         let Some(id) = lock_state.id() else {
             return false;
         };
-        let renewal_count = lock_state.finished_renewal_count();
+        let previous_renewal = lock_state.last_renewal();
         self.change_and_run_jobs(|state, now| {
             state.machine.leases_mut().renew_now(now, id);
             state.send_or_batch(now);
-            lock_state.finished_renewal_count() == renewal_count && state.try_read_own_reply(cx)
+            lock_state.last_renewal() == previous_renewal && state.try_read_own_reply(cx)
         })
     }
 

@@ -336,6 +336,10 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             let random_bytes = result.is_ok().then_some(random_bytes);
             self.machine.leases_mut().provide_random_bytes(random_bytes);
         }
+        // Most events come from the lease table. It is faster to take them from there than through the machine.
+        while let Some(event) = self.machine.leases_mut().poll_event() {
+            self.handle_lease_event(event, now);
+        }
         while let Some(event) = self.machine.poll_machine_event(now) {
             match event {
                 MachineEvent::Lease(event) => self.handle_lease_event(event, now),
@@ -353,6 +357,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     // ---- events ----
 
+    #[inline(always)]
     fn handle_lease_event(&mut self, LockEvent { id, kind }: LockEvent, now: Tick) {
         let is_recipient = |lock_state: &mut Arc<LockState>| lock_state.id() == Some(id);
         let slot = self.locks.get_mut(id.index());
@@ -428,6 +433,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     }
 
     /// Wakes the driver if it has to run because of a change that a caller made.
+    #[inline(always)]
     pub(super) fn wake_driver_if_needed(&mut self, now: Tick) {
         self.wake_driver_by(self.machine.deadline(now));
         let is_needed = self.reader_task_waker.is_some()

@@ -6,250 +6,180 @@ use core::time::Duration;
 
 use super::{CommandForm, Exchange, confirm};
 use crate::config::Sharing;
-use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, QUEUE_SUFFIX, WAITER_LEASES_SUFFIX};
+use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, QUEUE_SUFFIX, Token, WAITER_LEASES_SUFFIX};
 use crate::resp::Arg;
 use crate::store::{Action, AfterRelease, Command, TokenFactory, Waiter};
 use crate::time::micros;
-
-/// `CLIENT CACHING YES` makes the next command subscribe to changes of the keys that it reads.
-const CLIENT_CACHING: [Arg<'_>; 3] = [
-    Arg::Bytes(b"CLIENT"),
-    Arg::Bytes(b"CACHING"),
-    Arg::Bytes(b"YES"),
-];
 
 impl Exchange {
     /// Calls `on_command` with the arguments of each command. You must send the commands to the server in the same order. You can pass the
     /// arguments to [`encode`](crate::resp::encode), or convert them for another client library.
     ///
     /// Returns the number of commands that were passed to `on_command`. Expect the same number of replies from the server.
+    #[inline(always)] // Inlining avoids building the parts of `command` that a simple command does not use.
     pub fn commands(&self, command: &Command<'_>, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {
         let mut count = 0;
-        let mut on_command = |args: &[Arg<'_>]| {
+        let mut send = |args: &[Arg<'_>]| {
             count += 1;
             on_command(args);
         };
-        let (tokens, form) = (command.tokens, self.form);
-        let (key, ms) = (Arg::Bytes(command.key), ms_rounded_up(command.ttl));
-        let (set, get, px) = ("SET".into(), "GET".into(), "PX".into());
+        let (tokens, form, key) = (&command.tokens, self.form, Arg::Bytes(command.key));
+        let (set, get, px, one_key) = ("SET".into(), "GET".into(), "PX".into(), "1".into());
+        let is_set = matches!(form, CommandForm::SetWithGet | CommandForm::Set);
+        let (ms, token) = (ms_rounded_up(command.ttl), &mut Token::empty());
         match (form, command.action) {
-            (CommandForm::SetWithGet | CommandForm::Set, Action::Acquire { attempt, .. }) => {
-                let token = tokens.token(attempt);
-                let (token, nx) = (Arg::Bytes(token.as_bytes()), "NX".into());
+            (_, Action::Acquire { attempt, .. }) if is_set => {
+                tokens.write_token(token, attempt);
+                let nx = "NX".into();
                 match form {
-                    CommandForm::SetWithGet => on_command(&[set, key, token, nx, get, px, ms]),
-                    _ => on_command(&[set, key, token, nx, px, ms]),
+                    CommandForm::SetWithGet => send(&[set, key, arg(token), nx, get, px, ms]),
+                    _ => send(&[set, key, arg(token), nx, px, ms]),
                 }
             }
             (
-                CommandForm::SetWithGet | CommandForm::Set,
+                _,
                 Action::Swap {
-                    old_attempt: old,
-                    new_attempt: new,
+                    old_attempt,
+                    new_attempt,
                 },
-            ) => {
-                let (new, old) = (tokens.token(new), tokens.token(old));
-                let (new, old) = (Arg::Bytes(new.as_bytes()), Arg::Bytes(old.as_bytes()));
-                let ifeq = "IFEQ".into();
+            ) if is_set => {
+                tokens.write_token(token, old_attempt);
+                let new = tokens.token(new_attempt);
+                let (old, new, ifeq) = (arg(token), arg(&new), "IFEQ".into());
                 match form {
-                    CommandForm::SetWithGet => on_command(&[set, key, new, ifeq, old, get, px, ms]),
-                    _ => on_command(&[set, key, new, ifeq, old, px, ms]),
+                    CommandForm::SetWithGet => send(&[set, key, new, ifeq, old, get, px, ms]),
+                    _ => send(&[set, key, new, ifeq, old, px, ms]),
                 }
             }
             (CommandForm::CheckForLoss | CommandForm::ReadForceReleaseMarker(_), _) => {
-                let force_release_key = tokens
-                    .names
-                    .helper_key_parts(command.key, FORCE_RELEASE_SUFFIX);
-                on_command(&[get, Arg::Parts(&force_release_key)]);
+                let names = tokens.names;
+                let marker_key = names.helper_key_parts(command.key, FORCE_RELEASE_SUFFIX);
+                send(&[get, Arg::Parts(&marker_key)]);
             }
-            (CommandForm::ReadToken, _) => on_command(&[get, key]),
-            (CommandForm::ReadKeyType, _) => on_command(&["TYPE".into(), key]),
+            (CommandForm::ReadToken, _) => send(&[get, key]),
+            (CommandForm::ReadKeyType, _) => send(&["TYPE".into(), key]),
             (CommandForm::CheckSharedHolder, Action::Read { attempt }) => {
-                let token = tokens.token(attempt);
-                on_command(&["ZRANK".into(), key, Arg::Bytes(token.as_bytes())]);
+                send(&["ZRANK".into(), key, arg(&tokens.token(attempt))]);
             }
             (CommandForm::ReadTtl | CommandForm::ReadAndSubscribe, _) => {}
             (
                 _,
                 Action::Swap {
-                    old_attempt: old,
-                    new_attempt: new,
+                    old_attempt,
+                    new_attempt,
                 },
-            ) if old == new && !command.sharing.is_shared() => {
-                let token = tokens.token(old);
-                let ([eval, text], token) = (self.script(), Arg::Bytes(token.as_bytes()));
-                on_command(&[eval, text, Arg::Int(1), key, token, ms]);
+            ) if old_attempt == new_attempt && !command.sharing.is_shared() => {
+                tokens.write_token(token, old_attempt);
+                let [eval, text] = self.script();
+                send(&[eval, text, one_key, key, arg(token), ms]);
             }
             (_, Action::Release { attempts, .. }) if !self.uses_single_release_script() => {
                 for attempt in attempts {
-                    let token = tokens.token(*attempt);
-                    let token = Arg::Bytes(token.as_bytes());
+                    tokens.write_token(token, *attempt);
                     match form {
                         CommandForm::Delex => {
-                            on_command(&["DELEX".into(), key, "IFEQ".into(), token])
+                            send(&["DELEX".into(), key, "IFEQ".into(), arg(token)])
                         }
-                        CommandForm::Delifeq => on_command(&["DELIFEQ".into(), key, token]),
+                        CommandForm::Delifeq => send(&["DELIFEQ".into(), key, arg(token)]),
                         _ => {
                             let [eval, text] = self.script();
-                            on_command(&[eval, text, Arg::Int(1), key, token]);
+                            send(&[eval, text, one_key, key, arg(token)]);
                         }
                     }
                 }
             }
-            _ => script_arguments(self.script(), command, &mut on_command),
+            // Pass a mutable copy. Otherwise the compiler builds the whole `Command` in memory, even for the simple commands above.
+            _ => script_arguments(self.script(), &mut { *command }, &mut send),
         }
         if self.subscribes {
-            on_command(&CLIENT_CACHING);
+            // `CLIENT CACHING YES` makes the next command subscribe to changes of the keys that it reads.
+            send(&["CLIENT".into(), "CACHING".into(), "YES".into()]);
         }
-        match form {
-            CommandForm::ReadTtl | CommandForm::ReadToken | CommandForm::ReadKeyType => {
-                on_command(&["PTTL".into(), key])
-            }
-            CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe => on_command(&[get, key]),
-            _ if self.subscribes => on_command(&[get, key]),
-            _ => {}
+        if form.reads_ttl() {
+            send(&["PTTL".into(), key]);
+        } else if self.subscribes
+            || matches!(
+                form,
+                CommandForm::CheckForLoss | CommandForm::ReadAndSubscribe
+            )
+        {
+            send(&[get, key]);
         }
         // `WAIT` comes last, because it blocks the connection until the replicas have confirmed.
         if let Some(replicas) = self.replicas {
-            confirm::build_wait_command(replicas, on_command);
+            confirm::build_wait_command(replicas, send);
         }
         count
     }
 }
 
-/// Passes the arguments of `EVAL` or `EVALSHA` to `on_command`. Use this function only for scripts that need helper keys or several tokens.
+/// Passes the arguments of `EVAL` or `EVALSHA` to `send`. Use this function only for scripts that need helper keys or several tokens.
 #[inline(never)] // Inlining would slow down the simple commands.
 fn script_arguments(
-    script: [Arg<'_>; 2],
-    command: &Command<'_>,
-    on_command: &mut impl FnMut(&[Arg<'_>]),
+    [eval, text]: [Arg<'_>; 2],
+    command: &mut Command<'_>,
+    mut send: impl FnMut(&[Arg<'_>]),
 ) {
-    let Command {
-        tokens,
-        fence,
-        sharing,
-        ..
-    } = *command;
-    let helper_key = |suffix| tokens.names.helper_key_parts(command.key, suffix);
-    let (queue, waiter_leases, fence_counter) = (
-        helper_key(QUEUE_SUFFIX),
-        helper_key(WAITER_LEASES_SUFFIX),
-        helper_key(FENCE_SUFFIX),
-    );
-    let [queue, waiter_leases, fence_counter] =
-        [&queue, &waiter_leases, &fence_counter].map(|parts| Arg::Parts(parts));
-    let ([eval, text], key, ms) = (script, Arg::Bytes(command.key), ms_rounded_up(command.ttl));
-    let key_count = Arg::Int;
+    let (tokens, sharing) = (command.tokens, command.sharing);
+    let helper_keys = [QUEUE_SUFFIX, WAITER_LEASES_SUFFIX, FENCE_SUFFIX];
+    let helper_keys = helper_keys.map(|suffix| tokens.names.helper_key_parts(command.key, suffix));
+    let [queue, waiter_leases, counter] = helper_keys.each_ref().map(|parts| Arg::Parts(parts));
+    let (key, ms) = (Arg::Bytes(command.key), ms_rounded_up(command.ttl));
+    let [one_key, two_keys, three_keys, four_keys] = [1, 2, 3, 4].map(Arg::Int);
+    let (floor, limit) = (command.fence.map(Arg::Int), holder_limit(sharing));
+    let tokens_of = |attempts: &[u32]| Vec::from_iter(attempts.iter().map(|at| tokens.token(*at)));
     match command.action {
         Action::Swap {
-            old_attempt: old,
-            new_attempt: new,
+            old_attempt,
+            new_attempt,
         } => {
-            let (new, old) = (tokens.token(new), tokens.token(old));
-            let (new, old) = (Arg::Bytes(new.as_bytes()), Arg::Bytes(old.as_bytes()));
-            match fence.map(Arg::Int) {
-                _ if sharing.is_shared() => {
-                    on_command(&[
-                        eval,
-                        text,
-                        key_count(1),
-                        key,
-                        old,
-                        ms,
-                        new,
-                        holder_limit(sharing),
-                    ]);
-                }
-                None => on_command(&[eval, text, key_count(1), key, old, ms, new]),
-                Some(fence_above) => on_command(&[
-                    eval,
-                    text,
-                    key_count(2),
-                    key,
-                    fence_counter,
-                    new,
-                    ms,
-                    fence_above,
-                    old,
-                ]),
+            let (old, new) = (&tokens.token(old_attempt), &tokens.token(new_attempt));
+            let (old, new) = (arg(old), arg(new));
+            match floor {
+                _ if sharing.is_shared() => send(&[eval, text, one_key, key, old, ms, new, limit]),
+                None => send(&[eval, text, one_key, key, old, ms, new]),
+                Some(floor) => send(&[eval, text, two_keys, key, counter, new, ms, floor, old]),
             }
         }
         Action::Acquire {
             attempt,
-            queue: queue_options,
+            queue: options,
         } => {
-            let token = tokens.token(attempt);
-            let token = Arg::Bytes(token.as_bytes());
-            let Some(queue_options) = queue_options else {
-                let fence_above = Arg::Int(fence.unwrap_or(0));
-                return on_command(&[
-                    eval,
-                    text,
-                    key_count(2),
-                    key,
-                    fence_counter,
-                    token,
-                    ms,
-                    fence_above,
-                ]);
+            let token = &tokens.token(attempt);
+            let Some(options) = options else {
+                let floor = floor.unwrap_or(Arg::Int(0));
+                return send(&[eval, text, two_keys, key, counter, arg(token), ms, floor]);
             };
-            let fence_above = fence.map_or("".into(), Arg::Int);
-            let entry = queue_options
-                .waiter
-                .map(|waiter| queue_entry(tokens, waiter.lease, sharing));
+            let (waiter, floor) = (options.waiter, floor.unwrap_or("".into()));
+            let entry = waiter.map(|waiter| queue_entry(tokens, waiter.lease, sharing));
             let entry = Arg::Bytes(entry.as_deref().unwrap_or_default());
-            let mut args = Vec::with_capacity(14 + command.unanswered_attempts.len());
-            args.extend([
-                eval,
-                text,
-                key_count(4),
-                key,
-                queue,
-                waiter_leases,
-                fence_counter,
-            ]);
-            args.extend([
-                token,
-                ms,
-                entry,
-                waited_us(queue_options.waiter),
-                fence_above,
-            ]);
+            let earlier_tokens = tokens_of(command.unanswered_attempts);
+            let mut args = Vec::with_capacity(14 + earlier_tokens.len());
+            args.extend([eval, text, four_keys, key, queue, waiter_leases, counter]);
+            args.extend([arg(token), ms, entry, waited_us(waiter), floor]);
             // The last arguments are optional, so the client omits them if the request does not use them.
-            if queue_options.max_waiters.is_some() || sharing.is_shared() {
-                args.push(Arg::Int(queue_options.max_waiters.unwrap_or(0).into()));
+            if options.max_waiters.is_some() || sharing.is_shared() {
+                args.push(Arg::Int(options.max_waiters.unwrap_or(0).into()));
             }
-            let earlier_attempts = command.unanswered_attempts.iter();
-            let earlier_tokens: Vec<_> = earlier_attempts
-                .map(|attempt| tokens.token(*attempt))
-                .collect();
             if sharing.is_shared() {
-                args.push(holder_limit(sharing));
-                args.extend(
-                    earlier_tokens
-                        .iter()
-                        .map(|token| Arg::Bytes(token.as_bytes())),
-                );
+                args.push(limit);
+                args.extend(earlier_tokens.iter().map(arg));
             }
-            on_command(&args);
+            send(&args);
         }
         Action::Release {
             attempts,
             holder_token_count,
             after_release,
         } => {
-            let released_tokens: Vec<_> = attempts
-                .iter()
-                .map(|attempt| tokens.token(*attempt))
-                .collect();
+            let released_tokens = tokens_of(attempts);
             let (placeholder, leaving_entry, joining_entry);
             let mut args = Vec::with_capacity(10 + released_tokens.len());
-            args.extend([eval, text]);
             match after_release {
                 AfterRelease::KeepLocked(left) => {
                     placeholder = tokens.placeholder();
-                    let placeholder = Arg::Bytes(placeholder.as_bytes());
-                    args.extend([key_count(1), key, placeholder, ms_rounded_up(left)]);
+                    args.extend([eval, text, one_key, key]);
+                    args.extend([arg(&placeholder), ms_rounded_up(left)]);
                 }
                 AfterRelease::HandOver {
                     waiter_lease,
@@ -259,27 +189,22 @@ fn script_arguments(
                     joining_entry =
                         next.map(|(next, waiter)| queue_entry(next, waiter.lease, waiter.sharing));
                     let joining_entry = Arg::Bytes(joining_entry.as_deref().unwrap_or_default());
-                    args.extend([
-                        key_count(3),
-                        key,
-                        queue,
-                        waiter_leases,
-                        Arg::Bytes(&leaving_entry),
-                    ]);
-                    args.extend([joining_entry, waited_us(next.map(|(_, waiter)| waiter))]);
+                    let waited_us = waited_us(next.map(|(_, waiter)| waiter));
+                    args.extend([eval, text, three_keys, key, queue, waiter_leases]);
+                    args.extend([Arg::Bytes(&leaving_entry), joining_entry, waited_us]);
                 }
                 AfterRelease::Delete => return,
             }
             args.push(Arg::Int(holder_token_count as u64));
-            args.extend(
-                released_tokens
-                    .iter()
-                    .map(|token| Arg::Bytes(token.as_bytes())),
-            );
-            on_command(&args);
+            args.extend(released_tokens.iter().map(arg));
+            send(&args);
         }
         Action::Read { .. } => {}
     }
+}
+
+fn arg(token: &Token) -> Arg<'_> {
+    Arg::Bytes(token.as_bytes())
 }
 
 /// Returns a request's queue entry: `<waiter_lease_ms> <token>`, followed by `<max_holders>` for a shared lock. When the server hands the
@@ -309,5 +234,6 @@ fn waited_us(waiter: Option<Waiter>) -> Arg<'static> {
 
 /// Returns a duration in whole milliseconds, rounded up.
 fn ms_rounded_up(duration: Duration) -> Arg<'static> {
-    Arg::Int(micros(duration).div_ceil(1000))
+    let ms = duration.as_secs().saturating_mul(1_000);
+    Arg::Int(ms.saturating_add(duration.subsec_nanos().div_ceil(1_000_000).into()))
 }

@@ -9,7 +9,7 @@ use super::{Connection, Incoming, Response, UnansweredRequest};
 use crate::config::DEFAULT_REPLY_TIMEOUT;
 use crate::error::ConnectionFault;
 use crate::resp::{Arg, Buffer, Value, encode_to};
-use crate::time::{Deadline, DeadlineReason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick, micros};
 
 /// The requests that still wait for a reply.
 #[derive(Clone, Debug)]
@@ -37,9 +37,15 @@ struct QueuedRequest<T> {
     end_position: u64,
     /// The time at which the first byte was sent. Not valid while the request is unsent.
     sent_at: Tick,
-    timeout: Duration,
+    timeout_us: u64,
     /// The number of replies that are still to come.
     remaining_replies: u8,
+}
+
+impl<T> QueuedRequest<T> {
+    fn due_at(&self) -> Tick {
+        self.sent_at + Duration::from_micros(self.timeout_us)
+    }
 }
 
 impl<T: Copy> Connection<T> {
@@ -59,6 +65,7 @@ impl<T: Copy> Connection<T> {
     /// return 0.
     ///
     /// A reply is overdue if it has not arrived within `timeout` after the request was sent.
+    #[inline(always)]
     pub fn submit(&mut self, tag: T, timeout: Duration, encode: impl FnOnce(&mut Buffer) -> u8) {
         let reply_count = encode(&mut self.requests.unsent);
         if reply_count > 0 {
@@ -106,7 +113,7 @@ impl<T: Copy> Connection<T> {
             entry.sent_at = requests.last_transmit_at;
             requests.end_of_started_requests = entry.end_position;
             requests.started_request_count += 1;
-            let due_at = entry.sent_at + entry.timeout;
+            let due_at = entry.due_at();
             let earliest = requests.earliest_reply_deadline.unwrap_or(due_at);
             requests.earliest_reply_deadline = Some(earliest.min(due_at));
         }
@@ -129,7 +136,7 @@ impl<T: Copy> Connection<T> {
         }
         // Recompute the deadline, because it may belong to a request that has already been answered.
         let started = requests.queue.iter().take(requests.started_request_count);
-        requests.earliest_reply_deadline = started.map(|entry| entry.sent_at + entry.timeout).min();
+        requests.earliest_reply_deadline = started.map(QueuedRequest::due_at).min();
         requests.earliest_reply_deadline.is_some_and(|at| now >= at)
     }
 }
@@ -148,12 +155,13 @@ impl<T: Copy> Requests<T> {
     }
 
     /// Adds a request whose bytes were just appended to `unsent`.
+    #[inline(always)]
     fn push(&mut self, tag: Option<T>, timeout: Duration, remaining_replies: u8) {
         self.queue.push_back(QueuedRequest {
             tag,
             end_position: self.first_unsent_offset + self.unsent.remaining() as u64,
             sent_at: self.last_transmit_at,
-            timeout,
+            timeout_us: micros(timeout),
             remaining_replies,
         });
     }
@@ -177,7 +185,7 @@ impl<T: Copy> Requests<T> {
 
     /// Assigns a reply to the oldest request, and returns the result for [`Connection::poll`]. Removes the request once it has all its
     /// replies. Fails if no reply is expected.
-    #[inline]
+    #[inline(always)]
     pub(super) fn handle_reply<'a>(
         &mut self,
         value: Value<'a>,

@@ -539,6 +539,28 @@ fn oversized_string_is_skipped_no_matter_how_it_is_split() {
 }
 
 #[test]
+fn string_of_any_length_near_the_frame_limit_is_read_or_skipped() {
+    let limit = ConnectionConfig::default().limits.frame;
+    for len in limit - 16..=limit + 1 {
+        let mut frame = std::format!("${len}\r\n").into_bytes();
+        frame.extend(std::iter::repeat_n(b'x', len));
+        frame.extend(b"\r\n");
+        let mut connection = ready_connection();
+        submit(&mut connection, 1, Duration::from_secs(1));
+        let n = connection.transmit(Tick::ZERO).len();
+        connection.handle_transmitted(n);
+        let mut lens = std::vec::Vec::new();
+        for chunk in frame.chunks(4_096) {
+            feed(&mut connection, chunk);
+            if let Some(Incoming::Response(reply)) = connection.poll().unwrap() {
+                lens.push(reply.value.as_bytes().unwrap().len());
+            }
+        }
+        assert_eq!(lens, [if frame.len() > limit { 0 } else { len }], "{len}");
+    }
+}
+
+#[test]
 fn first_reply_can_arrive_before_the_second_command_is_sent() {
     let mut connection = ready_connection();
     connection.submit(7, Duration::from_secs(1), |out| {

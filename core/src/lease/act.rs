@@ -16,45 +16,19 @@ use crate::time::Tick;
 
 impl Lease {
     /// Converts the outcome of an operation into an input for the state machine.
+    #[inline(always)]
     pub(super) fn outcome_to_input(&mut self, now: Tick, kind: OpKind, outcome: Outcome) -> Input {
         match outcome {
             Outcome::Granted { sent_at } => self.handle_granted(now, kind, sent_at),
-            Outcome::Refused {
-                own_attempt: Some(seen_attempt),
-                ..
-            } if self.was_written_by_this_holder(kind, seen_attempt) => {
-                // The key contains a token that this holder wrote. So that write succeeded, although the client never saw a confirmation.
-                self.set_current_token(now, seen_attempt);
-                Input::FoundOwnToken
-            }
-            Outcome::Refused {
-                own_attempt: Some(seen_attempt),
-                ..
-            } if matches!(self.state, State::Acquiring | State::ReplacingOldToken) => {
-                self.confirmed_attempt = seen_attempt;
-                // The key contains the token of `seen_attempt`, and the next operation will try to replace this token. The replacement can
-                // fail, so remember the attempt. The client can then delete the token when the request ends.
-                //
-                // `remember_attempt` also limits the number of attempts. This prevents an endless loop if a proxy sends every command
-                // twice. In that case, the first copy of a command writes a token, and the second copy finds that token in the key. The
-                // client then sends a new command to replace the token, and the same thing happens again.
-                match self.remember_attempt(seen_attempt) {
-                    true => Input::FoundOwnToken,
-                    false => Input::FinalFailure,
-                }
-            }
             Outcome::Refused {
                 own_attempt,
                 remaining,
                 will_notify,
             } => {
-                // If the key contains a token of this request, remember to delete that token when the request ends. Skip this step if the
-                // lock is held and every renewal writes a new token. In that case, a clone of this virtual machine may have written the
-                // token. Deleting the token would take the lock away from the clone.
-                if let Some(seen_attempt) =
-                    own_attempt.filter(|_| !(self.rotates_tokens() && self.state.is_held()))
+                if let Some(input) =
+                    own_attempt.and_then(|seen| self.handle_own_token(now, kind, seen))
                 {
-                    self.attempts_to_clean_up.push(seen_attempt);
+                    return input;
                 }
                 if let OpKind::Acquire { .. } = kind {
                     self.mark_maybe_in_queue();
@@ -80,16 +54,13 @@ impl Lease {
             }
             // If a release does not find the holder's token, the lock normally counts as lost. A repeated release is an exception, because
             // the first try may have removed the token.
-            Outcome::Released { was_held }
-                if was_held || self.attempts_to_clean_up.may_have_been_removed =>
-            {
-                Input::TokenRemoved
+            Outcome::Released { was_held } => {
+                match was_held || self.attempts_to_clean_up.may_have_been_removed {
+                    true => Input::TokenRemoved,
+                    false => Input::TokenNotFound,
+                }
             }
-            Outcome::Released { .. } => Input::TokenNotFound,
-            Outcome::Unanswered {
-                maybe_executed: false,
-                ..
-            } => Input::Unsent,
+            Outcome::Unanswered { maybe_executed, .. } if !maybe_executed => Input::Unsent,
             Outcome::Unanswered { failure, .. } => match self.handle_failure(kind, failure, true) {
                 true => Input::ReplyLost,
                 false => Input::FinalFailure,
@@ -119,7 +90,36 @@ impl Lease {
         }
     }
 
+    /// Handles a refusal that shows a token of this request in the key. Returns `None` if the request cannot use that token.
+    fn handle_own_token(&mut self, now: Tick, kind: OpKind, seen_attempt: u32) -> Option<Input> {
+        if self.was_written_by_this_holder(kind, seen_attempt) {
+            // The key contains a token that this holder wrote. So that write succeeded, although the client never saw a confirmation.
+            self.set_current_token(now, seen_attempt);
+            return Some(Input::FoundOwnToken);
+        }
+        if matches!(self.state, State::Acquiring | State::ReplacingOldToken) {
+            self.confirmed_attempt = seen_attempt;
+            // The key contains the token of `seen_attempt`, and the next operation will try to replace this token. The replacement can
+            // fail, so remember the attempt. The client can then delete the token when the request ends.
+            //
+            // `remember_attempt` also limits the number of attempts. This prevents an endless loop if a proxy sends every command twice. In
+            // that case, the first copy of a command writes a token, and the second copy finds that token in the key. The client then sends
+            // a new command to replace the token, and the same thing happens again.
+            return Some(match self.remember_attempt(seen_attempt) {
+                true => Input::FoundOwnToken,
+                false => Input::FinalFailure,
+            });
+        }
+        // Remember to delete the token when the request ends. Skip this step if the lock is held and every renewal writes a new token. In
+        // that case, a clone of this virtual machine may have written the token. Deleting the token would take the lock away from the clone.
+        if !(self.rotates_tokens() && self.state.is_held()) {
+            self.attempts_to_clean_up.push(seen_attempt);
+        }
+        None
+    }
+
     /// Handles a grant or a renewal.
+    #[inline(always)]
     fn handle_granted(&mut self, now: Tick, kind: OpKind, sent_at: Tick) -> Input {
         self.update_confirmed_attempt(kind);
         let validity = self.timing().validity();
@@ -219,6 +219,7 @@ impl Lease {
         can_continue
     }
 
+    #[inline(always)] // Most callers pass a constant input, so that only a few branches remain.
     pub(super) fn apply(&mut self, input: Input, now: Tick) {
         let Some(rule) = table::rule(self.state, input) else {
             return;
@@ -228,7 +229,12 @@ impl Lease {
         self.cancel_current_op(input, rule.next);
         let from = replace(&mut self.state, rule.next);
         for action in rule.actions {
-            self.perform_action(*action, (from, input), now);
+            match *action {
+                // These two actions make up a renewal, which is the most frequent operation.
+                LeaseAction::RenewLease => self.renew(),
+                LeaseAction::ReportRenewal => self.report_success_and_schedule_renewal(*action),
+                action => self.perform_action(action, (from, input), now),
+            }
         }
         if self.state == State::CleaningUp {
             self.schedule_cleanup_or_finish(now);
@@ -237,6 +243,7 @@ impl Lease {
 
     /// Cancels the current operation before a change to the state `next`. Does nothing if `input` is `OperationDispatched`. A clean-up also
     /// continues if `next` is `State::CleaningUp`.
+    #[inline(always)]
     fn cancel_current_op(&mut self, input: Input, next: State) {
         let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Dispatched(kind) if kind == OpKind::Release);
         if input == Input::OperationDispatched || (is_clean_up && next == State::CleaningUp) {
@@ -263,36 +270,33 @@ impl Lease {
         }
     }
 
+    fn renew(&mut self) {
+        self.next_action_at = None;
+        self.current_op = CurrentOp::Due(self.next_renewal_op());
+    }
+
+    #[inline(never)] // Inlining would slow down renewals.
     fn perform_action(&mut self, action: LeaseAction, (from, input): (State, Input), now: Tick) {
-        let (confirmed_attempt, new_attempt) = (self.confirmed_attempt, self.attempt + 1);
+        let (confirmed, attempt) = (self.confirmed_attempt, self.attempt + 1);
         match action {
             // Cancel the timer for the next attempt. Otherwise the client would wait for the timer before deleting this request's tokens.
             LeaseAction::Nothing if self.state == State::CleaningUp => self.next_action_at = None,
             LeaseAction::Nothing => {}
             LeaseAction::MakeAttempt => self.make_attempt(now),
             LeaseAction::ReplaceOldToken => {
-                self.current_op = CurrentOp::Due(OpKind::ReplaceOldToken {
-                    attempt: new_attempt,
-                    old: confirmed_attempt,
-                })
+                let old = confirmed;
+                self.current_op = CurrentOp::Due(OpKind::ReplaceOldToken { attempt, old });
             }
             LeaseAction::RenewBeforeGrant => {
-                self.current_op = CurrentOp::Due(OpKind::Renew {
-                    attempt: confirmed_attempt,
-                })
+                self.current_op = CurrentOp::Due(OpKind::Renew { attempt: confirmed })
             }
             LeaseAction::ReportAcquisition | LeaseAction::ReportRenewal => {
                 self.report_success_and_schedule_renewal(action)
             }
-            LeaseAction::RenewLease => {
-                self.next_action_at = None;
-                self.current_op = CurrentOp::Due(self.next_renewal_op());
-            }
+            LeaseAction::RenewLease => self.renew(),
             LeaseAction::ReadKey => {
                 self.watch.mark_read_started(now);
-                self.current_op = CurrentOp::Due(OpKind::Read {
-                    attempt: confirmed_attempt,
-                });
+                self.current_op = CurrentOp::Due(OpKind::Read { attempt: confirmed });
             }
             LeaseAction::ReadKeyLater => {
                 let next_read = now + self.retry_delay();
@@ -311,17 +315,12 @@ impl Lease {
                 self.end_with_event(LeaseEvent::HeldByOther { remaining });
             }
             LeaseAction::ReportTimeout => self.end_wait_at_deadline(now),
-            LeaseAction::ReportFailure => self.end_with_failure(),
-            LeaseAction::ReportSlowReplies => {
-                self.end_with_event(LeaseEvent::Failed(Failure::SlowReplies))
-            }
-            LeaseAction::ReportClientClosed => {
-                self.end_with_event(LeaseEvent::Failed(Failure::Closed))
-            }
+            LeaseAction::ReportFailure => self.end_with_last_failure(),
+            LeaseAction::ReportSlowReplies => self.end_with_failure(Failure::SlowReplies),
+            LeaseAction::ReportClientClosed => self.end_with_failure(Failure::Closed),
             LeaseAction::ReportLoss => self.report_loss(from, input, now),
             LeaseAction::RememberToken => {
-                self.attempts_to_clean_up
-                    .push_confirmed_attempt(confirmed_attempt);
+                self.remember_confirmed_token();
                 let limit = self.reply_timeout().min(self.timing().lease());
                 if let LeasePhase::Granted(hold) = &mut self.phase {
                     hold.reply_deadline = Some(now + limit);
@@ -366,8 +365,11 @@ impl Lease {
         self.next_event.get_or_insert(event);
     }
 
-    pub(super) fn end_with_failure(&mut self) {
-        let failure = self.last_failure.unwrap_or(Failure::NoReply);
+    pub(super) fn end_with_last_failure(&mut self) {
+        self.end_with_failure(self.last_failure.unwrap_or(Failure::NoReply));
+    }
+
+    fn end_with_failure(&mut self, failure: Failure) {
         self.end_with_event(LeaseEvent::Failed(failure));
     }
 

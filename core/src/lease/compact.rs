@@ -28,29 +28,30 @@ impl Lease {
     /// Returns the compact form, or `None` if the compact form cannot represent the state of the lease.
     pub(crate) fn to_compact(&self) -> Option<CompactHeldLease> {
         let hold = self.hold().filter(|_| self.state == State::Held)?;
-        let is_busy = self.current_op != CurrentOp::Idle
-            || self.cancelled_op.is_some()
-            || self.has_events()
-            || !self.attempts_to_clean_up.is_empty();
+        // The compact form has no fields for rarely used options, because such fields would make it larger for every lock.
+        let has_rare_options = || {
+            let timing = &self.settings.timing;
+            self.rotates_tokens()
+                || self.is_fair()
+                || timing.max_hold().is_some()
+                || !timing.min_hold().is_zero()
+        };
+        let is_busy = || {
+            self.current_op != CurrentOp::Idle
+                || self.cancelled_op.is_some()
+                || self.has_events()
+                || !self.attempts_to_clean_up.is_empty()
+        };
         let may_have_changed = self.watch.key_read_schedule != KeyReadSchedule::NotDue
             || self.may_be_lost()
             || hold.key_loss.is_some()
             || self.last_failure.is_some()
             || self.all_tokens_expire_at.is_some();
-        // The compact form has no fields for rarely used options, because such fields would make it larger for every lock.
-        let timing = &self.settings.timing;
-        let has_rare_options = self.rotates_tokens()
-            || self.is_fair()
-            || timing.max_hold().is_some()
-            || !timing.min_hold().is_zero();
-        if may_have_changed || is_busy || has_rare_options {
+        if may_have_changed || is_busy() || has_rare_options() {
             return None;
         }
-        let earliest_next_read_at = self
-            .watch
-            .earliest_next_read_at
-            .unwrap_or(hold.validity_start);
-        let earliest_read_offset = earliest_next_read_at.saturating_since(hold.validity_start);
+        let earliest_read = self.watch.earliest_next_read_at.unwrap_or(Tick::ZERO);
+        let earliest_read_offset = earliest_read.saturating_since(hold.validity_start);
         Some(CompactHeldLease {
             validity_start: hold.validity_start,
             next_action_at: self.next_action_at,
@@ -67,10 +68,8 @@ impl Lease {
         // differs between locks. With equal seeds, all locks would get the same delays and renew at the same moment.
         let next_action_at = compact.next_action_at.unwrap_or(Tick::MAX);
         let seed = next_action_at.as_micros() ^ u64::from(compact.seq) << 48;
-        let (start, earliest_read_offset) = (
-            Tick::ZERO,
-            Duration::from_micros(u64::from(compact.earliest_read_offset_us)),
-        );
+        let earliest_read_offset = Duration::from_micros(compact.earliest_read_offset_us.into());
+        let start = Tick::ZERO;
         // `CompactHeldLease` does not store when the lock was granted, so use `validity_start` as the grant time. Only locks with a minimum
         // or maximum hold time need the real grant time, and such locks are never converted to a `CompactHeldLease`.
         let hold = HoldState::new(compact.validity_start, compact.validity_start);

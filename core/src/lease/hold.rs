@@ -5,7 +5,7 @@ use core::time::Duration;
 use super::table::{Input, LeaseAction};
 use super::{Cause, KeyLoss, Lease, LeaseEvent, LeasePhase, Loss, State};
 use crate::error::Failure;
-use crate::time::Tick;
+use crate::time::{Tick, micros};
 
 /// The state of a granted lock. The client keeps this state until the lock has been removed from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,13 @@ impl Lease {
     /// Reports the lock as lost if its validity has ended.
     pub(super) fn check_expiry(&mut self, now: Tick) {
         if self.state.is_held() && self.validity_end().is_some_and(|end| now >= end) {
-            self.apply(Input::GiveUp, now);
+            self.give_up(now);
         }
+    }
+
+    #[cold]
+    fn give_up(&mut self, now: Tick) {
+        self.apply(Input::GiveUp, now);
     }
 
     /// Returns the deadline for sending renewals. A renewal sent after this deadline would keep the lock valid for longer than
@@ -89,8 +94,7 @@ impl Lease {
     /// taken for the returned duration. If the release finds a token from a failed attempt, the store deletes that token at once.
     pub fn remaining_min_hold_time(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
-        (end > now && !self.attempts_to_clean_up.holder_token_attempts().is_empty())
-            .then(|| end.saturating_since(now))
+        (end > now && !self.holder_token_attempts().is_empty()).then(|| end.saturating_since(now))
     }
 
     /// Cancels a request before the caller has received the lock. Unlike [`drop_guard`](Lease::drop_guard), this method ignores the minimum
@@ -122,6 +126,12 @@ impl Lease {
         }
     }
 
+    /// Remembers that the last confirmed token may still be on the server.
+    pub(super) fn remember_confirmed_token(&mut self) {
+        let attempt = self.confirmed_attempt;
+        self.attempts_to_clean_up.push_confirmed_attempt(attempt);
+    }
+
     /// Reports that the lock was acquired or renewed, and schedules the next renewal.
     pub(super) fn report_success_and_schedule_renewal(&mut self, action: LeaseAction) {
         let Some(&hold) = self.hold() else { return };
@@ -135,7 +145,8 @@ impl Lease {
         let interval = self.timing().renew_every();
         // Shorten the interval by a random amount. This spreads out the renewals of locks that were acquired at the same time.
         self.next_action_at = interval.map(|interval| {
-            hold.validity_start + interval - self.rng.duration_up_to(interval / 10)
+            let jitter_us = self.rng.number_up_to(micros(interval) / 10);
+            hold.validity_start + Duration::from_micros(micros(interval) - jitter_us)
         });
     }
 
@@ -163,8 +174,7 @@ impl Lease {
         let mut stop_by = now;
         if hold.key_loss.is_none() {
             stop_by = hold.validity_start + self.timing().validity();
-            self.attempts_to_clean_up
-                .push_confirmed_attempt(self.confirmed_attempt);
+            self.remember_confirmed_token();
             // If `last_failure` is `None`, it means that the client knows who holds the lock. That is no longer true, so set a failure.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.needs_check_after_reconnect() {

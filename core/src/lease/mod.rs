@@ -60,7 +60,7 @@ use crate::config::{
 };
 use crate::error::Failure;
 use crate::rng::Rng;
-use crate::time::{Deadline, DeadlineReason, Tick};
+use crate::time::{Deadline, DeadlineReason, Tick, micros};
 
 pub use attempts::AttemptsToCleanUp;
 #[cfg(feature = "alloc")]
@@ -71,7 +71,7 @@ use table::Input;
 pub use table::State;
 pub use types::{Cause, KeyLoss, LeaseEvent, LeaseOp, Loss, OpKind, Outcome, Seq};
 use waiting::Waiting;
-use watch::{KeyReadSchedule, KeyWatch};
+use watch::KeyWatch;
 
 /// The settings of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -236,11 +236,8 @@ impl Lease {
 
     /// Returns whether the request is still waiting for the lock. Always `false` for a request that makes only one attempt.
     pub fn is_waiting(&self) -> bool {
-        let may_wait = matches!(
-            self.state,
-            State::Queued | State::Ready | State::Acquiring | State::Backoff
-        );
-        may_wait && !self.is_single_attempt()
+        use State::{Acquiring, Backoff, Queued, Ready};
+        matches!(self.state, Queued | Ready | Acquiring | Backoff) && !self.is_single_attempt()
     }
 
     /// Returns the state of the lease.
@@ -295,13 +292,15 @@ impl Lease {
     /// Returns how long the driver waits for the reply to the current operation. If no reply arrives in this time, the driver closes the
     /// connection.
     ///
-    /// While the lock is held, the timeout is [`Timing::reply_timeout`]. Otherwise, it is the value from
-    /// [`with_reply_timeout`](Lease::with_reply_timeout).
+    /// This is the value from [`with_reply_timeout`](Lease::with_reply_timeout). While the lock is held, it is [`Timing::reply_timeout`] if
+    /// that is shorter.
+    #[inline]
     pub fn reply_timeout(&self) -> Duration {
-        match self.state.is_held() {
-            true => self.timing().reply_timeout(),
-            false => Duration::from_millis(u64::from(self.settings.reply_timeout_ms)),
-        }
+        let limit_us = u64::from(self.settings.reply_timeout_ms) * 1_000;
+        Duration::from_micros(match self.state.is_held() {
+            true => limit_us.min(micros(self.timing().reply_timeout())),
+            false => limit_us,
+        })
     }
 
     /// Returns the timeout for a connection attempt that begins at `now`. The timeout is half of the time until the lock would be reported
@@ -312,62 +311,55 @@ impl Lease {
     }
 
     /// Returns the time at which to call [`handle_timeout`](Lease::handle_timeout).
+    #[inline(always)]
     pub fn deadline(&self) -> Deadline {
-        let at = |tick: Option<Tick>, reason| {
-            tick.map_or(Deadline::Never, |tick| Deadline::At(tick, reason))
+        use DeadlineReason::{
+            AllTokensExpired, CleanUpRetry, GiveUp, KeyReadDue, RenewalDue, Retry,
         };
-        let key_read_deadline = || match self.watch.key_read_schedule {
-            KeyReadSchedule::Due => {
-                at(self.watch.earliest_next_read_at, DeadlineReason::KeyReadDue)
-            }
-            _ => Deadline::Never,
-        };
-        let wait_deadline = || {
+        let at = |tick: Option<Tick>, why| tick.map_or(Deadline::Never, |at| Deadline::At(at, why));
+        let key_read = || at(self.watch.read_due_at(), KeyReadDue);
+        let wait_end = || {
             at(
                 self.waiting().and_then(Waiting::end),
                 DeadlineReason::WaitTimeout,
             )
         };
-        let clean_up_deadline = || {
-            at(self.all_tokens_expire_at, DeadlineReason::AllTokensExpired)
-                .or_earlier(at(self.next_action_at, DeadlineReason::CleanUpRetry))
+        let next_action = |why| at(self.next_action_at, why);
+        let clean_up = || {
+            at(self.all_tokens_expire_at, AllTokensExpired).or_earlier(next_action(CleanUpRetry))
         };
         match self.state {
-            State::Backoff => at(self.next_action_at, DeadlineReason::Retry)
-                .or_earlier(key_read_deadline())
-                .or_earlier(wait_deadline()),
-            State::Held | State::Checking => at(self.give_up_at(), DeadlineReason::GiveUp)
-                .or_earlier(at(self.next_action_at, DeadlineReason::RenewalDue))
-                .or_earlier(key_read_deadline()),
-            State::Renewing => at(self.give_up_at(), DeadlineReason::GiveUp),
+            State::Backoff => next_action(Retry)
+                .or_earlier(key_read())
+                .or_earlier(wait_end()),
+            State::Held | State::Checking => at(self.give_up_at(), GiveUp)
+                .or_earlier(next_action(RenewalDue))
+                .or_earlier(key_read()),
+            State::Renewing => at(self.give_up_at(), GiveUp),
             State::Releasing => {
                 let reply_deadline = self.hold().and_then(|hold| hold.reply_deadline);
-                at(reply_deadline, DeadlineReason::ReleaseReplyOverdue)
-                    .or_earlier(clean_up_deadline())
+                at(reply_deadline, DeadlineReason::ReleaseReplyOverdue).or_earlier(clean_up())
             }
             // The lock is lost. Wait until the caller drops the guard. This wait has a deadline only if the client is closing.
-            State::Lost => at(self.next_action_at, DeadlineReason::AllTokensExpired),
-            State::CleaningUp => clean_up_deadline(),
+            State::Lost => next_action(AllTokensExpired),
+            State::CleaningUp => clean_up(),
             State::Done => Deadline::Never,
-            _ => wait_deadline(),
+            _ => wait_end(),
         }
     }
 
     // ---- outputs ----
 
     /// Returns the operation to execute now, if there is one. Each operation is returned once.
+    #[inline]
     pub fn poll_op(&mut self) -> Option<LeaseOp> {
         let CurrentOp::Due(kind) = self.current_op else {
             return None;
         };
-        if let OpKind::Acquire { attempt }
-        | OpKind::ReplaceOldToken { attempt, .. }
-        | OpKind::RotateToken { attempt, .. }
-        | OpKind::Renew { attempt } = kind
-        {
-            // Advance the attempt counter only when the driver takes the operation. If the operation is cancelled earlier, its attempt
-            // number stays free for the next attempt.
-            self.attempt = self.attempt.max(attempt);
+        // Advance the attempt counter only when the driver takes the operation. If the operation is cancelled earlier, its attempt number
+        // stays free for the next attempt.
+        self.attempt = self.attempt.max(kind.new_attempt().unwrap_or(0));
+        if !matches!(kind, OpKind::Read { .. } | OpKind::Release) {
             self.all_tokens_expire_at = None;
         }
         self.current_op = CurrentOp::Dispatched(kind);
@@ -387,6 +379,16 @@ impl Lease {
     /// Returns the next event. Call this until it returns `None`.
     pub fn poll_event(&mut self) -> Option<LeaseEvent> {
         self.next_event.take().or_else(|| self.final_event.take())
+    }
+
+    /// If the next event is [`LeaseEvent::Renewed`], takes that event and returns the time until which the lock is now valid.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn take_renewed_event(&mut self) -> Option<Tick> {
+        let Some(LeaseEvent::Renewed { valid_until }) = self.next_event else {
+            return None;
+        };
+        self.next_event = None;
+        Some(valid_until)
     }
 
     /// Returns an operation that was cancelled after the driver received it from `poll_op`.
@@ -473,6 +475,7 @@ impl Lease {
     // ---- inputs ----
 
     /// Handles the outcome of operation `seq`. The outcome is ignored unless `seq` is the newest operation.
+    #[inline(always)] // Most callers know the kind of outcome, so that only a few branches remain.
     pub fn handle_outcome(&mut self, now: Tick, seq: Seq, outcome: Outcome) {
         // Check the expiry first. A reply that arrived while the process was paused must not revive an expired lock.
         self.check_expiry(now);
@@ -487,10 +490,7 @@ impl Lease {
 
     /// Handles an operation that was [cancelled](Lease::poll_cancelled_op) before its first byte was sent.
     pub fn handle_unsent_op(&mut self, now: Tick, kind: OpKind) {
-        if let OpKind::Acquire { attempt }
-        | OpKind::ReplaceOldToken { attempt, .. }
-        | OpKind::RotateToken { attempt, .. } = kind
-        {
+        if let Some(attempt) = kind.new_attempt() {
             self.attempts_to_clean_up.remove(attempt);
             if self.state == State::CleaningUp {
                 self.schedule_cleanup_or_finish(now);
@@ -508,10 +508,8 @@ impl Lease {
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
         // Add `lease - validity` as an allowance for clock drift: the client's clock may run faster than the server's. Add 1 ms, because
         // the server rounds expiry times up.
-        let all_tokens_expire_at =
-            now + (lease - validity) + longest_lease + Duration::from_millis(1);
-        self.all_tokens_expire_at
-            .get_or_insert(all_tokens_expire_at);
+        let expiry = now + (lease - validity) + longest_lease + Duration::from_millis(1);
+        self.all_tokens_expire_at.get_or_insert(expiry);
     }
 
     /// Handles a failure to connect. The request fails if it is limited to a single attempt to acquire the lock, or if the failure is

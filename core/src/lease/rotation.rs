@@ -44,13 +44,9 @@ impl Lease {
     /// first number belongs to the token that the server confirmed last. The others belong to renewals that sent a new token but got no
     /// reply. The oldest renewal comes first. With replicas, the last number can belong to an earlier token that a failover may bring back.
     pub fn own_token_attempt_numbers(&self) -> impl Iterator<Item = u32> + '_ {
-        let unanswered_rotations = self
-            .attempts_to_clean_up
-            .holder_token_attempts()
-            .iter()
-            .copied();
-        core::iter::once(self.confirmed_attempt)
-            .chain(unanswered_rotations.filter(|attempt| *attempt != self.confirmed_attempt))
+        let (attempts, confirmed) = (self.holder_token_attempts(), self.confirmed_attempt);
+        let unanswered_rotations = attempts.iter().filter(move |other| **other != confirmed);
+        core::iter::once(confirmed).chain(unanswered_rotations.copied())
     }
 
     /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation is a renewal that writes a new token.
@@ -70,9 +66,8 @@ impl Lease {
     /// a new token.
     pub fn renew_with_same_token(&mut self) {
         if self.is_token_rotation_due() {
-            self.current_op = CurrentOp::Due(OpKind::Renew {
-                attempt: self.confirmed_attempt,
-            });
+            let attempt = self.confirmed_attempt;
+            self.current_op = CurrentOp::Due(OpKind::Renew { attempt });
         }
     }
 
@@ -86,12 +81,8 @@ impl Lease {
     pub(crate) fn was_written_by_this_holder(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_written_by_this_rotation =
             matches!(kind, OpKind::RotateToken { attempt, .. } if attempt == seen_attempt);
-        self.state.is_held()
-            && (is_written_by_this_rotation
-                || self
-                    .attempts_to_clean_up
-                    .holder_token_attempts()
-                    .contains(&seen_attempt))
+        let is_unanswered_rotation = self.holder_token_attempts().contains(&seen_attempt);
+        self.state.is_held() && (is_written_by_this_rotation || is_unanswered_rotation)
     }
 
     /// Makes the token of `seen_attempt` the holder's current token. The holder wrote it earlier, but did not know that the write had
@@ -112,6 +103,10 @@ impl Lease {
         }
     }
 
+    pub(super) fn holder_token_attempts(&self) -> &[u32] {
+        self.attempts_to_clean_up.holder_token_attempts()
+    }
+
     /// Returns whether every renewal writes a new token.
     pub(crate) fn rotates_tokens(&self) -> bool {
         self.rotation != TokenRotation::Off
@@ -128,34 +123,26 @@ impl Lease {
     }
 
     /// Remembers which token the key has after this successful operation.
+    #[inline(always)]
     pub(super) fn update_confirmed_attempt(&mut self, kind: OpKind) {
-        match kind {
-            OpKind::Acquire { attempt } => self.confirmed_attempt = attempt,
-            OpKind::ReplaceOldToken { attempt, old } => {
-                self.confirmed_attempt = attempt;
-                self.attempts_to_clean_up.remove(old);
-            }
-            OpKind::RotateToken { attempt, .. } => {
-                self.confirmed_attempt = attempt;
-                // Stop tracking earlier token rotations that got no reply. They can no longer succeed, because the key no longer contains
-                // the token that they expect.
-                self.attempts_to_clean_up.remove_holder_token_attempts();
-            }
-            OpKind::Renew { .. } if self.rotation == TokenRotation::Paused => {
+        self.confirmed_attempt = kind.new_attempt().unwrap_or(self.confirmed_attempt);
+        let attempts = &mut self.attempts_to_clean_up;
+        match (kind, self.rotation) {
+            (OpKind::ReplaceOldToken { old, .. }, _) => attempts.remove(old),
+            // Stop tracking earlier token rotations that got no reply. They can no longer succeed, because the key no longer contains the
+            // token that they expect.
+            (OpKind::RotateToken { .. }, _) => attempts.remove_holder_token_attempts(),
+            (OpKind::Renew { .. }, TokenRotation::Paused) => self.rotation = TokenRotation::On,
+            (OpKind::Renew { .. }, TokenRotation::AwaitingReplicas) => {
                 self.rotation = TokenRotation::On;
+                attempts.remove_holder_token_attempts();
             }
-            OpKind::Renew { .. } if self.rotation == TokenRotation::AwaitingReplicas => {
-                self.rotation = TokenRotation::On;
-                self.attempts_to_clean_up.remove_holder_token_attempts();
-            }
-            OpKind::Renew { .. }
-                if self.rotates_tokens() && self.attempts_to_clean_up.is_full() =>
-            {
+            (OpKind::Renew { .. }, TokenRotation::On) if attempts.is_full() => {
                 // Make room, or no renewal would write a new token again. The oldest unanswered command is the least likely to arrive late.
-                let oldest = self.attempts_to_clean_up.as_slice().iter().copied().min();
-                self.attempts_to_clean_up.remove(oldest.unwrap_or_default());
+                let oldest = attempts.as_slice().iter().copied().min();
+                attempts.remove(oldest.unwrap_or_default());
             }
-            OpKind::Renew { .. } | OpKind::Read { .. } | OpKind::Release => {}
+            _ => {}
         }
     }
 }

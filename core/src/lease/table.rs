@@ -251,18 +251,16 @@ pub const RULES: &[Rule] = rules! {
     CleaningUp: TokenRemoved TokenNotFound NoTokensLeft => Nothing, Done;
 };
 
-/// Maps a state and an input to the position of their rule in [`RULES`], counted from 1. Zero means that the input is ignored.
-static RULE_LOOKUP_TABLE: [[u8; INPUT_COUNT]; STATE_COUNT] = build_table();
+/// The rule for each state and input. `None` means that the input is ignored.
+static RULE_LOOKUP_TABLE: [[Option<&Rule>; INPUT_COUNT]; STATE_COUNT] = build_table();
 
 /// Returns the rule for this state and input, or `None` if the input is ignored.
 pub fn rule(state: State, input: Input) -> Option<&'static Rule> {
-    let position_plus_one = RULE_LOOKUP_TABLE[state as usize][input as usize];
-    RULES.get(usize::from(position_plus_one).checked_sub(1)?)
+    RULE_LOOKUP_TABLE[state as usize][input as usize]
 }
 
-const fn build_table() -> [[u8; INPUT_COUNT]; STATE_COUNT] {
-    assert!(RULES.len() < u8::MAX as usize);
-    let mut table = [[0; INPUT_COUNT]; STATE_COUNT];
+const fn build_table() -> [[Option<&'static Rule>; INPUT_COUNT]; STATE_COUNT] {
+    let mut table = [[None; INPUT_COUNT]; STATE_COUNT];
     let mut position = 0;
     while position < RULES.len() {
         let (states, inputs) = (RULES[position].states, RULES[position].inputs);
@@ -270,8 +268,8 @@ const fn build_table() -> [[u8; INPUT_COUNT]; STATE_COUNT] {
         while pair_index < states.len() * inputs.len() {
             let state = states[pair_index / inputs.len()] as usize;
             let cell = &mut table[state][inputs[pair_index % inputs.len()] as usize];
-            assert!(*cell == 0, "two rules for one cell");
-            *cell = position as u8 + 1;
+            assert!(cell.is_none(), "two rules for one cell");
+            *cell = Some(&RULES[position]);
             pair_index += 1;
         }
         position += 1;

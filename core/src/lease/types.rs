@@ -56,6 +56,23 @@ pub enum OpKind {
     Release,
 }
 
+impl OpKind {
+    /// Returns whether the operation asks for a lock that the request does not hold yet.
+    pub fn requests_lock(self) -> bool {
+        matches!(self, Self::Acquire { .. } | Self::ReplaceOldToken { .. })
+    }
+
+    /// If the operation writes a new token, returns the number of that attempt.
+    pub(super) fn new_attempt(self) -> Option<u32> {
+        match self {
+            OpKind::Acquire { attempt }
+            | OpKind::ReplaceOldToken { attempt, .. }
+            | OpKind::RotateToken { attempt, .. } => Some(attempt),
+            OpKind::Renew { .. } | OpKind::Read { .. } | OpKind::Release => None,
+        }
+    }
+}
+
 /// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {

@@ -182,8 +182,8 @@ impl Lease {
         let mut next_attempt_at = now + self.rng.duration_up_to(max_delay).max(MIN_BACKOFF);
         if let Some(end) = holder.valid_until {
             // Try again when the holder's lease ends. A short random delay keeps the waiters from all trying at the same moment.
-            next_attempt_at =
-                next_attempt_at.min(end + self.rng.duration_up_to(MIN_BACKOFF) + MIN_BACKOFF);
+            let jitter = self.rng.duration_up_to(MIN_BACKOFF);
+            next_attempt_at = next_attempt_at.min(end + jitter + MIN_BACKOFF);
         }
         if let Some(lease) = waiter_lease {
             // After each attempt, the store keeps the waiter's place in the queue for `waiter_lease`. Make at least three attempts in that
@@ -218,7 +218,7 @@ impl Lease {
         }
         match self.last_failure {
             None if !self.is_single_attempt() => self.end_with_event(LeaseEvent::TimedOut),
-            _ => self.end_with_failure(),
+            _ => self.end_with_last_failure(),
         }
     }
 }

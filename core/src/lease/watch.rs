@@ -49,6 +49,12 @@ pub(super) enum KeyReadSchedule {
 }
 
 impl KeyWatch {
+    /// Returns the time of the next scheduled read.
+    pub(super) fn read_due_at(&self) -> Option<Tick> {
+        let is_due = self.key_read_schedule == KeyReadSchedule::Due;
+        self.earliest_next_read_at.filter(|_| is_due)
+    }
+
     pub(super) fn schedule_read(&mut self, at: Tick) {
         self.key_read_schedule = KeyReadSchedule::Due;
         self.earliest_next_read_at = Some(at);
@@ -66,8 +72,8 @@ impl KeyWatch {
         match self.key_read_schedule {
             KeyReadSchedule::DueAfterWrite => self.schedule_read(sent_at + FIRST_READ_DELAY),
             _ => {
-                (self.key_read_schedule, self.earliest_next_read_at) =
-                    (KeyReadSchedule::NotDue, None)
+                self.key_read_schedule = KeyReadSchedule::NotDue;
+                self.earliest_next_read_at = None;
             }
         }
     }
@@ -83,7 +89,7 @@ impl Lease {
     /// Returns whether the client has reconnected and has not read the key since then. After a failover, the new primary may not have the
     /// holder's token.
     pub(super) fn needs_check_after_reconnect(&self) -> bool {
-        self.attempts_to_clean_up.holder_token_attempts().first() == Some(&self.confirmed_attempt)
+        self.holder_token_attempts().first() == Some(&self.confirmed_attempt)
     }
 
     /// Returns whether a notification about the key has arrived since the last operation finished.
@@ -166,10 +172,8 @@ impl Lease {
     /// Call this after sending a command that may read the key, such as `SCAN`. If the key has expired, such a command deletes it, and the
     /// server does not notify the sender.
     pub fn handle_possible_key_expiry(&mut self, now: Tick) {
-        if self
-            .waiting()
-            .is_some_and(|wait| wait.holder.valid_until.is_none())
-        {
+        let holder = self.waiting().map(|wait| wait.holder);
+        if holder.is_some_and(|holder| holder.valid_until.is_none()) {
             self.handle_possible_release(now);
         }
     }
@@ -185,8 +189,7 @@ impl Lease {
         self.watch.notification = None;
         let can_renew = self.timing().renew_every().is_some() && !self.exceeds_max_hold(now);
         if self.state.is_held() && !can_renew {
-            self.attempts_to_clean_up
-                .push_confirmed_attempt(self.confirmed_attempt);
+            self.remember_confirmed_token();
             self.apply(Input::KeyChanged, now);
         } else {
             self.forget_holder();

@@ -13,7 +13,7 @@ use crate::lease::{CompactHeldLease, Lease, LeaseSettings};
 pub(super) struct LeaseCell {
     /// The complete `Lease`. If this cell is empty, the next access rebuilds the `Lease` from the field `compact`.
     full: OnceCell<Box<Lease>>,
-    /// A smaller representation of the `Lease`, which saves memory. Borrowing the `Lease` mutably sets this field to `None`.
+    /// A smaller representation of the `Lease`, which saves memory. It is valid only while `full` is empty.
     compact: Option<(CompactHeldLease, Arc<LeaseSettings>)>,
 }
 
@@ -40,18 +40,13 @@ impl LeaseCell {
         self.full = OnceCell::new();
     }
 
-    /// Rebuilds the `Lease` from `self.compact` if necessary, and then clears `self.compact`.
     #[cold]
-    fn expand(&mut self) {
-        self.full.get_or_init(|| self.to_full_lease());
-        self.compact = None;
-    }
-
-    fn to_full_lease(&self) -> Box<Lease> {
-        match &self.compact {
-            Some((compact, settings)) => Box::new(Lease::from_compact(compact, settings)),
-            None => unreachable!("a lease is full or compact"),
-        }
+    fn expand(&self) -> &Lease {
+        let Some((compact, settings)) = &self.compact else {
+            unreachable!("a lease is full or compact")
+        };
+        let restore = || Box::new(Lease::from_compact(compact, settings));
+        self.full.get_or_init(restore)
     }
 }
 
@@ -59,18 +54,16 @@ impl Deref for LeaseCell {
     type Target = Lease;
 
     fn deref(&self) -> &Lease {
-        self.full.get_or_init(|| self.to_full_lease())
+        self.full.get().map_or_else(|| self.expand(), Box::as_ref)
     }
 }
 
 impl DerefMut for LeaseCell {
+    #[inline(always)]
     fn deref_mut(&mut self) -> &mut Lease {
-        if self.compact.is_some() {
+        if self.full.get().is_none() {
             self.expand();
         }
-        match self.full.get_mut() {
-            Some(lease) => lease,
-            None => unreachable!("a lease is full or compact"),
-        }
+        self.full.get_mut().expect("the lease was just expanded")
     }
 }

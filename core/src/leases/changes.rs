@@ -17,13 +17,6 @@ const EXPIRY_TIME_TOLERANCE: Duration = Duration::from_millis(5);
 type WaiterToWake = (LeaseId, fn(&mut Lease, Tick));
 
 impl LeaseTable {
-    /// Schedules a read of the key, which subscribes the holder to notifications. See [`Lease::schedule_first_key_read`].
-    pub(crate) fn schedule_first_key_read(&mut self, id: LeaseId) {
-        if let Some(slot) = self.slot_mut(id) {
-            slot.lease.schedule_first_key_read();
-        }
-    }
-
     /// Returns whether the store has sent a notification about the key of this lease since the last call of
     /// [`mark_notification_handled`](LeaseTable::mark_notification_handled).
     pub(crate) fn has_pending_notification(&self, id: LeaseId) -> bool {
@@ -32,7 +25,6 @@ impl LeaseTable {
 
     /// Marks the notifications about a key as handled. Call this after the client has read the key. `outcome` is the result of that read,
     /// or `None` if the result is not known yet.
-    #[inline]
     pub(crate) fn mark_notification_handled(
         &mut self,
         now: Tick,
@@ -52,10 +44,8 @@ impl LeaseTable {
     /// notifies the client. The client reads that key again, so the server has to stop tracking another key, and so on.
     #[cold]
     fn count_spurious_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
-        if self
-            .all_keys_deleted_at
-            .is_some_and(|at| now < at + MAX_NOTIFICATION_GAP)
-        {
+        let is_recent = |at| now < at + MAX_NOTIFICATION_GAP;
+        if self.all_keys_deleted_at.is_some_and(is_recent) {
             // Do not count notifications that arrive right after `FLUSHDB` or `FLUSHALL`. The server notifies the client no matter which
             // database was emptied, so the client's keys may be unchanged.
             return;
@@ -73,10 +63,10 @@ impl LeaseTable {
                 last_seen.is_token_unchanged
                     && previous_end.is_some_and(|previous_end| lease_end < previous_end + tolerance)
             }),
-            Outcome::Granted { .. } | Outcome::Failed { .. } | Outcome::Unanswered { .. } => return,
+            Outcome::Failed { .. } | Outcome::Unanswered { .. } => return,
             _ => false,
         };
-        let is_consecutive = now < self.last_notification_at + MAX_NOTIFICATION_GAP;
+        let is_consecutive = is_recent(self.last_notification_at);
         self.spurious_notification_count = match is_spurious {
             true if is_consecutive => self.spurious_notification_count.saturating_add(1),
             true => 1,
@@ -93,13 +83,12 @@ impl LeaseTable {
         outcome: Outcome,
     ) -> Option<WaiterToWake> {
         let slot = self.slot(id)?;
-        let is_shared = slot.sharing().is_shared();
+        let is_shared = slot.is_shared();
         let wake = match outcome {
             Outcome::Released { .. } => Lease::handle_possible_release,
             Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_possible_release,
-            // This process has written the key, so the server has stopped notifying it of changes. Wake the waiter, so that its next
-            // attempt subscribes to the key again.
-            Outcome::Granted { .. } if is_shared => Lease::handle_possible_release,
+
+            // This process may have written the key, so the server may have stopped notifying it of changes.
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
                 Lease::handle_possible_release
             }
@@ -120,11 +109,8 @@ impl LeaseTable {
     /// An unnecessary call costs only one command. If you miss a call, waiters notice that the lock is free only when they next poll.
     pub fn handle_key_changed(&mut self, now: Tick, key: &[u8]) {
         let now = self.advance_clock(now);
-        if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
-            self.slots[first_in_queue as usize]
-                .lease
-                .handle_key_changed(now);
-            self.update_table(now, first_in_queue);
+        if let Some(first_in_queue) = self.first_in_queue(key) {
+            self.handle_key_changed_for_lease(now, self.id(first_in_queue));
         }
     }
 

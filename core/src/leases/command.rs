@@ -1,15 +1,14 @@
 //! Turns operations into commands for a store, and the replies of the store into outcomes.
 
-use alloc::boxed::Box;
 use core::time::Duration;
 
-use super::{Holder, LeaseExtras, LeaseId, LeaseTable, Op, Slot};
+use super::{Holder, LeaseExtras, LeaseId, LeaseTable, Op, Options, Slot};
 use crate::error::Failure;
-use crate::lease::{Lease, OpKind, Outcome, State};
+use crate::lease::{Lease, OpKind, Outcome, Seq, State};
 use crate::names::{ALL_HOLDERS, Token, TokenKind, escape_text, force_released_by};
 use crate::store::{
-    self, Action, AfterRelease, Command, KeyState, QueueOptions, Reply, ReplyPart, TokenFactory,
-    Waiter,
+    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, ReplyPart,
+    TokenFactory, Waiter,
 };
 use crate::time::Tick;
 
@@ -20,51 +19,39 @@ impl LeaseTable {
     #[inline(always)]
     pub fn command(&self, op: &Op) -> Option<Command<'_>> {
         let slot = self.slot(op.id)?;
-        let mut fence = None;
+        let (lease, options) = (&*slot.lease, slot.options());
+        let swap = |old_attempt, new_attempt| Action::Swap {
+            old_attempt,
+            new_attempt,
+        };
         let action = match op.kind {
-            OpKind::ReplaceOldToken { attempt, old } if !op.shared => {
-                fence = slot.fence_above();
-                Action::Swap {
-                    old_attempt: old,
-                    new_attempt: attempt,
-                }
-            }
+            OpKind::ReplaceOldToken { attempt, old } if !op.shared => swap(old, attempt),
             // For a shared lock, `Acquire` removes the tokens of the request's earlier attempts and writes a new token. So
             // `ReplaceOldToken` can use the same action.
             OpKind::Acquire { attempt } | OpKind::ReplaceOldToken { attempt, .. } => {
-                fence = slot.fence_above();
                 let queue = op.fair.then(|| QueueOptions {
                     waiter: slot.waiter(self.now).filter(|_| op.waits),
-                    max_waiters: slot.max_waiters().filter(|_| op.waits),
+                    max_waiters: options.max_waiters.filter(|_| op.waits),
                 });
                 Action::Acquire { attempt, queue }
             }
-            OpKind::RotateToken { attempt, old } => Action::Swap {
-                old_attempt: old,
-                new_attempt: attempt,
-            },
-            OpKind::Renew { attempt } => Action::Swap {
-                old_attempt: attempt,
-                new_attempt: attempt,
-            },
+            OpKind::RotateToken { attempt, old } => swap(old, attempt),
+            OpKind::Renew { attempt } => swap(attempt, attempt),
             OpKind::Read { attempt } => Action::Read { attempt },
-            OpKind::Release => {
-                let attempts_to_clean_up = slot.lease.attempts_to_clean_up();
-                Action::Release {
-                    attempts: attempts_to_clean_up.as_slice(),
-                    holder_token_count: attempts_to_clean_up.holder_token_attempts().len(),
-                    after_release: self.after_release(slot, op),
-                }
-            }
+            OpKind::Release => Action::Release {
+                attempts: lease.attempts_to_clean_up().as_slice(),
+                holder_token_count: lease.attempts_to_clean_up().holder_token_attempts().len(),
+                after_release: self.after_release(slot, op),
+            },
         };
         Some(Command {
             key: &slot.key,
             tokens: self.token_factory_for(slot),
-            ttl: slot.lease.timing().lease(),
-            fence,
-            sharing: slot.sharing(),
+            ttl: lease.timing().lease(),
+            fence: options.fence_above.filter(|_| op.kind.requests_lock()),
+            sharing: options.sharing,
             unanswered_attempts: match op.shared {
-                true => slot.lease.attempts_to_clean_up().as_slice(),
+                true => lease.attempts_to_clean_up().as_slice(),
                 false => &[],
             },
             action,
@@ -77,11 +64,10 @@ impl LeaseTable {
     }
 
     /// Returns how long the driver waits for the reply to an operation.
+    #[inline]
     pub fn reply_timeout(&self, op: &Op) -> Duration {
-        let lease_timeout = self.lease(op.id).map(Lease::reply_timeout);
-        lease_timeout
-            .unwrap_or(self.reply_timeout)
-            .min(self.reply_timeout)
+        self.lease(op.id)
+            .map_or(self.reply_timeout, Lease::reply_timeout)
     }
 
     /// Makes the request fair, so that it joins the store's queue. Call this if the request wants exclusive access, but other clients hold
@@ -90,15 +76,15 @@ impl LeaseTable {
         let requested_at = self.now;
         if let Some(slot) = self.slot_mut(id) {
             slot.lease.make_fair();
-            slot.extras
-                .get_or_insert_with(|| LeaseExtras::new(requested_at));
+            let no_extras = || LeaseExtras::new(Options::NONE, requested_at);
+            slot.extras.get_or_insert_with(no_extras);
         }
     }
 
     /// Returns whether the `Lease` that created `op` is still waiting for the reply to it.
     pub fn awaits_reply(&self, op: &Op) -> bool {
-        self.lease(op.id)
-            .is_some_and(|lease| lease.awaits_reply(op.seq))
+        let lease = self.lease(op.id);
+        lease.is_some_and(|lease| lease.awaits_reply(op.seq))
     }
 
     /// Returns whether the store should look for a force-release marker if `op` does not find the holder's token. Such a marker says which
@@ -115,9 +101,7 @@ impl LeaseTable {
     pub fn handle_reply_part(&mut self, id: LeaseId, part: ReplyPart<'_>) {
         match part {
             ReplyPart::KeyHolder(token) => self.remember_holder(id, token),
-            ReplyPart::ForceReleaseMarker(force_release_marker) => {
-                self.record_force_release(id, force_release_marker)
-            }
+            ReplyPart::ForceReleaseMarker(marker) => self.record_force_release(id, marker),
             ReplyPart::ErrorText(text) => self.set_error_text(id, text),
         }
     }
@@ -125,34 +109,30 @@ impl LeaseTable {
     /// Handles the reply to an operation. `sent_at` is the time just before the command was sent.
     pub fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, reply: Reply<'_>) {
         let id = op.id;
-        let is_shared =
-            |key_state: &KeyState<'_>| key_state.holder == store::KeyHolder::SharedHolders;
-        let becomes_fair = op.waits
-            && !op.fair
-            && matches!(&reply, Reply::Refused(key_state) if is_shared(key_state));
+        let is_shared = |key_state: &KeyState<'_>| key_state.holder == KeyHolder::SharedHolders;
+        let is_held_by_readers =
+            matches!(&reply, Reply::Refused(key_state) if is_shared(key_state));
+        let failed = |failure, maybe_executed| Outcome::Failed {
+            failure,
+            maybe_executed,
+        };
         let outcome = match reply {
             Reply::Granted { fence } => {
-                if let Some(fence) = fence {
-                    self.handle_fence(id, op.seq, fence);
-                }
-                Outcome::Granted { sent_at }
+                return self.handle_grant(now, (id, op.seq), sent_at, fence, false);
             }
             Reply::Refused(key_state) => self.outcome_from_key_state(op, key_state),
             Reply::QueueFull(key_state) => match self.outcome_from_key_state(op, key_state) {
                 Outcome::Refused {
                     own_attempt: None, ..
-                } => Outcome::Failed {
-                    failure: Failure::QueueFull,
-                    maybe_executed: false,
-                },
+                } => failed(Failure::QueueFull, false),
                 refused_by_own_token => refused_by_own_token,
             },
             Reply::Released {
                 was_held,
                 force_release_marker,
             } => {
-                if let Some(force_release_marker) = force_release_marker {
-                    self.record_force_release(id, &force_release_marker);
+                if let Some(marker) = force_release_marker {
+                    self.record_force_release(id, &marker);
                 }
                 Outcome::Released { was_held }
             }
@@ -164,10 +144,7 @@ impl LeaseTable {
                 if !text.is_empty() {
                     self.set_error_text(id, &text);
                 }
-                Outcome::Failed {
-                    failure,
-                    maybe_executed,
-                }
+                failed(failure, maybe_executed)
             }
             Reply::Unanswered {
                 failure,
@@ -183,10 +160,48 @@ impl LeaseTable {
                 .record_round_trip_time(now.saturating_since(sent_at));
         }
         self.handle_outcome(now, id, op.seq, outcome);
-        if becomes_fair {
+        if is_held_by_readers && op.waits && !op.fair {
             // Make another attempt now, so that the request gets a place in the queue.
             self.make_fair(id);
             self.handle_key_changed_for_lease(now, id);
+        }
+    }
+
+    /// Handles a grant or a renewal. If `reads_key` is `true`, also [schedules a read](Lease::schedule_first_key_read) of the key.
+    #[inline(always)]
+    pub(crate) fn handle_grant(
+        &mut self,
+        now: Tick,
+        (id, seq): (LeaseId, Seq),
+        sent_at: Tick,
+        fence: Option<u64>,
+        reads_key: bool,
+    ) {
+        let now = self.advance_clock(now);
+        let Some(slot) = self.slot_mut(id) else {
+            return;
+        };
+        let (is_shared, lease) = (slot.is_shared(), &mut *slot.lease);
+        if let (Some(extras), Some(fence)) =
+            (&mut slot.extras, fence.filter(|_| lease.awaits_reply(seq)))
+        {
+            extras.fence = extras.options.fence_above.map(|_| fence);
+        }
+        if reads_key {
+            lease.schedule_first_key_read();
+        }
+        lease.record_round_trip_time(now.saturating_since(sent_at));
+        lease.take_notification();
+        // This process has written the key, so the server has stopped notifying it of changes. If the lock is shared, wake the next waiter,
+        // so that its next attempt subscribes to the key again.
+        let waiter = is_shared.then(|| self.next_waiter(&self.slots[id.index()]));
+        let outcome = Outcome::Granted { sent_at };
+        self.slots[id.index()]
+            .lease
+            .handle_outcome(now, seq, outcome);
+        self.update_table(now, id.index);
+        if let Some(waiter) = waiter.flatten() {
+            self.update_lease(now, self.id(waiter), Lease::handle_possible_release);
         }
     }
 
@@ -199,32 +214,19 @@ impl LeaseTable {
         // If the reply to an earlier renewal was lost, that renewal may have replaced the holder's token with a new one. The client cannot
         // check this for a shared lock, because the store does not report the tokens of such a lock. So assume that the store has the new
         // token, and retry with that token.
-        let unconfirmed_attempt = self
-            .lease(op.id)
-            .and_then(Lease::oldest_unanswered_token_rotation);
+        let lease = self.lease(op.id).filter(|_| op.shared);
+        let guessed_attempt = lease.and_then(Lease::oldest_unanswered_token_rotation);
         let own_attempt = match &key_state.holder {
-            store::KeyHolder::Nobody if op.shared && unconfirmed_attempt.is_some() => {
-                unconfirmed_attempt
-            }
-            store::KeyHolder::Nobody if !matches!(op.kind, OpKind::Acquire { .. }) => {
+            KeyHolder::Nobody if guessed_attempt.is_some() => guessed_attempt,
+            KeyHolder::Nobody if !matches!(op.kind, OpKind::Acquire { .. }) => {
                 return Outcome::Gone;
             }
-            store::KeyHolder::Nobody
-            | store::KeyHolder::SharedHolders
-            | store::KeyHolder::Unknown => {
+            KeyHolder::Nobody | KeyHolder::SharedHolders | KeyHolder::Unknown => {
                 self.forget_holder(op.id);
                 None
             }
-            store::KeyHolder::KnownToken(own_attempt) => *own_attempt,
-            store::KeyHolder::Token(token) => {
-                let own_attempt = self
-                    .tokens(op.id)
-                    .and_then(|tokens| tokens.own_attempt_number(token));
-                if own_attempt.is_none() {
-                    self.remember_holder(op.id, token);
-                }
-                own_attempt
-            }
+            KeyHolder::KnownToken(own_attempt) => *own_attempt,
+            KeyHolder::Token(token) => self.identify_holder(op.id, token),
         };
         match op.kind {
             OpKind::Read { attempt } if own_attempt == Some(attempt) => Outcome::StillHeld,
@@ -236,76 +238,77 @@ impl LeaseTable {
         }
     }
 
+    /// Returns the number of the attempt that wrote `token`. If the token belongs to another request, remembers that holder instead.
+    pub(crate) fn identify_holder(&mut self, id: LeaseId, token: &[u8]) -> Option<u32> {
+        let own_attempt = self.tokens(id)?.own_attempt_number(token);
+        if own_attempt.is_none() {
+            self.remember_holder(id, token);
+        }
+        own_attempt
+    }
+
+    #[inline(always)]
     fn token_factory_for<'a>(&'a self, slot: &'a Slot) -> TokenFactory<'a> {
         let extras = slot.extras.as_deref();
         TokenFactory {
             names: &self.names,
             requested_at_ms: slot.requested_at_ms,
             secret: &slot.secret,
-            rotated_token_secrets: extras.map_or(&[], |extras| extras.rotation.secrets()),
+            rotated_token_secrets: extras.map_or(&[], |extras| &extras.rotation.secrets),
             newest_attempt: slot.lease.attempt(),
-            is_fenced: slot.fence_above().is_some(),
+            is_fenced: slot.options().fence_above.is_some(),
         }
     }
 
     #[inline(never)] // Inlining would slow down the other commands.
     fn after_release<'a>(&'a self, slot: &'a Slot, op: &Op) -> AfterRelease<'a> {
-        let waiter_lease = slot.lease.waiter_lease();
-        match waiter_lease {
-            _ if op.keep_locked => {
-                // The rest of the minimum hold time becomes the key's TTL. This time may have run out after `poll_op` returned the
-                // operation. Use at least 1 ms, because the store needs a positive TTL.
-                let remaining_min_hold_time = slot
-                    .lease
-                    .remaining_min_hold_time(self.now)
-                    .unwrap_or_default();
-                AfterRelease::KeepLocked(remaining_min_hold_time.max(Duration::from_millis(1)))
-            }
-            Some(waiter_lease) => AfterRelease::HandOver {
-                waiter_lease,
-                next_request: self.next_waiter(slot).and_then(|next| {
-                    let next = &self.slots[next as usize];
-                    // The release command normally adds this process's next waiter to the store's queue. But if the holder or the waiter
-                    // asked for a shared lock, the waiter may have an attempt in flight that has already acquired the lock. So for shared
-                    // locks, do not add a waiter that has an attempt in flight.
-                    let is_under_way = matches!(
-                        next.lease.state(),
-                        State::Acquiring | State::ReplacingOldToken | State::RenewingBeforeGrant
-                    );
-                    if (op.shared || next.sharing().is_shared()) && is_under_way {
-                        return None;
-                    }
-                    let waiter = next.waiter(self.now)?;
-                    Some((self.token_factory_for(next), waiter))
-                }),
-            },
-            None => AfterRelease::Delete,
+        if op.keep_locked {
+            // The rest of the minimum hold time becomes the key's TTL. This time may have run out after `poll_op` returned the operation.
+            // Use at least 1 ms, because the store needs a positive TTL.
+            let remaining = slot.lease.remaining_min_hold_time(self.now);
+            return AfterRelease::KeepLocked(
+                remaining.unwrap_or_default().max(Duration::from_millis(1)),
+            );
+        }
+        let Some(waiter_lease) = slot.lease.waiter_lease() else {
+            return AfterRelease::Delete;
+        };
+        let next = self
+            .next_waiter(slot)
+            .map(|next| &self.slots[next as usize]);
+        // The release command normally adds this process's next waiter to the store's queue. But if the holder or the waiter asked for a
+        // shared lock, the waiter may have an attempt in flight that has already acquired the lock. So for shared locks, do not add a
+        // waiter that has an attempt in flight.
+        let may_hold_lock =
+            |next: &Slot| (op.shared || next.is_shared()) && next.lease.state() == State::Acquiring;
+        let next = next.filter(|next| !may_hold_lock(next));
+        AfterRelease::HandOver {
+            waiter_lease,
+            next_request: next
+                .and_then(|next| Some((self.token_factory_for(next), next.waiter(self.now)?))),
         }
     }
 
     /// Returns the index of the first request in this process's queue for `slot`'s lock. Returns `None` if that request is not waiting, or
     /// if it is `slot` itself.
     pub(super) fn next_waiter(&self, slot: &Slot) -> Option<u32> {
-        let first_in_queue = self.queues.first_in_queue(&self.slots, &slot.key)?;
+        let first_in_queue = self.first_in_queue(&slot.key)?;
         let first_request = &self.slots[first_in_queue as usize];
         (first_request.lease.is_waiting() && !core::ptr::eq(first_request, slot))
             .then_some(first_in_queue)
     }
 
     fn remember_holder(&mut self, id: LeaseId, token: &[u8]) {
-        let parsed = Token::parse(token);
-        let holder = Holder {
-            label: parsed.map(|parsed| parsed.label.into()),
-            remaining: None,
-            released_early: parsed
-                .is_some_and(|parsed| parsed.kind == TokenKind::MinHoldPlaceholder),
+        let Some(last_seen) = self.last_seen(id) else {
+            return;
         };
+        last_seen.holder = Token::parse(token).map_or(Holder::UNKNOWN, |parsed| Holder {
+            released_early: parsed.kind == TokenKind::MinHoldPlaceholder,
+            ..Holder::labelled(parsed.label, None)
+        });
         let token_suffix = token.last_chunk().copied().unwrap_or_default();
-        if let Some(last_seen) = self.last_seen(id) {
-            last_seen.holder = holder;
-            last_seen.is_token_unchanged = last_seen.token_suffix == token_suffix;
-            last_seen.token_suffix = token_suffix;
-        }
+        last_seen.is_token_unchanged = last_seen.token_suffix == token_suffix;
+        last_seen.token_suffix = token_suffix;
     }
 
     /// Forgets the holder, because the last reply does not say who holds the lock.
@@ -315,22 +318,20 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force. `force_release_marker` comes from the store, and names that client and the
-    /// holder that it removed. If that holder is not the request `id`, this method does nothing.
-    fn record_force_release(&mut self, id: LeaseId, force_release_marker: &[u8]) {
-        let (Some(lease), Some(tokens)) = (self.lease(id), self.tokens(id)) else {
-            return;
-        };
-        let mut released_by = lease.own_token_attempt_numbers().find_map(|attempt| {
-            force_released_by(force_release_marker, tokens.token(attempt).as_bytes()).map(Box::from)
-        });
-        if released_by.is_none() && self.slot(id).is_some_and(|slot| slot.sharing().is_shared()) {
-            released_by = force_released_by(force_release_marker, ALL_HOLDERS).map(Box::from);
-        }
-        if released_by.is_some() {
-            if let Some(last_seen) = self.last_seen(id) {
-                last_seen.force_released_by = released_by;
-            }
+    /// Remembers which client released this lock by force. `marker` comes from the store, and names that client and the holder that it
+    /// removed. If that holder is not the request `id`, this method does nothing.
+    fn record_force_release(&mut self, id: LeaseId, marker: &[u8]) {
+        let Some(slot) = self.slot(id) else { return };
+        let tokens = self.token_factory_for(slot);
+        let names_attempt = |attempt| force_released_by(marker, tokens.token(attempt).as_bytes());
+        let released_by = slot
+            .lease
+            .own_token_attempt_numbers()
+            .find_map(names_attempt);
+        let all_released_by = force_released_by(marker, ALL_HOLDERS).filter(|_| slot.is_shared());
+        if let Some(released_by) = released_by.or(all_released_by) {
+            let last_seen = self.slots[id.index()].last_seen.get_or_insert_default();
+            last_seen.force_released_by = Some(released_by.into());
         }
     }
 
@@ -353,11 +354,7 @@ impl Slot {
         Some(Waiter {
             lease: self.lease.waiter_lease()?,
             waited: now.saturating_since(self.extras.as_ref()?.requested_at),
-            sharing: self.sharing(),
+            sharing: self.options().sharing,
         })
-    }
-
-    fn max_waiters(&self) -> Option<u32> {
-        self.extras.as_ref()?.max_waiters
     }
 }

@@ -2,100 +2,80 @@
 //! changed.
 
 use alloc::vec::Vec;
-use core::mem::replace;
 
-use super::make_room;
+use super::{make_room, resize_to_contain};
 use crate::time::{Deadline, DeadlineReason, Tick};
 
 const NOT_IN_HEAP: u32 = u32::MAX;
 
+/// A deadline, the index of its lease, and its reason.
+type HeapEntry = (Tick, u32, DeadlineReason);
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeadlineHeap {
-    entries: Vec<(Tick, u32, DeadlineReason)>,
+    entries: Vec<HeapEntry>,
     /// The position of each lease in `entries`, or `NOT_IN_HEAP` if the lease has no deadline.
     positions: Vec<u32>,
 }
 
 impl DeadlineHeap {
-    pub(super) fn first(&self) -> Option<(Tick, u32, DeadlineReason)> {
+    pub(super) fn first(&self) -> Option<HeapEntry> {
         self.entries.first().copied()
     }
 
     /// Sets, moves or removes the deadline of a lease.
+    #[inline(always)]
     pub(super) fn set(&mut self, lease: u32, deadline: Deadline) {
-        let index = lease as usize;
-        while self.positions.len() <= index {
-            make_room(&mut self.positions);
-            self.positions.push(NOT_IN_HEAP);
-        }
-        match (self.positions[index], deadline) {
-            (NOT_IN_HEAP, Deadline::At(tick, reason)) => {
-                let position = self.entries.len();
+        resize_to_contain(&mut self.positions, lease, NOT_IN_HEAP);
+        let position = self.positions[lease as usize] as usize;
+        match (position < self.entries.len(), deadline) {
+            (true, Deadline::At(tick, reason)) => self.place(position, (tick, lease, reason)),
+            (false, Deadline::At(tick, reason)) => {
                 make_room(&mut self.entries);
                 self.entries.push((tick, lease, reason));
-                self.positions[index] = position as u32;
-                self.sift_up(position);
+                self.place(self.entries.len() - 1, (tick, lease, reason));
             }
-            (NOT_IN_HEAP, _) => {}
-            (position, Deadline::At(tick, reason)) => {
-                let position = position as usize;
-                let (old_tick, ..) = replace(&mut self.entries[position], (tick, lease, reason));
-                match tick < old_tick {
-                    true => self.sift_up(position),
-                    false => self.sift_down(position),
+            (true, _) => {
+                self.positions[lease as usize] = NOT_IN_HEAP;
+                if let Some(last) = self.entries.pop().filter(|_| position < self.entries.len()) {
+                    self.place(position, last);
                 }
             }
-            (position, _) => {
-                let position = position as usize;
-                self.positions[index] = NOT_IN_HEAP;
-                self.entries.swap_remove(position);
-                if let Some(&(_, moved, _)) = self.entries.get(position) {
-                    self.positions[moved as usize] = position as u32;
-                    self.sift_up(position);
-                    self.sift_down(self.positions[moved as usize] as usize);
-                }
-            }
+            (false, _) => {}
         }
+    }
+
+    /// Replaces the entry at `position` with `entry`, and moves the new entry up or down to where it belongs.
+    #[inline(always)]
+    fn place(&mut self, mut position: usize, entry: HeapEntry) {
+        while let Some(other) = self.neighbour_out_of_order(position, entry) {
+            self.write(position, self.entries[other]);
+            position = other;
+        }
+        self.write(position, entry);
+    }
+
+    /// Returns the parent of `position` if it is later than `entry`, or else the earliest child if it is earlier than `entry`.
+    #[inline(always)]
+    fn neighbour_out_of_order(&self, position: usize, entry: HeapEntry) -> Option<usize> {
+        if position > 0 && entry < self.entries[(position - 1) / 2] {
+            return Some((position - 1) / 2);
+        }
+        let left = 2 * position + 1;
+        let left_entry = self.entries.get(left)?;
+        let child = left
+            + usize::from(
+                self.entries
+                    .get(left + 1)
+                    .is_some_and(|right| right < left_entry),
+            );
+        (self.entries[child] < entry).then_some(child)
     }
 
     #[inline(always)]
-    fn sift_up(&mut self, mut position: usize) {
-        while position > 0 {
-            let parent = (position - 1) / 2;
-            if self.entries[parent] <= self.entries[position] {
-                break;
-            }
-            self.swap(parent, position);
-            position = parent;
-        }
-    }
-
-    #[inline(always)]
-    fn sift_down(&mut self, mut position: usize) {
-        loop {
-            let left = 2 * position + 1;
-            let Some(mut smallest) = self.entries.get(left).map(|_| left) else {
-                break;
-            };
-            if self
-                .entries
-                .get(left + 1)
-                .is_some_and(|right| *right < self.entries[left])
-            {
-                smallest = left + 1;
-            }
-            if self.entries[position] <= self.entries[smallest] {
-                break;
-            }
-            self.swap(position, smallest);
-            position = smallest;
-        }
-    }
-
-    fn swap(&mut self, a: usize, b: usize) {
-        self.entries.swap(a, b);
-        self.positions[self.entries[a].1 as usize] = a as u32;
-        self.positions[self.entries[b].1 as usize] = b as u32;
+    fn write(&mut self, position: usize, entry: HeapEntry) {
+        self.entries[position] = entry;
+        self.positions[entry.1 as usize] = position as u32;
     }
 }
 

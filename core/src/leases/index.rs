@@ -3,11 +3,11 @@
 
 use alloc::vec::Vec;
 
-use super::make_room;
+use super::{make_room, resize_to_contain};
 use crate::rng::Rng;
 
 /// The value that means "no lease".
-pub(super) const NO_LEASE: u32 = u32::MAX;
+const NO_LEASE: u32 = u32::MAX;
 
 /// The hash table. It contains each lease at most once.
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ pub(super) struct KeyIndex {
     seed: [u64; 2],
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct IndexEntry {
     hash: u32,
     /// The next lease in the same bucket.
@@ -58,7 +58,7 @@ impl KeyIndex {
 
     /// Adds a lease whose key is not in the table.
     pub(super) fn insert(&mut self, key: &[u8], lease: u32) {
-        self.ensure_entry(lease);
+        resize_to_contain(&mut self.entries, lease, IndexEntry::default());
         self.link(self.hash(key), lease);
         self.len += 1;
         if self.len > self.buckets.len() {
@@ -74,20 +74,9 @@ impl KeyIndex {
 
     /// Replaces the lease `old` with the lease `new`. Both must have the same key.
     pub(super) fn replace(&mut self, old: u32, new: u32) {
-        self.ensure_entry(new);
+        resize_to_contain(&mut self.entries, new, IndexEntry::default());
         self.entries[new as usize] = self.entries[old as usize];
         *self.link_pointing_to(old) = new;
-    }
-
-    fn ensure_entry(&mut self, lease: u32) {
-        let empty_entry = IndexEntry {
-            hash: 0,
-            next: NO_LEASE,
-        };
-        while self.entries.len() <= lease as usize {
-            make_room(&mut self.entries);
-            self.entries.push(empty_entry);
-        }
     }
 
     fn link(&mut self, hash: u32, lease: u32) {

@@ -55,11 +55,11 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT, Sharing};
+use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT};
 use crate::error::Failure;
-use crate::lease::{KeyLoss, Lease, LeaseSettings, OpKind, Outcome, Seq, State};
+use crate::lease::{KeyLoss, Lease, LeaseOp, LeaseSettings, OpKind, Outcome, Seq, State};
 use crate::names::{Names, Token};
-use crate::replicas::Replicas;
+
 use crate::rng::Rng;
 use crate::time::{Deadline, Tick};
 use cell::LeaseCell;
@@ -89,31 +89,24 @@ struct LastSeen {
 /// The data for options that most requests do not use, such as fencing, sharing and token rotation.
 #[derive(Clone)]
 struct LeaseExtras {
-    /// The number that the fencing token must exceed, if a fencing token was requested.
+    /// The options of the request.
     ///
-    /// Do not raise this number to the fencing token that the store grants. If the grant arrives too late, the request may have to acquire
+    /// Do not raise `fence_above` to the fencing token that the store grants. If the grant arrives too late, the request may have to acquire
     /// the lock again. A shared lock can then return the same fencing token, because all its holders share one. The request must accept it.
-    fence_above: Option<u64>,
+    options: Options,
     /// The fencing token of the grant.
     fence: Option<u64>,
     /// The time of the request, which determines its place in the queue of a fair lock.
     requested_at: Tick,
-    max_waiters: Option<u32>,
-    sharing: Sharing,
-    replicas: Option<Replicas>,
     rotation: TokenRotationSecrets,
 }
 
 impl LeaseExtras {
-    /// Creates a `LeaseExtras` in which every option is turned off.
-    fn new(requested_at: Tick) -> Box<LeaseExtras> {
+    fn new(options: Options, requested_at: Tick) -> Box<LeaseExtras> {
         Box::new(LeaseExtras {
-            fence_above: None,
+            options,
             fence: None,
             requested_at,
-            max_waiters: None,
-            sharing: Sharing::Exclusive,
-            replicas: None,
             rotation: TokenRotationSecrets::default(),
         })
     }
@@ -126,7 +119,8 @@ struct Slot {
     key: Vec<u8>,
     secret: [u8; 16],
     requested_at_ms: u64,
-    place: QueuePosition,
+    /// The position in the local queue, or `None` if the request is not in that queue.
+    place: Option<QueuePosition>,
     generation: u32,
     /// The state that `self.lease` had at the last call of `update_table`, or `Done` if the slot is free. `update_table` compares this
     /// field with the current state, and adjusts counters such as `held_count`.
@@ -207,13 +201,9 @@ impl LeaseTable {
     }
 
     /// Sets the connect timeout and the reply timeout. Default: 5 s each. Renewals have their own reply timeout.
-    pub fn with_timeouts(
-        mut self,
-        connect_timeout: Duration,
-        reply_timeout: Duration,
-    ) -> LeaseTable {
-        self.single_attempt_timeout = connect_timeout + reply_timeout;
-        self.reply_timeout = reply_timeout;
+    pub fn with_timeouts(mut self, connect: Duration, reply: Duration) -> LeaseTable {
+        self.single_attempt_timeout = connect + reply;
+        self.reply_timeout = reply;
         self
     }
 
@@ -332,20 +322,20 @@ impl LeaseTable {
     }
 
     /// Like [`deadline`](LeaseTable::deadline), but ignores pending operations and events.
+    #[inline]
     pub fn timer(&self) -> Deadline {
-        match self.deadlines.first() {
-            Some((tick, _, reason)) => Deadline::At(tick, reason),
-            None => Deadline::Never,
-        }
+        let first = self.deadlines.first();
+        first.map_or(Deadline::Never, |(at, _, reason)| Deadline::At(at, reason))
     }
 
     // ---- outputs ----
 
     /// Returns the next operation to execute. Call this only when the store can execute an operation.
+    #[inline(always)]
     pub fn poll_op(&mut self, now: Tick) -> Option<Op> {
-        let _ = self.advance_clock(now);
-        while let Some(id) = self.op_queue.pop_front() {
-            let now = self.now;
+        let now = self.advance_clock(now);
+        loop {
+            let id = self.op_queue.pop_front()?;
             let Some(slot) = self.slot_mut(id) else {
                 continue;
             };
@@ -355,7 +345,6 @@ impl LeaseTable {
                 return Some(slot.op(id, op, now));
             }
         }
-        None
     }
 
     /// Returns whether [`poll_event`](LeaseTable::poll_event) has an event.
@@ -378,6 +367,9 @@ impl LeaseTable {
 
     /// Handles the outcome of an operation.
     pub fn handle_outcome(&mut self, now: Tick, id: LeaseId, seq: Seq, outcome: Outcome) {
+        if let Outcome::Granted { sent_at } = outcome {
+            return self.handle_grant(now, (id, seq), sent_at, None, false);
+        }
         self.mark_notification_handled(now, id, Some(outcome));
         let wake_up = self.waiter_to_wake_after(id, outcome);
         self.update_lease(now, id, |lease, now| {
@@ -385,16 +377,6 @@ impl LeaseTable {
         });
         if let Some((waiter, wake)) = wake_up {
             self.update_lease(now, waiter, wake);
-        }
-    }
-
-    /// Remembers the fencing token of a grant. Call this before [`handle_outcome`](LeaseTable::handle_outcome).
-    fn handle_fence(&mut self, id: LeaseId, seq: Seq, fence: u64) {
-        let slot = self
-            .slot_mut(id)
-            .filter(|slot| slot.lease.awaits_reply(seq));
-        if let Some(extras) = slot.and_then(|slot| slot.extras.as_mut()) {
-            extras.fence = extras.fence_above.map(|_| fence);
         }
     }
 
@@ -450,12 +432,12 @@ impl LeaseTable {
                 self.update_table(now, index);
                 continue;
             }
-            if self.slots[index as usize].lease.state() == State::Queued {
+            let slot = &self.slots[index as usize];
+            if slot.lease.state() == State::Queued {
                 // This request has reached its deadline in the local queue. It must report a timeout if the lock is taken, or an error if
                 // the server is failing. Only the first request in the queue talks to the server and knows which case applies. So copy
                 // the last known holder and error from the first request.
-                let key = &self.slots[index as usize].key;
-                if let Some(first_in_queue) = self.queues.first_in_queue(&self.slots, key) {
+                if let Some(first_in_queue) = self.first_in_queue(&slot.key) {
                     self.copy_last_holder_and_error(now, first_in_queue, index);
                 }
             }
@@ -486,10 +468,13 @@ impl LeaseTable {
 
     /// Returns the id of the lease in this slot.
     fn id(&self, index: u32) -> LeaseId {
-        LeaseId {
-            index,
-            generation: self.slots[index as usize].generation,
-        }
+        let generation = self.slots[index as usize].generation;
+        LeaseId { index, generation }
+    }
+
+    /// Returns the index of the first request in the local queue for this key.
+    fn first_in_queue(&self, key: &[u8]) -> Option<u32> {
+        self.queues.first_in_queue(&self.slots, key)
     }
 
     /// Returns a mutable reference to the `LastSeen` of a lease.
@@ -499,6 +484,7 @@ impl LeaseTable {
     }
 
     /// Calls `input` with the `Lease` that `id` identifies. Then updates the table's deadlines, queues and events to match that `Lease`.
+    #[inline(always)]
     fn update_lease(&mut self, now: Tick, id: LeaseId, input: impl FnOnce(&mut Lease, Tick)) {
         let now = self.advance_clock(now);
         if let Some(slot) = self.slot_mut(id) {
@@ -526,31 +512,40 @@ fn make_room<T>(list: &mut Vec<T>) {
     }
 }
 
+/// Appends copies of `filler` until the list has an element at `index`.
+#[inline(always)]
+fn resize_to_contain<T: Copy>(list: &mut Vec<T>, index: u32, filler: T) {
+    while list.len() <= index as usize {
+        make_room(list);
+        list.push(filler);
+    }
+}
+
 impl Slot {
-    /// Returns the number that the fencing token must exceed, if a fencing token was requested.
-    fn fence_above(&self) -> Option<u64> {
-        self.extras.as_ref().and_then(|extras| extras.fence_above)
+    /// Returns the options of the request.
+    fn options(&self) -> &Options {
+        let extras = self.extras.as_ref();
+        extras.map_or(&Options::NONE, |extras| &extras.options)
     }
 
-    fn sharing(&self) -> Sharing {
-        let extras = self.extras.as_ref();
-        extras.map_or(Sharing::Exclusive, |extras| extras.sharing)
+    fn is_shared(&self) -> bool {
+        self.options().sharing.is_shared()
     }
 
     #[inline(always)]
-    fn op(&self, id: LeaseId, op: crate::lease::LeaseOp, now: Tick) -> Op {
+    fn op(&self, id: LeaseId, LeaseOp { seq, kind }: LeaseOp, now: Tick) -> Op {
+        let (lease, options) = (&*self.lease, self.options());
         Op {
             id,
-            seq: op.seq,
-            kind: op.kind,
-            fenced: self.fence_above().is_some(),
-            fair: self.lease.is_fair(),
-            shared: self.sharing().is_shared(),
-            replicas: self.extras.as_ref().and_then(|extras| extras.replicas),
-            keep_locked: op.kind == OpKind::Release
-                && self.lease.remaining_min_hold_time(now).is_some(),
-            waits: !self.lease.is_single_attempt(),
-            may_be_lost: self.lease.may_be_lost(),
+            seq,
+            kind,
+            fenced: options.fence_above.is_some(),
+            fair: lease.is_fair(),
+            shared: options.sharing.is_shared(),
+            replicas: options.replicas,
+            keep_locked: kind == OpKind::Release && lease.remaining_min_hold_time(now).is_some(),
+            waits: !lease.is_single_attempt(),
+            may_be_lost: lease.may_be_lost(),
         }
     }
 }

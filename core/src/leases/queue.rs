@@ -2,105 +2,77 @@
 //! acquire it.
 
 use super::Slot;
-use super::index::{KeyIndex, NO_LEASE};
+use super::index::KeyIndex;
 
-/// The position of a request in the queue that this process keeps for the lock.
+/// The position of a request in the queue that this process keeps for the lock. The queue is a ring: the last request precedes the first.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuePosition {
-    pub(super) is_queued: bool,
     pub(super) is_first: bool,
-    pub(super) next: u32,
-    /// The previous lease in the queue. For the first lease, this field points to the last lease in the queue.
+    next: u32,
     previous: u32,
 }
 
-impl Default for QueuePosition {
-    fn default() -> QueuePosition {
-        QueuePosition {
-            is_queued: false,
-            is_first: false,
-            next: NO_LEASE,
-            previous: NO_LEASE,
-        }
-    }
+/// Returns the requests in the queue that begins with `first_in_queue`.
+pub(super) fn requests(slots: &[Slot], first_in_queue: u32) -> impl Iterator<Item = &Slot> {
+    core::iter::successors(slots.get(first_in_queue as usize), move |slot| {
+        let next = slot.place?.next;
+        slots.get(next as usize).filter(|_| next != first_in_queue)
+    })
 }
 
 impl KeyIndex {
     /// Returns the first lease in the queue for this key.
     pub(super) fn first_in_queue(&self, slots: &[Slot], key: &[u8]) -> Option<u32> {
-        self.find(key, |first_in_queue| {
-            slots[first_in_queue as usize].key == key
+        self.find(key, |first| slots[first as usize].key == key)
+    }
+
+    /// Adds a lease to the end of its lock's queue, which begins with `first`. If `first` is `None`, creates that queue.
+    pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], first: Option<u32>, index: u32) {
+        let next = first.unwrap_or(index);
+        let previous = first.map_or(index, |first| place(slots, first).previous);
+        let is_first = first.is_none();
+        slots[index as usize].place = Some(QueuePosition {
+            is_first,
+            next,
+            previous,
+        });
+        if is_first {
+            return self.insert(&slots[index as usize].key, index);
+        }
+        place(slots, previous).next = index;
+        place(slots, next).previous = index;
+    }
+
+    /// Puts a lease at the front of its lock's queue, whether or not the lease was already queued. Returns the lease that was at the front.
+    pub(super) fn move_to_front(&mut self, slots: &mut [Slot], index: u32) -> Option<u32> {
+        self.remove_from_queue(slots, index);
+        let first = self.first_in_queue(slots, &slots[index as usize].key);
+        self.add_to_queue(slots, first, index);
+        place(slots, first?).is_first = false;
+        place(slots, index).is_first = true;
+        self.replace(first?, index);
+        first
+    }
+
+    /// Removes a lease from its queue, if it is in one. If the lease was at the front, returns its successor.
+    pub(super) fn remove_from_queue(&mut self, slots: &mut [Slot], index: u32) -> Option<u32> {
+        let removed = slots[index as usize].place.take()?;
+        if removed.next == index {
+            self.remove(index);
+            return None;
+        }
+        place(slots, removed.previous).next = removed.next;
+        let next = place(slots, removed.next);
+        next.previous = removed.previous;
+        next.is_first |= removed.is_first;
+        removed.is_first.then(|| {
+            self.replace(index, removed.next);
+            removed.next
         })
     }
+}
 
-    /// Creates the queue for a lock, with the request in `slots[index]` as its only entry. The lock must not have a queue yet.
-    pub(super) fn create_queue(&mut self, slots: &mut [Slot], index: u32) {
-        self.insert(&slots[index as usize].key, index);
-        slots[index as usize].place = QueuePosition {
-            is_queued: true,
-            is_first: true,
-            previous: index,
-            ..QueuePosition::default()
-        };
-    }
-
-    /// Adds a lease to the end of a queue.
-    pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], first_in_queue: u32, index: u32) {
-        let last = core::mem::replace(&mut slots[first_in_queue as usize].place.previous, index);
-        slots[last as usize].place.next = index;
-        slots[index as usize].place = QueuePosition {
-            is_queued: true,
-            previous: last,
-            ..QueuePosition::default()
-        };
-    }
-
-    /// Puts a lease at the front of its lock's queue, whether or not the lease was already queued.
-    pub(super) fn move_to_front(&mut self, slots: &mut [Slot], index: u32) {
-        if slots[index as usize].place.is_queued {
-            self.remove_from_queue(slots, index);
-        }
-        match self.first_in_queue(slots, &slots[index as usize].key) {
-            None => self.create_queue(slots, index),
-            Some(old) => {
-                self.replace(old, index);
-                let place = &mut slots[old as usize].place;
-                let last = core::mem::replace(&mut place.previous, index);
-                place.is_first = false;
-                slots[index as usize].place = QueuePosition {
-                    is_queued: true,
-                    is_first: true,
-                    next: old,
-                    previous: last,
-                };
-            }
-        }
-    }
-
-    /// Removes a lease from its queue. If the lease was at the front, returns its successor.
-    pub(super) fn remove_from_queue(&mut self, slots: &mut [Slot], index: u32) -> Option<u32> {
-        let place = slots[index as usize].place;
-        let mut new_first = None;
-        if place.is_first && place.next == NO_LEASE {
-            self.remove(index);
-        } else if place.is_first {
-            self.replace(index, place.next);
-            let next = &mut slots[place.next as usize].place;
-            next.is_first = true;
-            next.previous = place.previous;
-            new_first = Some(place.next);
-        } else {
-            slots[place.previous as usize].place.next = place.next;
-            if place.next == NO_LEASE {
-                if let Some(first_in_queue) = self.first_in_queue(slots, &slots[index as usize].key)
-                {
-                    slots[first_in_queue as usize].place.previous = place.previous;
-                }
-            } else {
-                slots[place.next as usize].place.previous = place.previous;
-            }
-        }
-        slots[index as usize].place = QueuePosition::default();
-        new_first
-    }
+fn place(slots: &mut [Slot], index: u32) -> &mut QueuePosition {
+    let place = slots[index as usize].place.as_mut();
+    place.expect("a queue links only queued requests")
 }

@@ -10,25 +10,17 @@ use crate::lease::{Lease, OpKind};
 pub(super) struct TokenRotationSecrets {
     /// The random bytes of the next token.
     next_secret: Option<[u8; 16]>,
-    secrets: Vec<(u32, [u8; 16])>,
-}
-
-impl TokenRotationSecrets {
-    pub(super) fn secrets(&self) -> &[(u32, [u8; 16])] {
-        &self.secrets
-    }
+    /// The attempt number and the random bytes of each token that may be in the key.
+    pub(super) secrets: Vec<(u32, [u8; 16])>,
 }
 
 impl LeaseTable {
     /// Returns whether a queued renewal needs random bytes for a new token. If so, call
     /// [`provide_random_bytes`](LeaseTable::provide_random_bytes) before [`poll_op`](LeaseTable::poll_op).
+    #[inline]
     pub fn needs_random_bytes(&self) -> bool {
-        let is_due = |lease: &Lease| lease.is_token_rotation_due();
-        self.leases_with_token_rotation > 0
-            && self
-                .op_queue
-                .iter()
-                .any(|id| self.lease(*id).is_some_and(is_due))
+        let is_due = |id: &_| self.lease(*id).is_some_and(Lease::is_token_rotation_due);
+        self.leases_with_token_rotation > 0 && self.op_queue.iter().any(is_due)
     }
 
     /// Provides random bytes for the token rotations that are due. Get the bytes from the operating system just before this call, so that a
@@ -75,11 +67,7 @@ impl LeaseTable {
                 (Some(random), Some(extras)) => {
                     // Each lease needs different random bytes for its new token, but `random` is the same for all leases. So XOR `random`
                     // with this lease's own random bytes, `slot.secret`.
-                    let mut secret = random;
-                    secret
-                        .iter_mut()
-                        .zip(slot.secret)
-                        .for_each(|(byte, secret)| *byte ^= secret);
+                    let secret = core::array::from_fn(|index| random[index] ^ slot.secret[index]);
                     extras.rotation.next_secret = Some(secret);
                 }
                 _ => slot.lease.renew_with_same_token(),
@@ -91,14 +79,12 @@ impl LeaseTable {
 impl Slot {
     /// Stores the random part of the new token that a renewal writes. Does nothing for other operations. Call this when the driver fetches
     /// an operation to send.
+    #[inline(always)]
     pub(super) fn save_token_rotation_secret(&mut self, kind: OpKind) {
         if let (OpKind::RotateToken { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);
-            rotation.secrets.retain(|(attempt, _)| {
-                lease
-                    .own_token_attempt_numbers()
-                    .any(|own_attempt| own_attempt == *attempt)
-            });
+            let is_own = |attempt| lease.own_token_attempt_numbers().any(|own| own == attempt);
+            rotation.secrets.retain(|(attempt, _)| is_own(*attempt));
             let secret = rotation.next_secret.take().unwrap_or(self.secret);
             rotation.secrets.push((attempt, secret));
         }

@@ -77,6 +77,18 @@ pub struct Options {
     pub rotate_token: bool,
 }
 
+impl Options {
+    /// The options of a plain lock: every option is turned off.
+    pub const NONE: Options = Options {
+        fence_above: None,
+        fair_waiter_lease: None,
+        max_waiters: None,
+        replicas: None,
+        sharing: Sharing::Exclusive,
+        rotate_token: false,
+    };
+}
+
 /// An operation for the store to execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Op {

@@ -4,16 +4,14 @@
 use alloc::boxed::Box;
 use core::mem::replace;
 
-use super::index::NO_LEASE;
 use super::{ErrorReport, EventKind, Holder, LastSeen, LeaseId, LeaseTable, LockEvent};
 use crate::error::Failure;
-use crate::lease::{self, Cause, State};
+use crate::lease::{Cause, LeaseEvent, State};
 use crate::time::Tick;
 
 impl LeaseTable {
     pub(super) fn is_held(&self, index: u32) -> bool {
-        let lease = &self.slots[index as usize].lease;
-        lease.is_held_at(self.now)
+        self.slots[index as usize].lease.is_held_at(self.now)
     }
 
     /// Refuses a single-attempt request without asking the store, because this process already holds the lock. `holder` is the index of the
@@ -22,7 +20,6 @@ impl LeaseTable {
         let kind = EventKind::HeldByOther(self.local_holder(now, holder));
         self.events.push_back(LockEvent { id, kind });
         self.slots[id.index()].lease.drop_guard(now);
-        self.update_table(now, id.index);
     }
 
     pub(super) fn local_holder(&self, now: Tick, index: u32) -> Holder {
@@ -35,17 +32,19 @@ impl LeaseTable {
 
     /// Updates the table after a lease has changed. Call this after every method that can change a lease.
     pub(super) fn update_table(&mut self, now: Tick, index: u32) {
-        let slot = &self.slots[index as usize];
-        let stays_held = slot.state.is_held() && slot.lease.state().is_held();
-        let id = self.id(index);
-        if slot.lease.has_events() {
-            self.forward_events(now, id);
+        let mut slot = &mut self.slots[index as usize];
+        let (generation, mut other_changed_lease) = (slot.generation, None);
+        let id = LeaseId { index, generation };
+        let lease = &mut *slot.lease;
+        // A renewal is the most frequent change. Its event needs no further data, and the local queue stays the same.
+        if let Some(valid_until) = lease.take_renewed_event() {
+            let kind = EventKind::Renewed { valid_until };
+            self.events.push_back(LockEvent { id, kind });
         }
-        let other_changed_lease = match stays_held {
-            true => None,
-            false => self.update_queue(now, index),
-        };
-        let slot = &mut self.slots[index as usize];
+        if lease.has_events() || !(slot.state.is_held() && lease.state().is_held()) {
+            other_changed_lease = self.forward_events_and_update_queue(now, id);
+            slot = &mut self.slots[index as usize];
+        }
         let lease = &mut *slot.lease;
         let state = lease.state();
         self.deadlines.set(index, lease.deadline());
@@ -74,19 +73,26 @@ impl LeaseTable {
             self.free_slots.push(index);
         }
         if let Some(other) = other_changed_lease {
-            self.update_table(now, other);
+            self.update_other_lease(now, other);
         }
     }
 
-    fn forward_events(&mut self, now: Tick, id: LeaseId) {
+    #[inline(never)] // A loop in `update_table` would slow down renewals.
+    fn update_other_lease(&mut self, now: Tick, index: u32) {
+        self.update_table(now, index);
+    }
+
+    #[inline(never)] // Inlining would slow down renewals.
+    fn forward_events_and_update_queue(&mut self, now: Tick, id: LeaseId) -> Option<u32> {
         while let Some(event) = self.slots[id.index()].lease.poll_event() {
             let kind = self.event_kind(now, id.index, event);
             self.events.push_back(LockEvent { id, kind });
         }
+        self.update_queue(now, id.index)
     }
 
     #[inline(never)] // With inlining, the compiler would compute the fields of all match arms for every event.
-    fn event_kind(&mut self, now: Tick, index: u32, event: lease::LeaseEvent) -> EventKind {
+    fn event_kind(&mut self, now: Tick, index: u32, event: LeaseEvent) -> EventKind {
         let last_seen = self.slots[index as usize].last_seen.as_deref();
         let holder = || last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone());
         let error_report = |failure| ErrorReport {
@@ -99,7 +105,7 @@ impl LeaseTable {
             },
         };
         match event {
-            lease::LeaseEvent::Acquired { valid_until } => {
+            LeaseEvent::Acquired { valid_until } => {
                 // Forget the previous holder.
                 let slot = &mut self.slots[index as usize];
                 slot.last_seen = None;
@@ -108,17 +114,15 @@ impl LeaseTable {
                     fence: slot.extras.as_ref().and_then(|extras| extras.fence),
                 }
             }
-            lease::LeaseEvent::HeldByOther { remaining } => EventKind::HeldByOther(Holder {
+            LeaseEvent::HeldByOther { remaining } => EventKind::HeldByOther(Holder {
                 remaining,
                 ..holder()
             }),
-            lease::LeaseEvent::TimedOut => EventKind::TimedOut(self.last_known_holder(now, index)),
-            lease::LeaseEvent::Failed(failure) => EventKind::Failed(error_report(failure)),
-            lease::LeaseEvent::Renewed { valid_until } => EventKind::Renewed { valid_until },
-            lease::LeaseEvent::RenewalFailed(failure) => {
-                EventKind::RenewalFailed(error_report(failure))
-            }
-            lease::LeaseEvent::Lost(mut lost) => {
+            LeaseEvent::TimedOut => EventKind::TimedOut(self.last_known_holder(now, index)),
+            LeaseEvent::Failed(failure) => EventKind::Failed(error_report(failure)),
+            LeaseEvent::Renewed { valid_until } => EventKind::Renewed { valid_until },
+            LeaseEvent::RenewalFailed(failure) => EventKind::RenewalFailed(error_report(failure)),
+            LeaseEvent::Lost(mut lost) => {
                 let forced_by = last_seen.and_then(|last_seen| last_seen.force_released_by.clone());
                 if matches!(lost.cause, Cause::Gone | Cause::Replaced) && forced_by.is_some() {
                     lost.cause = Cause::Forced;
@@ -130,19 +134,16 @@ impl LeaseTable {
                 };
                 EventKind::Lost { lost, by }
             }
-            lease::LeaseEvent::NoLongerHeld => EventKind::NoLongerHeld,
-            lease::LeaseEvent::Released { confirmed } => EventKind::Released { confirmed },
-            lease::LeaseEvent::Abandoned => EventKind::Abandoned,
+            LeaseEvent::NoLongerHeld => EventKind::NoLongerHeld,
+            LeaseEvent::Released { confirmed } => EventKind::Released { confirmed },
+            LeaseEvent::Abandoned => EventKind::Abandoned,
         }
     }
 
     /// Returns the last known holder, for the `TimedOut` event.
     fn last_known_holder(&self, now: Tick, index: u32) -> Holder {
         let key = &self.slots[index as usize].key;
-        let first_in_queue = self
-            .queues
-            .first_in_queue(&self.slots, key)
-            .unwrap_or(index);
+        let first_in_queue = self.first_in_queue(key).unwrap_or(index);
         if first_in_queue != index && self.is_held(first_in_queue) {
             return self.local_holder(now, first_in_queue);
         }
@@ -153,68 +154,52 @@ impl LeaseTable {
     /// Copies the last known holder and the last error from one request to another. Both requests are for the same lock.
     pub(super) fn copy_last_holder_and_error(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
-        let is_held_by_this_process = source.state.is_held() && source.lease.state() != State::Lost;
-        let (failure, mut last_seen) = if is_held_by_this_process {
-            let holder = Holder::labelled(self.names.label(), None);
-            let last_seen = LastSeen {
-                holder,
-                ..LastSeen::default()
-            };
-            (None, last_seen)
+        let is_local_holder = source.state.is_held() && source.lease.state() != State::Lost;
+        let (mut failure, mut last_seen) = (None, Box::<LastSeen>::default());
+        if is_local_holder {
+            last_seen.holder = Holder::labelled(self.names.label(), None);
         } else {
-            let last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
+            *last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
             // Copy the error only if it is a temporary server or connection error. Other errors may be caused by the options of request
             // `from`, and request `to` may have different options.
-            let failure = source.lease.last_failure().map(|failure| match failure {
+            failure = source.lease.last_failure().map(|failure| match failure {
                 Failure::Server(_) | Failure::Connection(_) if failure.is_temporary() => failure,
                 _ => Failure::NoReply,
             });
-            (failure, last_seen)
-        };
-        let slot = &mut self.slots[to as usize];
-        slot.lease
-            .inherit_last_known_status(failure, is_held_by_this_process.then_some(now));
+        }
+        let (slot, released_at) = (&mut self.slots[to as usize], is_local_holder.then_some(now));
+        slot.lease.inherit_last_known_status(failure, released_at);
         // If there is no error text to copy, keep the existing text of request `to`. That request may have received only part of a reply,
         // and may still need the text to report the failure.
-        let own_text = slot
-            .last_seen
-            .take()
-            .and_then(|last_seen| last_seen.error_text);
+        let own_text = slot.last_seen.take().and_then(|own| own.error_text);
         last_seen.error_text = last_seen.error_text.or(own_text);
-        slot.last_seen = Some(Box::new(last_seen));
+        slot.last_seen = Some(last_seen);
     }
 
     /// Updates the local queue after the state of a lease has changed. If this affects another lease, returns that lease's index.
-    #[inline(never)] // Inlining would slow down renewals, which leave the queue unchanged.
     fn update_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
-        let slot = &self.slots[index as usize];
-        let (place, was_held) = (slot.place, slot.state.is_held());
+        let slot = &mut self.slots[index as usize];
+        let (is_first, was_held) = (slot.place.map(|place| place.is_first), slot.state.is_held());
         match slot.lease.state() {
             // A request leaves this client's queue once it holds a shared lock. The next request can then try to acquire the lock.
-            state if state.is_held() && slot.sharing().is_shared() => match place.is_queued {
-                true => self.advance_local_queue(now, index),
-                false => None,
-            },
+            state if state.is_held() && slot.is_shared() => self.advance_local_queue(now, index),
             // Only a new holder (`!was_held`) moves to the front of the queue. `is_held()` alone is not enough: it is also true for a
             // former holder that has not yet noticed the loss of its lock.
-            state if state.is_held() && !place.is_first && !was_held => {
+            state if state.is_held() && is_first != Some(true) && !was_held => {
                 // This lease got the lock although it was not first in the queue. Move it to the front, where the holder belongs.
-                self.queues.move_to_front(&mut self.slots, index);
-                let former_first = self.slots[index as usize].place.next;
-                (former_first != NO_LEASE).then(|| {
-                    let lease = &mut self.slots[former_first as usize].lease;
-                    lease.pause_attempts(now);
-                    // `former_first` may still believe that it holds the lock, although another request has just acquired it. Make
-                    // `former_first` renew now, so that it notices the loss.
-                    lease.renew_now(now);
-                    former_first
-                })
+                let former_first = self.queues.move_to_front(&mut self.slots, index)?;
+                let lease = &mut self.slots[former_first as usize].lease;
+                lease.pause_attempts(now);
+                // `former_first` may still believe that it holds the lock, although another request has just acquired it. Make
+                // `former_first` renew now, so that it notices the loss.
+                lease.renew_now(now);
+                Some(former_first)
             }
-            State::Ready | State::Backoff if place.is_queued && !place.is_first => {
-                self.slots[index as usize].lease.pause_attempts(now);
+            State::Ready | State::Backoff if is_first == Some(false) => {
+                slot.lease.pause_attempts(now);
                 None
             }
-            State::Releasing | State::Lost | State::CleaningUp | State::Done if place.is_queued => {
+            State::Releasing | State::Lost | State::CleaningUp | State::Done => {
                 self.advance_local_queue(now, index)
             }
             _ => None,

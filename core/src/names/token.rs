@@ -71,6 +71,7 @@ impl Token {
     ///     assert_eq!(Token::parse(token.as_bytes()).unwrap().kind, kind);
     /// }
     /// ```
+
     pub fn with_kind(
         kind: TokenKind,
         label: &str,
@@ -78,33 +79,45 @@ impl Token {
         secret: &[u8; 16],
         attempt: u32,
     ) -> Token {
-        let mut token = Token {
-            bytes: [0; BUFFER_LEN],
-            len: 0,
-        };
-        let (head, after_head) = token.bytes.split_at_mut(TIMESTAMP_OFFSET);
+        let mut token = Token::empty();
+        token.write(kind, label, requested_at_ms, secret, attempt);
+        token
+    }
+
+    /// Returns an empty buffer for [`write`](Token::write).
+    #[inline(always)]
+    pub(crate) fn empty() -> Token {
+        let bytes = [0; BUFFER_LEN];
+        Token { bytes, len: 0 }
+    }
+
+    /// Like [`with_kind`](Token::with_kind), but writes the token in place, which saves a copy.
+    pub(crate) fn write(
+        &mut self,
+        kind: TokenKind,
+        label: &str,
+        at_ms: u64,
+        secret: &[u8; 16],
+        attempt: u32,
+    ) {
+        const HAS_ROOM: &str = "the buffer has room for the longest token";
+        let (head, after_head) = self.bytes.split_at_mut(TIMESTAMP_OFFSET);
         head[..TOKEN_PREFIX.len()].copy_from_slice(TOKEN_PREFIX);
         head[TOKEN_PREFIX.len()..].copy_from_slice(&[kind as u8, b':']);
-        let Some(time_buffer) = after_head.first_chunk_mut() else {
-            return token;
-        };
-        let time_len = decimal::write(requested_at_ms, time_buffer);
+        let time_buffer = after_head.first_chunk_mut().expect(HAS_ROOM);
+        let time_len = decimal::write(at_ms, time_buffer);
         after_head[time_len] = b':';
         let label_bytes = &label.as_bytes()[..label.len().min(MAX_LABEL_LENGTH)];
         let (start, end) = (time_len + 1, time_len + 1 + label_bytes.len());
         after_head[start..end].copy_from_slice(label_bytes);
-        let Some(tail) = after_head[end..].first_chunk_mut::<MAX_LEN_AFTER_LABEL>() else {
-            return token;
-        };
+        let tail: &mut [u8; MAX_LEN_AFTER_LABEL] =
+            after_head[end..].first_chunk_mut().expect(HAS_ROOM);
         tail[0] = b'.';
         tail[1..=SECRET_DIGITS].copy_from_slice(&hex(secret));
         tail[1 + SECRET_DIGITS] = b'.';
-        let Some(attempt_buffer) = tail.last_chunk_mut() else {
-            return token;
-        };
+        let attempt_buffer = tail.last_chunk_mut().expect(HAS_ROOM);
         let attempt_len = decimal::write(attempt.into(), attempt_buffer);
-        token.len = (TIMESTAMP_OFFSET + end + 1 + SECRET_DIGITS + 1 + attempt_len) as u8;
-        token
+        self.len = (TIMESTAMP_OFFSET + end + 1 + SECRET_DIGITS + 1 + attempt_len) as u8;
     }
 
     /// Parses a token from a server. Returns `None` if another program wrote the value. Such a value can be secret, so do not show it.
@@ -186,6 +199,7 @@ pub struct ParsedToken<'a> {
 
 /// Converts the random bytes of a token to hexadecimal digits. These bytes must stay secret. The code has no branches and no table lookups,
 /// so that its running time does not reveal them.
+#[inline(always)]
 fn hex(secret: &[u8; 16]) -> [u8; SECRET_DIGITS] {
     let mut digits = [0; SECRET_DIGITS];
     for (pair, byte) in digits.chunks_exact_mut(2).zip(secret) {

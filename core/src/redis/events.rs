@@ -71,15 +71,24 @@ impl fmt::Display for NoNotifications {
     }
 }
 
-/// Reports why the server sends no notifications, unless the last report gave the same reason.
-pub(super) fn report_notifications_unavailable(
-    last_reported_reason: &mut Option<NoNotifications>,
-    events: &mut VecDeque<ConnectionEvent>,
-    reason: NoNotifications,
-) {
-    if last_reported_reason.as_ref() != Some(&reason) {
-        *last_reported_reason = Some(reason.clone());
-        events.push_back(ConnectionEvent::NoNotifications(reason));
+/// The events that the driver has not taken yet.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ConnectionEvents {
+    pub(super) queue: VecDeque<ConnectionEvent>,
+    /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to `None` when a notification arrives.
+    pub(super) last_polling_reason: Option<NoNotifications>,
+}
+
+impl ConnectionEvents {
+    pub(super) fn report(&mut self, event: ConnectionEvent) {
+        self.queue.push_back(event);
+    }
+
+    /// Reports why the server sends no notifications, unless the last report gave the same reason.
+    pub(super) fn report_polling(&mut self, reason: NoNotifications) {
+        if self.last_polling_reason.replace(reason.clone()).as_ref() != Some(&reason) {
+            self.report(ConnectionEvent::NoNotifications(reason));
+        }
     }
 }
 

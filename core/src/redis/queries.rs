@@ -1,5 +1,7 @@
 //! Sends queries. Queries and lease operations share one connection.
 
+use core::time::Duration;
+
 use super::RedisClient;
 use crate::commands::{Exchange, InfoSection, QueryExchange};
 use crate::connection::Connection;
@@ -55,28 +57,19 @@ impl RedisClient {
         self.queries.cancel_query(id, unsent);
     }
 
-    /// Encodes the next step of a query. Returns `false` if there is none.
-    pub(super) fn submit_query_step(&mut self) -> bool {
-        let Some(id) = self.queries.next_ready_query() else {
-            return false;
-        };
-        let query_exchange = QueryExchange::new(&self.capabilities, id);
-        let replica_delay = self.replica_delay(None);
-        let (queries, timeout) = (&self.queries, self.config.reply_timeout + replica_delay);
-        if self.connection.is_ready() {
-            self.connection
-                .submit(RequestTag::Query(query_exchange), timeout, |out| {
-                    query_exchange.commands(queries, |args| encode_to(args, out))
-                });
-        }
-        true
+    /// Encodes the next step of a query.
+    pub(super) fn submit_query_step(&mut self, id: QueryId) {
+        let exchange = QueryExchange::new(&self.capabilities, id);
+        let replica_delay = Duration::from_micros(self.replica_delay_us(None));
+        let timeout = self.config.reply_timeout + replica_delay;
+        let encode = |out: &mut _| exchange.commands(&self.queries, |args| encode_to(args, out));
+        self.connection
+            .submit(RequestTag::Query(exchange), timeout, encode);
     }
 }
 
 /// Removes the current step of a query from the transmit buffer. Returns `false` if part of the step has already been sent, or if it is not
 /// in the buffer.
 pub(super) fn withdraw(connection: &mut Connection<RequestTag>, id: QueryId) -> bool {
-    connection.remove_unsent(
-        |tag| matches!(tag, RequestTag::Query(query_exchange) if query_exchange.id == id),
-    )
+    connection.remove_unsent(|tag| matches!(tag, RequestTag::Query(step) if step.id == id))
 }

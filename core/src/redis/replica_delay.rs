@@ -1,27 +1,24 @@
 //! Extends reply timeouts by the time that the server can spend waiting for replicas.
 
-use core::time::Duration;
-
 use super::RedisClient;
 use crate::replicas::Replicas;
 
 impl RedisClient {
-    /// Returns the time to add to the reply timeout of the next command. The server executes commands in order, so a command is delayed
-    /// whenever an earlier command waits for replicas. The result assumes the worst case: the next command and all unanswered commands
-    /// each wait as long as possible.
-    pub(super) fn replica_delay(&mut self, replicas: Option<Replicas>) -> Duration {
-        let unanswered_count = self.connection.unanswered_count();
+    /// Returns the microseconds to add to the reply timeout of the next command. The server executes commands in order, so a command is
+    /// delayed whenever an earlier command waits for replicas. The result assumes the worst case: the next command and all unanswered
+    /// commands each wait as long as possible.
+    #[inline]
+    pub(super) fn replica_delay_us(&mut self, replicas: Option<Replicas>) -> u64 {
+        if replicas.is_none() && self.longest_replica_wait_ms == 0 {
+            return 0;
+        }
+        let unanswered_count = self.connection.unanswered_count() as u64;
         if unanswered_count == 0 {
-            self.longest_replica_wait = Duration::ZERO;
+            self.longest_replica_wait_ms = 0;
         }
-        if let Some(replicas) = replicas {
-            self.longest_replica_wait = self.longest_replica_wait.max(replicas.within());
-        }
-        if self.longest_replica_wait.is_zero() {
-            return Duration::ZERO;
-        }
-        let pending_command_count = u32::try_from(unanswered_count + 1).unwrap_or(u32::MAX);
-        self.longest_replica_wait
-            .saturating_mul(pending_command_count)
+        let wait_ms = replicas.map_or(0, |replicas| replicas.within_ms);
+        self.longest_replica_wait_ms = self.longest_replica_wait_ms.max(wait_ms);
+        let longest_wait_us = u64::from(self.longest_replica_wait_ms) * 1_000;
+        longest_wait_us.saturating_mul(unanswered_count + 1)
     }
 }

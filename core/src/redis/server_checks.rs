@@ -4,9 +4,9 @@
 //! [`RedisConfig::refuse_server_that_may_evict_keys`](super::RedisConfig::refuse_server_that_may_evict_keys) is set, the client checks the
 //! server's eviction policy before it uses the server for locks.
 
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
+use super::events::ConnectionEvents;
 use super::queries::RequestTag;
 use super::{ConnectionEvent, RedisClient};
 use crate::commands::{InfoSection, Risk};
@@ -14,10 +14,13 @@ use crate::connection::ServerInfo;
 use crate::error::{ConnectionFault, ServerError, UnsuitableServer};
 use crate::resp::{Value, encode_to};
 
+/// The reason to end a connection, and the error message.
+pub(super) type FaultWithText = (ConnectionFault, Vec<u8>);
+
 /// Tracks which server settings the client still has to check on this connection, and which risky settings it has already reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerChecks {
-    /// The sections of `INFO` that the client still has to request.
+    /// The sections of `INFO` that the client still has to request. It sends these requests when it has no other commands to send.
     pub(super) pending_sections: Vec<InfoSection>,
     /// The server whose eviction policy is being checked. The client uses the server only after this check has passed.
     server_being_checked: Option<ServerInfo>,
@@ -32,31 +35,16 @@ impl RedisClient {
         self.submit_info_command(InfoSection::Memory);
     }
 
-    /// Queues an `INFO` command for the next pending check. Does nothing if no check is pending.
-    pub(super) fn submit_next_server_check(&mut self) {
-        if let Some(section) = self.server_checks.pending_sections.pop() {
-            self.submit_info_command(section);
-        }
-    }
-
-    fn submit_info_command(&mut self, section: InfoSection) {
-        let timeout = self.config.reply_timeout;
-        self.connection
-            .submit(RequestTag::ServerCheck(section), timeout, |out| {
-                encode_to(&section.command(), out);
-                1
-            });
+    pub(super) fn submit_info_command(&mut self, section: InfoSection) {
+        let (tag, timeout) = (RequestTag::ServerCheck(section), self.config.reply_timeout);
+        self.connection.submit(tag, timeout, |out| {
+            encode_to(&section.command(), out);
+            1
+        });
     }
 }
 
 impl ServerChecks {
-    /// Schedules the checks to run in the background. The client sends them when it has no other commands to send.
-    pub(super) fn schedule_if_enabled(&mut self, is_enabled: bool) {
-        if is_enabled {
-            self.pending_sections = Vec::from([InfoSection::Persistence, InfoSection::Memory]);
-        }
-    }
-
     /// Ends the checks, because the connection has ended.
     pub(super) fn clear(&mut self) {
         self.pending_sections.clear();
@@ -72,8 +60,8 @@ impl ServerChecks {
         &mut self,
         section: InfoSection,
         reply: &Value<'_>,
-        events: &mut VecDeque<ConnectionEvent>,
-    ) -> Result<Option<ServerInfo>, (ConnectionFault, Vec<u8>)> {
+        events: &mut ConnectionEvents,
+    ) -> Result<Option<ServerInfo>, FaultWithText> {
         let risk = section.risk(reply);
         let server_being_checked = self.server_being_checked.take();
         let refusal = server_being_checked.and_then(|_| reason_to_refuse(reply, &risk));
@@ -85,7 +73,7 @@ impl ServerChecks {
             };
             if *last_reported != risk {
                 last_reported.clone_from(&risk);
-                events.extend(risk.map(ConnectionEvent::Risk));
+                events.queue.extend(risk.map(ConnectionEvent::Risk));
             }
         }
         refusal.map_or(Ok(server_being_checked), Err)
@@ -93,28 +81,18 @@ impl ServerChecks {
 }
 
 /// Checks the reply to `INFO memory`. If the client must refuse the server, returns the fault and an error message.
-fn reason_to_refuse(
-    reply: &Value<'_>,
-    risk: &Option<Option<Risk>>,
-) -> Option<(ConnectionFault, Vec<u8>)> {
-    let text = reply.error();
-    let error = text.map(ServerError::of);
-    match risk {
-        Some(Some(Risk::MayEvictKeys { policy })) => {
+fn reason_to_refuse(reply: &Value<'_>, risk: &Option<Option<Risk>>) -> Option<FaultWithText> {
+    let text = reply.error().unwrap_or_default();
+    let (reason, text) = match (risk, ServerError::of(text)) {
+        (Some(Some(Risk::MayEvictKeys { policy })), _) => {
             let setting = [b"maxmemory-policy ", policy.as_bytes()].concat();
-            Some((
-                ConnectionFault::UnsuitableServer(UnsuitableServer::MayEvictKeys),
-                setting,
-            ))
+            (UnsuitableServer::MayEvictKeys, setting)
         }
-        Some(_) => None,
-        None => {
-            let temporary_error = error.filter(|error| error.is_temporary());
-            let fault = temporary_error.map_or(
-                ConnectionFault::UnsuitableServer(UnsuitableServer::EvictionUnknown),
-                ConnectionFault::Handshake,
-            );
-            Some((fault, text.unwrap_or_default().to_vec()))
+        (Some(_), _) => return None,
+        (None, error) if error.is_temporary() => {
+            return Some((ConnectionFault::Handshake(error), text.to_vec()));
         }
-    }
+        (None, _) => (UnsuitableServer::EvictionUnknown, text.to_vec()),
+    };
+    Some((ConnectionFault::UnsuitableServer(reason), text))
 }

@@ -193,7 +193,7 @@ pub fn encode(args: &[Arg<'_>], out: &mut [u8]) -> Result<usize, BufferTooSmall>
 /// assert_eq!(out.chunk(), b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n");
 /// ```
 #[cfg(feature = "alloc")]
-#[inline]
+#[inline(always)]
 pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
     match write_command(args, out.reserve_space(0)) {
         Some(len) => out.mark_as_written(len),
@@ -274,7 +274,7 @@ fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
     Some(rest)
 }
 
-#[inline(always)]
+#[inline(never)] // With inlining, the constants of this function would slow down the loop over all arguments.
 fn put_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
     if number < 1_000_000 {
         if let Some(target) = out.first_chunk_mut::<12>() {

@@ -54,7 +54,7 @@ fn acquire_renew_release(server: Server) -> (Vec<String>, Vec<String>, Vec<Strin
     assert!(world.is_held(id), "{:?}", world.events_of(id));
     let acquire_commands = command_names(&world, 0);
     let log_len = world.server.log.len();
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.run(ms(10));
     let expires_at = world.server.keys.values().next().unwrap().1.unwrap();
     assert!(expires_at > world.now.as_micros() + 29_000_000);
@@ -101,7 +101,7 @@ fn unsupported_command_is_tried_only_once_per_connection() {
     // Until the connection closes, the client remembers which commands the server supports.
     let log_len = world.server.log.len();
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.run(ms(5));
     world.release(id);
     world.run(ms(5));
@@ -167,8 +167,8 @@ fn concurrent_releases_each_fall_back_to_the_script() {
         world.acquire_and_assert_held("a", timing(ms(30_000))),
         world.acquire_and_assert_held("b", timing(ms(30_000))),
     );
-    world.client.release(world.now, a);
-    world.client.release(world.now, b);
+    world.client.leases_mut().release(world.now, a);
+    world.client.leases_mut().release(world.now, b);
     let log_len = world.server.log.len();
     world.run(ms(10));
     assert_eq!(
@@ -365,7 +365,7 @@ fn retry_after_noscript_survives_a_connection_failure() {
     });
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
     world.loses_all_bytes = true;
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.drive();
     let bytes = b"-NOSCRIPT No matching script\r\nnonsense\r\n";
     world.client.receive_buffer()[..bytes.len()].copy_from_slice(bytes);
@@ -387,7 +387,7 @@ fn first_release_sends_the_full_script_text() {
     let mut world = World::new(Server::old_redis());
     world.run(ms(30));
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
-    world.client.drop_guard(world.now, id);
+    world.client.leases_mut().drop_guard(world.now, id);
     world.run(ms(1));
     let release: Vec<_> = command_names(&world, 0)
         .into_iter()

@@ -206,7 +206,7 @@ fn rule_s14_too_high_lower_bound_for_the_fence_is_refused_without_sending_a_comm
         secret: [1; 16],
         requested_at_ms: 0,
     };
-    let refused = world.client.acquire(world.now, &request);
+    let refused = world.client.leases_mut().acquire(world.now, &request);
     assert_eq!(refused, Err(ConfigError::FenceAbove(MAX_FENCE)));
     assert!(world.client.leases().is_empty());
 }

@@ -141,7 +141,7 @@ fn rule_s6_minimum_hold_time_does_not_apply_to_a_cancelled_request() {
 fn rule_s6_minimum_hold_does_not_apply_if_the_caller_never_received_the_lock() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
-    world.client.cancel(world.now, id);
+    world.client.leases_mut().cancel(world.now, id);
     world.run(ms(50));
     assert_eq!(world.stored_token("a"), None);
 }
@@ -205,7 +205,7 @@ fn rule_s5_minimum_hold_time_applies_after_an_unanswered_token_rotation() {
         let id = world.acquire_with(options, "a", with_min_hold(ms(3_000)), Wait::Forever);
         world.run(ms(30));
         for _ in 0..2 {
-            world.client.renew_now(world.now, id);
+            world.client.leases_mut().renew_now(world.now, id);
             world.run(ms(5));
             world.loses_replies = true;
         }
@@ -251,7 +251,7 @@ fn rule_s11_minimum_hold_time_above_the_longest_lease_is_refused() {
 fn rule_s6_abandoned_lock_expires_with_its_lease_despite_a_minimum_hold_time() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
-    world.client.abandon(world.now, id);
+    world.client.leases_mut().abandon(world.now, id);
     world.run(ms(50));
     assert!(!has_min_hold_placeholder(&mut world) && remaining_ttl(&world) <= ms(3_000));
 }

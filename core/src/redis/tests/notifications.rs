@@ -405,7 +405,7 @@ fn holder_subscribes_again_shortly_after_its_last_renewal() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id = world.acquire_and_assert_held("a", timing(LEASE));
     for _ in 0..5 {
-        world.client.renew_now(world.now, id);
+        world.client.leases_mut().renew_now(world.now, id);
         world.run(ms(10));
     }
     // During a quick series of renewals, the client does not subscribe to the key. It subscribes once, shortly after the last renewal.
@@ -475,7 +475,7 @@ fn renew_now_works_while_the_key_is_being_checked() {
         entry.1 = entry.1.map(|expires_at| expires_at + 1_000_000);
     });
     world.run(world.latency * 3 / 2);
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     let event_count_before = world.events.len();
     world.run(ms(10));
     assert!(world.is_held(id));
@@ -557,7 +557,7 @@ fn loss_is_reported_even_if_its_cause_cannot_be_read() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(LEASE));
     world.server.remove(KEY);
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     // Close the connection after the client has seen that the key is gone, but before it has found out why.
     world.run(world.latency * 5 / 2);
     assert!(!world.is_held(id) && world.events_of(id).len() == 1);
@@ -573,7 +573,7 @@ fn rule_s7_no_lock_is_lost_while_the_server_is_briefly_a_replica() {
         .map(|name| world.acquire_and_assert_held(name, timing(LEASE)))
         .into();
     world.server.command_error = Some("READONLY You can't write against a read only replica.");
-    world.client.renew_now(world.now, ids[0]);
+    world.client.leases_mut().renew_now(world.now, ids[0]);
     for _ in 0..10 {
         world.run(ms(1_000));
     }
@@ -624,7 +624,7 @@ fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
         entry.1 = entry.1.map(|expires_at| expires_at + 1_000);
     });
     world.run(world.latency * 3 / 2);
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.run(ms(10));
     assert_eq!(world.server.count_commands_containing("SET"), renewal_count);
     let last_event = &world.events.last().unwrap().2;
@@ -882,7 +882,7 @@ fn is_held_is_false_as_soon_as_the_client_sees_that_the_key_is_gone() {
     let id = world.acquire_and_assert_held("a", timing(LEASE));
     world.server.subscribed_keys.clear();
     world.server.remove(KEY);
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.run(world.latency * 2);
     // The client knows that the key is gone, but does not know the cause yet.
     let is_no_longer_held = |kind: &EventKind| matches!(kind, EventKind::NoLongerHeld);
@@ -923,7 +923,7 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
         world
             .server
             .change_keys_and_notify(|server| server.put("lock:d", &std::vec![b'x'; 300_000], None));
-        world.client.renew_now(world.now, lost_lock);
+        world.client.leases_mut().renew_now(world.now, lost_lock);
         world.run(ms(100));
         assert_eq!(reported_loss(&world, lost_lock).1, Cause::Replaced);
     }

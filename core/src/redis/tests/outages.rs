@@ -111,7 +111,7 @@ fn rule_s12_local_clock_going_back_does_not_affect_held_locks() {
     for step in [ms(1), ms(999), ms(100_000)] {
         world.client.handle_timeout(now - step);
         let _ = world.client.poll_output(now - step);
-        world.client.renew_now(now - step, id);
+        world.client.leases_mut().renew_now(now - step, id);
     }
     assert!(world.is_held(id));
     world.run(ms(100));

@@ -85,12 +85,12 @@ proptest! {
                     let wait = [Wait::Now, Wait::Forever, Wait::For(ms(u64::from(arg % 300)))][(arg % 3) as usize];
                     let name = [b'a' + (arg % 4) as u8];
                     let request = LeaseRequest { name: &name, timing, wait, options: Options::default(), secret: [1; 16], requested_at_ms: 0 };
-                    ids.push(client.acquire(now, &request).unwrap());
+                    ids.push(client.leases_mut().acquire(now, &request).unwrap());
                 }
-                2 => if let Some(id) = id { client.release(now, id) },
-                3 => if let Some(id) = id { client.drop_guard(now, id) },
-                4 => if let Some(id) = id { client.renew_now(now, id) },
-                5 if arg % 4 == 0 => if let Some(id) = id { client.abandon(now, id) },
+                2 => if let Some(id) = id { client.leases_mut().release(now, id) },
+                3 => if let Some(id) = id { client.leases_mut().drop_guard(now, id) },
+                4 => if let Some(id) = id { client.leases_mut().renew_now(now, id) },
+                5 if arg % 4 == 0 => if let Some(id) = id { client.leases_mut().abandon(now, id) },
                 6 if arg % 30 == 0 => client.close(now),
                 7 => client.handle_connected(now),
                 8 if arg % 4 == 0 => client.handle_disconnected(now),
@@ -200,7 +200,7 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
     (world.loses_replies, world.connect_result) = (false, ConnectResult::Succeeds);
     world.run(ms(4_000));
     for id in &ids {
-        world.client.drop_guard(world.now, *id);
+        world.client.leases_mut().drop_guard(world.now, *id);
     }
     world.drive();
     world.run(ms(8_000));

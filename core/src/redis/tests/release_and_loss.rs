@@ -120,7 +120,7 @@ fn rule_s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.pause(ms(2_900));
-    world.client.release(world.now, id);
+    world.client.leases_mut().release(world.now, id);
     world.run(ms(50));
     assert!(matches!(world.last_event(id).1, EventKind::Lost { .. }));
     // Although the lock is lost, the release still removes the token from the server. This completes the cleanup, so the lease table is

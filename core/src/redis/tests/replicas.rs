@@ -388,7 +388,7 @@ fn rule_s16_request_is_invalid_if_the_replica_timeout_is_too_long_for_the_lease(
         requested_at_ms: 0,
     };
     let lease = ms(30_000);
-    let refused = world.client.acquire(world.now, &request);
+    let refused = world.client.leases_mut().acquire(world.now, &request);
     assert_eq!(refused, Err(ConfigError::Replicas { replicas, lease }));
     assert!(world.client.leases().is_empty());
 }

@@ -43,7 +43,7 @@ fn lose_replies_then_disconnect(world: &mut World, span: Duration) {
 }
 
 fn renew(world: &mut World, id: LeaseId) {
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.run(ms(5));
 }
 
@@ -124,7 +124,7 @@ fn assumption_a5_if_a_process_is_cloned_only_one_copy_keeps_the_lock_after_a_ren
         // The process that has lost the lock drops its guard. This must not delete the key of the other process.
         let copy_has_lost = original.is_held(id);
         match copy_has_lost {
-            true => copy.client.drop_guard(copy.now, id),
+            true => copy.client.leases_mut().drop_guard(copy.now, id),
             false => original.drop_guard(id),
         }
         run_both_clients(&mut original, &mut copy, ms(5_000));
@@ -145,7 +145,7 @@ fn assumption_a5_cloned_processes_do_not_accept_each_others_tokens() {
         // The server executes a renewal that writes a new token, but the reply is lost. Then the test clones the process. The next tokens
         // of the two processes have the same attempt number, and differ only in their random part.
         original.loses_replies = true;
-        original.client.renew_now(original.now, id);
+        original.client.leases_mut().renew_now(original.now, id);
         original.run(ms(5));
         original.loses_replies = false;
         let mut copy = original.clone_process();
@@ -158,7 +158,7 @@ fn assumption_a5_cloned_processes_do_not_accept_each_others_tokens() {
             &mut original
         };
         assert_eq!(loss_cause(loser, id), Cause::Replaced);
-        loser.client.drop_guard(loser.now, id);
+        loser.client.leases_mut().drop_guard(loser.now, id);
         run_both_clients(&mut original, &mut copy, ms(3_000));
         assert!(original.is_held(id) || copy.is_held(id));
         assert!(original.stored_token("a").is_some());
@@ -193,7 +193,7 @@ fn assumption_a5_lock_survives_if_a_token_rotation_never_reaches_the_server() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     world.loses_all_bytes = true;
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.run(ms(5));
     world.loses_all_bytes = false;
     world.disconnect();
@@ -228,7 +228,7 @@ fn rule_s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
             let id = acquire(&mut world);
             match case {
                 // A renewal that writes a new token is in flight, and the server will execute it.
-                0 => world.client.renew_now(world.now, id),
+                0 => world.client.leases_mut().renew_now(world.now, id),
                 // The server executed the token rotation, but the reply was lost.
                 1 => {
                     world.loses_replies = true;
@@ -247,7 +247,7 @@ fn rule_s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
                 // The renewal that writes a new token has not been sent yet.
                 _ => {
                     world.max_bytes_per_write = 0;
-                    world.client.renew_now(world.now, id);
+                    world.client.leases_mut().renew_now(world.now, id);
                 }
             }
             world.drive();
@@ -359,7 +359,7 @@ fn assumption_a5_client_with_notifications_keeps_the_lock_after_an_unanswered_to
     world.run(ms(20));
     assert!(world.is_held(id));
     let now = world.now;
-    world.client.renew_now(now, id);
+    world.client.leases_mut().renew_now(now, id);
     world.run(ms(20));
     assert!(world.is_held(id));
     assert_eq!(world.events_of(id).len(), 1);

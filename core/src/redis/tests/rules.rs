@@ -173,9 +173,9 @@ fn rule_s4_release_cancels_an_unsent_renewal() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.max_bytes_per_write = 0;
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.drive();
-    world.client.release(world.now, id);
+    world.client.leases_mut().release(world.now, id);
     assert!(!world.is_held(id));
     world.max_bytes_per_write = usize::MAX;
     world.run(ms(100));
@@ -198,12 +198,12 @@ fn rule_s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
         let mut world = World::new(Server::valkey());
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world.max_bytes_per_write = 0;
-        world.client.renew_now(world.now, id);
+        world.client.leases_mut().renew_now(world.now, id);
         world.drive();
         match ending {
-            0 => world.client.release(world.now, id),
-            1 => world.client.drop_guard(world.now, id),
-            _ => world.client.abandon(world.now, id),
+            0 => world.client.leases_mut().release(world.now, id),
+            1 => world.client.leases_mut().drop_guard(world.now, id),
+            _ => world.client.leases_mut().abandon(world.now, id),
         }
         let output = loop {
             match world.client.poll_output(world.now) {
@@ -227,11 +227,11 @@ fn rule_s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
     let mut world = World::new(Server::redis());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.max_bytes_per_write = 0;
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.drive();
     // Simulate a pause that lasts beyond `valid_until`. Then request a renewal before the driver handles the timeout.
     world.now = world.now + ms(2_800);
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     let mut is_lost = false;
     loop {
         match world.client.poll_output(world.now) {
@@ -252,14 +252,14 @@ fn rule_s4_partly_sent_renewal_is_completed_before_the_release() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.max_bytes_per_write = 1;
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     // The transport accepts only one byte.
     let _ = world.client.poll_output(world.now);
     world.client.handle_transmitted(world.now, 1);
     world.max_bytes_per_write = usize::MAX;
     // The simulated server never received the first byte of the renewal, so it cannot parse the renewal. Check the client's output directly
     // instead.
-    world.client.release(world.now, id);
+    world.client.leases_mut().release(world.now, id);
     let crate::redis::Output::Transmit(bytes) = world.client.poll_output(world.now) else {
         panic!()
     };
@@ -442,7 +442,7 @@ fn rule_s5_lease_length_stays_the_same_while_a_lock_is_held() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.acquire_and_assert_held("b", timing(ms(7_000)));
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     world.run(ms(20_000));
     for (_, line) in world
         .server

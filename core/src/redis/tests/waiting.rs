@@ -546,7 +546,7 @@ fn dropped_request_receives_no_events() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let held_lock = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    let dropped_request = world.client.acquire(
+    let dropped_request = world.client.leases_mut().acquire(
         world.now,
         &crate::leases::LeaseRequest {
             name: b"a",
@@ -559,7 +559,10 @@ fn dropped_request_receives_no_events() {
     );
     // The request has already failed, but the caller has not received the result yet.
     let dropped_request = dropped_request.unwrap();
-    world.client.drop_guard(world.now, dropped_request);
+    world
+        .client
+        .leases_mut()
+        .drop_guard(world.now, dropped_request);
     world.drive();
     assert!(world.events_of(dropped_request).is_empty());
     world.pause(ms(2_500));
@@ -577,7 +580,7 @@ fn lock_without_automatic_renewal_ends_after_one_lease_unless_renewed_explicitly
     world.disconnect();
     world.run(ms(500));
     assert_eq!(world.server.count_commands_containing("IFEQ"), 0);
-    world.client.renew_now(world.now, id);
+    world.client.leases_mut().renew_now(world.now, id);
     let requested_at = world.now;
     world.run(ms(100));
     assert_eq!(
@@ -617,7 +620,7 @@ fn close_ends_all_requests_and_locks_within_one_lease() {
     world.server.put("lock:c", OTHER_TOKEN, None);
     let waiter = world.acquire("c", timing(ms(3_000)), Wait::Forever);
     world.run(ms(50));
-    world.client.release(world.now, releasing_lock);
+    world.client.leases_mut().release(world.now, releasing_lock);
     world.client.close(world.now);
     world.drive();
     let request_after_close = world.acquire("d", timing(ms(3_000)), Wait::Forever);

@@ -216,6 +216,7 @@ impl World {
         };
         let id = self
             .client
+            .leases_mut()
             .acquire(self.now, &request)
             .expect("a good name");
         self.drive();
@@ -266,12 +267,12 @@ impl World {
     }
 
     pub(super) fn release(&mut self, id: LeaseId) {
-        self.client.release(self.now, id);
+        self.client.leases_mut().release(self.now, id);
         self.drive();
     }
 
     pub(super) fn drop_guard(&mut self, id: LeaseId) {
-        self.client.drop_guard(self.now, id);
+        self.client.leases_mut().drop_guard(self.now, id);
         self.drive();
     }
 
@@ -550,12 +551,12 @@ impl World {
     }
 
     fn provide_random_bytes(&mut self) {
-        if self.client.needs_random_bytes() {
+        if self.client.leases().needs_random_bytes() {
             let random_bytes = self.entropy.as_mut().map(|rng| {
                 let numbers = [rng.next_u64(), rng.next_u64()];
                 core::array::from_fn(|index| numbers[index / 8].to_le_bytes()[index % 8])
             });
-            self.client.provide_random_bytes(random_bytes);
+            self.client.leases_mut().provide_random_bytes(random_bytes);
         }
     }
 

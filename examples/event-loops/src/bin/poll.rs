@@ -42,7 +42,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         options: Options::default(),
         requested_at_ms: unix_ms(),
     };
-    let lease = redis.acquire(clock.now(), &request)?;
+    let lease = redis.leases_mut().acquire(clock.now(), &request)?;
     let mut app = OneLease {
         address: address.parse()?,
         clock,
@@ -178,7 +178,7 @@ impl OneLease {
         };
         self.exit_status = Some(status);
         // The work has ended, so the lock and the client are no longer needed.
-        self.redis.drop_guard(now, self.lease);
+        self.redis.leases_mut().drop_guard(now, self.lease);
         self.redis.close(now);
     }
 
@@ -186,10 +186,10 @@ impl OneLease {
     fn finish(&mut self) {
         let now = self.clock.now();
         if self.redis.leases().is_held_at(self.lease, now) {
-            self.redis.release(now, self.lease);
+            self.redis.leases_mut().release(now, self.lease);
         } else {
             self.exit_status.get_or_insert(1);
-            self.redis.drop_guard(now, self.lease);
+            self.redis.leases_mut().drop_guard(now, self.lease);
             self.redis.close(now);
         }
     }

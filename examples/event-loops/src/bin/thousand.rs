@@ -59,7 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             requested_at_ms: unix_ms(),
         };
         // Nothing is sent before the loop runs.
-        app.redis.acquire(app.clock.now(), &request)?;
+        app.redis.leases_mut().acquire(app.clock.now(), &request)?;
     }
     let mut events = Events::with_capacity(8);
     let mut writes_when_held = None;
@@ -76,7 +76,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             let writes = app.writes - before;
             println!("{} renewals in {writes} writes", app.renewed);
             let now = app.clock.now();
-            app.held.drain(..).for_each(|id| app.redis.release(now, id));
+            app.held
+                .drain(..)
+                .for_each(|id| app.redis.leases_mut().release(now, id));
             app.redis.close(now);
             // Send the releases now. The loop may sleep only when the client has no more output.
             continue;

@@ -86,7 +86,7 @@ impl ReplayableClient {
             };
             RecordedCall::Acquire(now, owned)
         });
-        self.redis.acquire(now, request).ok()
+        self.redis.leases_mut().acquire(now, request).ok()
     }
 
     pub(super) fn renew_now(&mut self, now: Tick, id: LeaseId) {
@@ -176,12 +176,12 @@ impl RecordedCall {
                     options: owned.options,
                     requested_at_ms: 0,
                 };
-                let _ = redis.acquire(*now, &request);
+                let _ = redis.leases_mut().acquire(*now, &request);
             }
-            RecordedCall::RenewNow(now, id) => redis.renew_now(*now, *id),
-            RecordedCall::Release(now, id) => redis.release(*now, *id),
-            RecordedCall::Abandon(now, id) => redis.abandon(*now, *id),
-            RecordedCall::DropGuard(now, id) => redis.drop_guard(*now, *id),
+            RecordedCall::RenewNow(now, id) => redis.leases_mut().renew_now(*now, *id),
+            RecordedCall::Release(now, id) => redis.leases_mut().release(*now, *id),
+            RecordedCall::Abandon(now, id) => redis.leases_mut().abandon(*now, *id),
+            RecordedCall::DropGuard(now, id) => redis.leases_mut().drop_guard(*now, *id),
             RecordedCall::Close(now) => redis.close(*now),
             RecordedCall::Connected(now) => redis.handle_connected(*now),
             RecordedCall::ConnectFailed(now) => redis.handle_connect_failed(*now, "refused"),
@@ -192,7 +192,9 @@ impl RecordedCall {
             }
             RecordedCall::Transmitted(now, n) => redis.handle_transmitted(*now, *n),
             RecordedCall::Timeout(now) => redis.handle_timeout(*now),
-            RecordedCall::ProvideRandomBytes(fresh) => redis.provide_random_bytes(*fresh),
+            RecordedCall::ProvideRandomBytes(fresh) => {
+                redis.leases_mut().provide_random_bytes(*fresh)
+            }
             RecordedCall::Poll(now) => _ = redis.poll_output(*now),
         }
     }

@@ -93,7 +93,7 @@ impl<B: Board> Device<B> {
             options: Options::default(),
             requested_at_ms: 0,
         };
-        let lease = redis.acquire(board.now(), &request)?;
+        let lease = redis.leases_mut().acquire(board.now(), &request)?;
         Ok(Device {
             board,
             redis,
@@ -170,7 +170,7 @@ impl<B: Board> Device<B> {
         self.board.set_valve(false);
         self.is_finishing = true;
         let now = self.board.now();
-        self.redis.drop_guard(now, self.lease);
+        self.redis.leases_mut().drop_guard(now, self.lease);
         self.redis.close(now);
     }
 }
