@@ -27,7 +27,7 @@ pub(crate) fn life() -> Result<(), u8> {
         options: Options::default(),
         requested_at_ms: 0,
     };
-    let id = redis.acquire(now, &request).map_err(|_| 3)?;
+    let id = redis.leases_mut().acquire(now, &request).map_err(|_| 3)?;
     let (mut greeted, mut acquired, mut released) = (false, false, false);
     for _ in 0..50 {
         let reply: &[u8] = match redis.poll_output(now) {
@@ -43,7 +43,7 @@ pub(crate) fn life() -> Result<(), u8> {
                 match event.kind {
                     EventKind::Acquired { .. } => {
                         acquired = true;
-                        redis.release(now, id);
+                        redis.leases_mut().release(now, id);
                     }
                     EventKind::Released { confirmed: true } => released = true,
                     _ => return Err(4),
