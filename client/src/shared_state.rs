@@ -103,13 +103,14 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     fn unlock_and_notify(&self, mut state: MutexGuard<'_, ClientState<M, R>>) {
         let (ended_locks, wakers) = (take(&mut state.ended_locks), take(&mut state.wakers));
-        // Only one thread calls the observers at a time, so that the events of a lock stay in order.
         let has_events = !state.observer_events.is_empty();
-        let notifies_observers = has_events && !replace(&mut state.is_notifying_observers, true);
+
         drop(state);
         drop(ended_locks);
         wakers.into_iter().for_each(Waker::wake);
-        if notifies_observers {
+        // Only one thread calls the observers at a time, so that the events of a lock stay in order. Set the flag after the wakers have
+        // run: a woken task may end the process, so it must be able to deliver the events itself.
+        if has_events && !replace(&mut self.lock().is_notifying_observers, true) {
             self.notify_observers();
         }
     }

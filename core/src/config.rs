@@ -21,7 +21,7 @@ pub const MAX_NAME_LENGTH: usize = 1024;
 pub const MAX_PREFIX_LENGTH: usize = 256;
 /// The maximum length of a label, in bytes after escaping.
 pub const MAX_LABEL_LENGTH: usize = 128;
-/// The default reply timeout of every operation except renewals: 5 s.
+/// The default reply timeout: 5 s. Renewals can have a [shorter one](LeaseConfig::reply_timeout).
 pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The default limit on how long a waiter pauses between attempts: 10 s. A waiter normally tries again as soon as it is notified, so this
@@ -121,7 +121,7 @@ impl LeaseConfig {
     }
 
     /// Sets how long the client waits for the reply to a renewal. If no reply arrives in this time, the client closes the connection and
-    /// opens a new one.
+    /// opens a new one. If the client's general reply timeout (5 s by default) is shorter, that timeout applies.
     pub const fn reply_timeout(mut self, reply_timeout: Duration) -> LeaseConfig {
         self.reply_timeout = Some(reply_timeout);
         self

@@ -445,7 +445,8 @@ fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> Option<usize> {
     let (digits, rest) = after_type.split_at(digit_count);
     let len = decimal::parse(digits).filter(|len: &usize| *len <= MAX_STRING_LENGTH)?;
     let frame_len = 1 + digit_count + 2 + len + 2;
-    (rest.starts_with(b"\r\n") && frame_len > limit).then_some(frame_len)
+    // The empty string replaces a skipped string, so it must not be skipped itself.
+    (rest.starts_with(b"\r\n") && len > 0 && frame_len > limit).then_some(frame_len)
 }
 
 // Shows only the lengths of the buffers, because the buffers contain tokens and the password.

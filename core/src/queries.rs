@@ -38,6 +38,7 @@ use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
+use core::fmt;
 use core::time::Duration;
 
 use crate::error::{ConfigError, ConnectionFault, Failure};
@@ -164,7 +165,7 @@ impl QueryReply {
 }
 
 /// What has arrived so far of the reply to a step. Redis needs several commands for one step, and their replies arrive one at a time.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct PartialQueryReply {
     /// The holders of the keys that were read completely.
     pub(crate) locks: Vec<Option<LockInfo>>,
@@ -176,7 +177,7 @@ pub(crate) struct PartialQueryReply {
     pub(crate) facts: StoreFacts,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 struct ActiveQuery {
     step: QueryStep,
     partial_reply: PartialQueryReply,
@@ -191,7 +192,7 @@ struct ActiveQuery {
 }
 
 /// The table of queries. See the [module documentation](self).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Queries {
     names: Names,
     pending: BTreeMap<QueryId, ActiveQuery>,
@@ -476,6 +477,16 @@ impl Queries {
         let pending = self.pending.remove(&id)?;
         self.deadlines.remove(&(pending.deadline, id));
         Some(pending)
+    }
+}
+
+// Shows only numbers, because the steps of queries and their partial replies contain tokens.
+impl fmt::Debug for Queries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Queries")
+            .field("pending", &self.pending.len())
+            .field("results", &self.results.len())
+            .finish_non_exhaustive()
     }
 }
 

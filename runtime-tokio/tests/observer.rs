@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use tenure_client::{Config, Event, LockContext, Locks, ObservedLock, Observer};
@@ -135,4 +135,33 @@ async fn flood_of_events_does_not_trap_the_thread_that_delivers_them() {
     // The driver delivers the other events.
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert_eq!(flood.remaining.load(Ordering::Relaxed), 0);
+}
+
+/// A woken task can end the process before the thread that woke it continues. So the task must be able to deliver the events itself.
+#[tokio::test(start_paused = true)]
+async fn woken_task_delivers_the_queued_events() {
+    /// Acts like a task that runs at once on another thread.
+    struct Task(Locks, Arc<Recorder>, OnceLock<Vec<Vec<&'static str>>>);
+
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {
+            let Task(locks, recorder, seen) = &*self;
+            let request = pin!(locks.lock("b").metric_name("kind").acquire());
+            let lock = request.poll(&mut Context::from_waker(Waker::noop()));
+            assert!(matches!(lock, Poll::Ready(Ok(_))));
+            seen.set(recorder.0.lock().unwrap().ended.clone()).unwrap();
+        }
+    }
+
+    let recorder = Arc::new(Recorder::default());
+    let locks = memory_config(&Config::in_memory().observe(Arc::clone(&recorder))).unwrap();
+    let request = || locks.lock("a").metric_name("kind").acquire();
+    let held = request().await.unwrap();
+    let task = Arc::new(Task(locks.clone(), recorder, OnceLock::new()));
+    let waker = Waker::from(Arc::clone(&task));
+    let waiting = pin!(request());
+    assert!(waiting.poll(&mut Context::from_waker(&waker)).is_pending());
+    drop(held);
+    let expected = [&["acquired", "dropped"][..], &["acquired"], &["acquired"]];
+    assert_eq!(task.2.get().unwrap(), &expected);
 }

@@ -96,7 +96,7 @@ impl Process {
         }
         self.redis.handle_timeout(now);
         loop {
-            if self.redis.leases().needs_random_bytes() {
+            if self.redis.is_up() && self.redis.leases().needs_random_bytes() {
                 self.entropy += 1;
                 self.redis
                     .leases_mut()

@@ -14,6 +14,7 @@ use tenure_core::config::LeaseConfig;
 use tenure_core::connection::ConnectionConfig;
 use tenure_core::leases::{LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
+use tenure_core::queries::Query;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::resp::Value;
 use tenure_core::time::Tick;
@@ -549,6 +550,8 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
 
     let mut redis = RedisClient::new(config, 1);
     redis.leases_mut().acquire(now, &request)?;
+    let (name, token) = (NAME.as_bytes().into(), secret.as_slice().into());
+    redis.start_query(now, &Query::ReleaseByToken { name, token })?;
     let mut sent = Vec::new();
     // The commands are in the client's buffer. The transport accepts first half of the bytes, and then the rest.
     for half in [true, false, true, false, true, false] {
@@ -576,7 +579,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
         redis.received(now, reply.len());
         output.debug(&redis);
     }
-    let sent = String::from_utf8(sent)?;
+    let sent = String::from_utf8_lossy(&sent);
     assert!(sent.contains(PASSWORD) && sent.contains(&hex), "{sent:?}");
 
     // `Debug` could also show the bytes as numbers.

@@ -220,6 +220,10 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
     }
 
     fn return_read_permit(&self, permit: SocketReadPermit) {
+        // A forked process must neither wait for the mutex nor deliver the events of its parent.
+        if !self.owner_process.is_current() {
+            return;
+        }
         self.with_state(|state| {
             state.reader_selector.return_read_permit(permit);
             state.wake_driver_if(state.driver_must_read());

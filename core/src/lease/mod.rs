@@ -77,7 +77,7 @@ use watch::KeyWatch;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseSettings {
     timing: Timing,
-    /// The reply timeout of every operation except renewals, in milliseconds.
+    /// The reply timeout, in milliseconds. `timing` can have a shorter one for renewals.
     reply_timeout_ms: u32,
     /// Even if the store sends notifications, a waiter tries again after at most this many milliseconds.
     max_poll_interval_ms: u32,
@@ -176,7 +176,7 @@ impl Lease {
         }
     }
 
-    /// Sets the reply timeout for every operation except renewals. Default: 5 s.
+    /// Sets the reply timeout. Default: 5 s. While the lock is held, [`Timing::reply_timeout`] applies if it is shorter.
     pub fn with_reply_timeout(mut self, timeout: Duration) -> Lease {
         self.settings.reply_timeout_ms = millis(timeout);
         self

@@ -200,7 +200,7 @@ impl LeaseTable {
         }
     }
 
-    /// Sets the connect timeout and the reply timeout. Default: 5 s each. Renewals have their own reply timeout.
+    /// Sets the connect timeout and the reply timeout. Default: 5 s each. Renewals can have a shorter reply timeout.
     pub fn with_timeouts(mut self, connect: Duration, reply: Duration) -> LeaseTable {
         self.single_attempt_timeout = connect + reply;
         self.reply_timeout = reply;

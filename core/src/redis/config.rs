@@ -23,7 +23,7 @@ pub struct RedisConfig {
     /// The timeout for connecting, including the handshake. Default: 5 s. While the client holds a lock, it may use a shorter timeout, to
     /// leave time for a second attempt before the lock is lost.
     pub connect_timeout: Duration,
-    /// The reply timeout for every operation except renewals. Default: 5 s.
+    /// The reply timeout. Default: 5 s. Renewals can have a [shorter one](crate::config::LeaseConfig::reply_timeout).
     pub reply_timeout: Duration,
     /// The longest delay between two attempts to connect. Default: 1 s.
     pub max_reconnect_delay: Duration,

@@ -251,12 +251,8 @@ impl History {
         let now = self.local(node);
         let part = 1 + self.below(100) as usize;
         loop {
-            if self.nodes[node]
-                .machine
-                .redis()
-                .leases()
-                .needs_random_bytes()
-            {
+            let redis = self.nodes[node].machine.redis();
+            if redis.is_up() && redis.leases().needs_random_bytes() {
                 let halves = [self.rng.next_u64(), self.rng.next_u64()];
                 let fresh = u128::from(halves[0]) << 64 | u128::from(halves[1]);
                 // Sometimes the system fails to provide random bytes.

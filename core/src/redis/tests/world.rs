@@ -551,7 +551,7 @@ impl World {
     }
 
     fn provide_random_bytes(&mut self) {
-        if self.client.leases().needs_random_bytes() {
+        if self.client.is_up() && self.client.leases().needs_random_bytes() {
             let random_bytes = self.entropy.as_mut().map(|rng| {
                 let numbers = [rng.next_u64(), rng.next_u64()];
                 core::array::from_fn(|index| numbers[index / 8].to_le_bytes()[index % 8])
