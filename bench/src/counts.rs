@@ -19,14 +19,14 @@ const BYTES: &str = "bytes";
 /// The highest figures that are allowed. They are slightly above the current figures, so that a change that makes an operation more
 /// expensive is noticed. The targets are 9,000 instructions for a pair and 280 bytes for a held lock.
 const BUDGETS: [(&str, &str, f64); 9] = [
-    (PAIR, INSTRUCTIONS, 14_000.0),
+    (PAIR, INSTRUCTIONS, 13_200.0),
     (PAIR, ALLOCATIONS, 2.25),
     (PAIR, SYSTEM_CALLS, 7.75),
     (PAIR_OF_TASKS, INSTRUCTIONS, 10_700.0),
     (BLOCKING_PAIR, INSTRUCTIONS, 14_300.0),
     (BLOCKING_PAIR, ALLOCATIONS, 2.25),
     (BLOCKING_PAIR, SYSTEM_CALLS, 8.25),
-    (RENEWAL, INSTRUCTIONS, 6_000.0),
+    (RENEWAL, INSTRUCTIONS, 5_000.0),
     (HELD_LOCK, BYTES, 340.0),
 ];
 

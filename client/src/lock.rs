@@ -251,7 +251,9 @@ impl Held {
         let previous_renewal = lock_state.last_renewal();
         let mut watcher = self.watcher(lock_state);
         let renewal = std::future::poll_fn(move |cx| {
-            let (store, watcher) = (self.handle.store()?, &mut watcher);
+            // Make the closure own the whole watcher. Otherwise it would copy only `id`, and the waker would never be unregistered.
+            let watcher = &mut watcher;
+            let store = self.handle.store()?;
             let is_waiting = lock_state.last_renewal() == previous_renewal;
             let is_reading = match std::mem::replace(&mut is_sent, true) {
                 false => store.renew(lock_state, cx),

@@ -146,10 +146,11 @@ impl LockState {
         self.id.store(id.to_bits(), Ordering::Release);
     }
 
-    /// Updates the state after an event, and adds the wakers of the affected futures to `wakers`.
+    /// Updates the state after an event, and adds the wakers of the affected futures to `wakers`. The store must unlock its mutexes before
+    /// it calls the wakers.
     ///
-    /// Returns the time at which the lock was acquired if that was before this event, and the start time of the request otherwise. Also
-    /// returns whether the request or lock has ended, so that the store can drop this state.
+    /// Returns `(began_at, has_ended)`. If the lock was acquired before this event, `began_at` is the time of the grant. Otherwise, it is
+    /// the start time of the request. If `has_ended` is `true`, the store can drop this state.
     #[inline(always)]
     pub(crate) fn handle_event(
         &self,
@@ -212,6 +213,7 @@ impl LockState {
 
     #[inline]
     fn finish_renewal(&self, inner: &mut MutableLockState, has_failed: bool, wakers: &mut Wakers) {
+        // Advance to the next even number, and add one if the renewal has failed.
         let renewal = (self.last_renewal() | 1).wrapping_add(1) | u32::from(has_failed);
         self.last_renewal.store(renewal, Ordering::Release);
         inner.take_wakers(WaitReason::Renewal, wakers);
@@ -325,8 +327,8 @@ impl LockState {
         self.last_renewal.load(Ordering::Acquire)
     }
 
-    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `previous` is the value of `last_renewal`
-    /// at the start of the wait.
+    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `previous` is the value of
+    /// `last_renewal` at the start of the wait.
     #[inline]
     pub(crate) fn poll_renewed(
         &self,
@@ -335,7 +337,7 @@ impl LockState {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Error>> {
         let has_succeeded = |renewal: u32| renewal != previous && renewal % 2 == 0;
-        // The usual result needs no mutex.
+        // A successful renewal is the usual result. Return it without locking the mutex.
         if has_succeeded(self.last_renewal()) && self.valid_until().is_some() {
             return Poll::Ready(Ok(()));
         }

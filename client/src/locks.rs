@@ -440,43 +440,33 @@ impl Future for TryAcquire {
     type Output = Result<Attempt, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let is_reading = match (self.request.take(), &self.pending) {
-            (
-                Some(Request {
-                    handle,
-                    name,
-                    options,
-                }),
-                _,
-            ) => {
-                let second_connection = options
-                    .options
-                    .replicas
-                    .and_then(|_| handle.for_replicated_locks());
-                let handle = second_connection.unwrap_or(handle);
-                let lock_state = Arc::new(LockState::new(name));
-                let is_reading = handle.store()?.acquire(&options, &lock_state, cx)?;
-                self.pending = Some((lock_state, handle));
-                is_reading
-            }
-            (None, Some((lock_state, handle))) => {
-                let store = handle.store()?;
-                lock_state.is_pending() && store.try_read_own_reply(cx)
-            }
-            // The caller has polled the future again after it completed, which is not allowed.
-            (None, None) => return Poll::Ready(Err(Error::NotHeld)),
-        };
-        let Some((lock_state, _)) = self.pending.as_ref().filter(|_| !is_reading) else {
+        let mut is_reading = false;
+        if let Some(request) = self.request.take() {
+            let handle = match request.options.options.replicas {
+                Some(_) => request
+                    .handle
+                    .for_replicated_locks()
+                    .unwrap_or(request.handle),
+                None => request.handle,
+            };
+            let lock_state = Arc::new(LockState::new(request.name));
+            is_reading = handle.store()?.acquire(&request.options, &lock_state, cx)?;
+            self.pending = Some((lock_state, handle));
+        } else if let Some((lock_state, handle)) = &self.pending {
+            let store = handle.store()?;
+            is_reading = lock_state.is_pending() && store.try_read_own_reply(cx);
+        }
+        if is_reading {
             return Poll::Pending;
-        };
+        }
+        // `pending` is `None` only if the caller polls the future again after it completed, which is not allowed.
+        let (lock_state, _) = self.pending.as_ref().ok_or(Error::NotHeld)?;
         let holder = ready!(lock_state.poll_acquired(cx));
-        let lock = self.pending.take().ok_or(Error::NotHeld);
-        Poll::Ready(match holder? {
-            Some(holder) => Ok(Attempt::Held(holder)),
-            None => {
-                lock.map(|(lock_state, handle)| Attempt::Acquired(Lock::new(lock_state, handle)))
-            }
-        })
+        let (lock_state, handle) = self.pending.take().ok_or(Error::NotHeld)?;
+        Poll::Ready(Ok(match holder? {
+            Some(holder) => Attempt::Held(holder),
+            None => Attempt::Acquired(Lock::new(lock_state, handle)),
+        }))
     }
 }
 

@@ -152,7 +152,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
 
     /// Handles a read that has failed or has reached the end of the stream.
     ///
-    /// A TLS error counts as a failure to connect, so that the caller sees its message. In TLS 1.3, the client finishes its handshake before
+    /// A TLS error counts as a failure to connect, so the caller sees its message. In TLS 1.3, the client finishes its handshake before
     /// the server checks the client's certificate. If the server rejects the certificate, the client only finds out when it reads.
     #[cold]
     fn handle_end_of_stream(&mut self, now: Tick, error: Option<io::Error>) {

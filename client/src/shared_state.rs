@@ -77,7 +77,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         })
     }
 
-    /// Runs `change` on the locked state, with the time at which its commands count as sent. Then executes the jobs that it has queued.
+    /// Runs `change` on the locked state, and passes it the current time. Then executes the queued calls to a file or database.
     #[inline(always)]
     fn change_and_run_jobs<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
         let (result, driver_ended) = self.with_state(|state| {
@@ -115,6 +115,8 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         }
     }
 
+    /// Delivers the queued events to the observers, without holding the mutex. After [`MAX_EVENTS_IN_A_ROW`] events, leaves the rest to the
+    /// driver.
     fn notify_observers(&self) {
         for delivered in 0_u64.. {
             let mut state = self.lock();
@@ -127,7 +129,9 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             }
             let event = state.observer_events.pop_front();
             drop(state);
-            event.inspect(|event| event.notify(&self.observers));
+            if let Some(event) = event {
+                event.notify(&self.observers);
+            }
         }
     }
 

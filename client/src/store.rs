@@ -30,8 +30,8 @@ pub(crate) struct Handle {
 /// Every method can be called from any thread, even outside a runtime. A method can block only if
 /// [`Runtime::may_block`](crate::runtime::Runtime::may_block) returns `true` or the driver has ended.
 ///
-/// `acquire`, `renew` and `release` write their results into `lock_state`. They also let the calling task read the reply itself, and return
-/// the same value as [`try_read_own_reply`](Store::try_read_own_reply).
+/// `acquire`, `renew` and `release` write their results into `lock_state`. They return whether the calling future is now waiting on the
+/// socket, as [`try_read_own_reply`](Store::try_read_own_reply) does.
 pub(crate) trait Store: Send + Sync + 'static {
     /// Requests the lock that is named in `lock_state`. Fails if the client is closed or an option is invalid.
     fn acquire(
@@ -90,8 +90,8 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Closes the client: new and waiting requests fail, and locks that are held are reported as lost.
     fn close(&self);
 
-    /// Closes the client because its last handle was dropped. If no driver is certain to send the pending releases, this method blocks
-    /// until they are sent.
+    /// Closes the client because its last handle was dropped. If the driver has ended or is detached, the pending releases might never be
+    /// sent. In that case, this method blocks until the releases are certain to reach the store.
     fn handle_last_drop(&self);
 }
 
@@ -140,6 +140,7 @@ impl Handle {
     }
 
     /// Returns the separate handle for locks that replicas must confirm, if there is one. All operations on such a lock must use it.
+    /// Also marks the second connection as used, so that the driver no longer pauses reading.
     pub(crate) fn for_replicated_locks(&self) -> Option<Arc<Handle>> {
         let (handle, is_used) = self.second_connection.as_ref()?;
         is_used.store(true, Ordering::Release);

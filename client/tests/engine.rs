@@ -257,8 +257,10 @@ async fn cancelled_request_that_has_not_started_is_not_executed() -> Result<(), 
     let locks = store.connect().await?;
     store.set_blocked(true);
     let first = tokio::spawn(locks.acquire("a"));
+    // Wait until the store has the first request. Otherwise both requests could start in one batch.
+    store.wait_until(|state| state.largest_batch > 0).await;
     let second = tokio::spawn(locks.acquire("b"));
-    // There is only one thread, so both tasks have made their requests when this task continues.
+    // There is only one thread, so the task has made its request when this task continues.
     tokio::task::yield_now().await;
     second.abort();
     assert!(second.await.unwrap_err().is_cancelled());

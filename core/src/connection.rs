@@ -251,7 +251,8 @@ impl<T: Copy> Connection<T> {
 
     // ---- helpers ----
 
-    #[inline(never)] // Without inlining, the reply is written once, to the place where the caller reads it.
+    /// Handles the next frame.
+    #[inline(never)] // Inlining would add a copy of the reply.
     fn poll_frame(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         // Short replies are the most common ones, so try the faster parsers first. The replies of the handshake do not use them.
         let was_ready = self.is_ready();

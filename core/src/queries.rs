@@ -114,14 +114,14 @@ pub enum QueryStep {
         count: u64,
     },
     /// Release a lock by removing the token from its key.
-    ForceRelease(ForceRelease),
+    ForceRelease(ForceReleaseArgs),
     /// Read information about the store itself.
     StoreInfo,
 }
 
 /// The arguments of a [`QueryStep::ForceRelease`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForceRelease {
+pub struct ForceReleaseArgs {
     /// The key of the lock.
     pub key: Bytes,
     /// The label of the client that removes the token. The store records this label, so that the holder can find out who released the lock.
@@ -164,7 +164,7 @@ impl QueryReply {
     }
 }
 
-/// What has arrived so far of the reply to a step. Redis needs several commands for one step, and their replies arrive one at a time.
+/// The parts of a step's reply that have arrived. Redis needs several commands for one step, and their replies arrive one at a time.
 #[derive(Clone, Default)]
 pub(crate) struct PartialQueryReply {
     /// The holders of the keys that were read completely.
@@ -249,7 +249,7 @@ impl Queries {
         self.pending.get(&id).map(|pending| &pending.step)
     }
 
-    /// Returns the current step of a query, and what has arrived so far of its reply. `None` if the query has ended.
+    /// Returns the current step of a query, and the parts of its reply that have arrived. `None` if the query has ended.
     pub(crate) fn step_with_partial_reply(
         &mut self,
         id: QueryId,
@@ -270,7 +270,7 @@ impl Queries {
     /// [`ConfigError::Name`] if the name is not valid. In this case, no query starts.
     pub fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
         let force_release = |key, expected_token: Option<&[u8]>| {
-            QueryStep::ForceRelease(ForceRelease {
+            QueryStep::ForceRelease(ForceReleaseArgs {
                 key,
                 released_by: self.names.label().into(),
                 expected_token: expected_token.map(Bytes::from),
@@ -339,7 +339,8 @@ impl Queries {
 
     // ---- inputs ----
 
-    /// Handles the reply to the current step of a query. If the reply omits a key, the query ignores the reply and times out.
+    /// Handles the reply to the current step of a query. A [`QueryReply::Read`] must have one entry for each key of the step. If it has
+    /// fewer, the reply is ignored, and the query times out.
     pub fn handle_reply(&mut self, now: Tick, id: QueryId, reply: QueryReply) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;

@@ -278,6 +278,7 @@ impl Record {
         after_release: AfterRelease<'_>,
     ) -> bool {
         let was_shared = self.is_shared() && self.is_held(now);
+        // Only a fair request can hold a shared lock, and a fair request never releases with `Delete`.
         if was_shared && matches!(after_release, AfterRelease::Delete) {
             return false;
         }

@@ -29,7 +29,9 @@
 //! config.notifications = false;
 //! let mut redis = RedisClient::new(config, 1);
 //! let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-//! redis.leases_mut().acquire(now, &LeaseRequest { name: b"a", timing, wait: Wait::Forever, options: Options::default(), secret: [1; 16], requested_at_ms: 0 })?;
+//! let secret = [1; 16]; // 16 new random bytes for every request
+//! let request = LeaseRequest { name: b"a", timing, wait: Wait::Forever, options: Options::default(), secret, requested_at_ms: 0 };
+//! redis.leases_mut().acquire(now, &request)?;
 //!
 //! # let mut greeted = false;
 //! let acquired = loop {
@@ -153,7 +155,8 @@ pub struct RedisClient {
 }
 
 impl RedisClient {
-    /// Creates a client that is not connected yet. `seed` initializes the random jitter of all delays.
+    /// Creates a client that is not connected yet. `seed` determines random delays and how keys are hashed. If untrusted users can
+    /// choose names of locks, `seed` must be random.
     pub fn new(config: RedisConfig, seed: u64) -> RedisClient {
         let query_timeout = config.connect_timeout + config.reply_timeout;
         RedisClient {
@@ -226,8 +229,8 @@ impl RedisClient {
     // ---- requests ----
 
     /// Returns the table of leases, to [acquire](LeaseTable::acquire), [renew](LeaseTable::renew_now) or [release](LeaseTable::release) a
-    /// lock. The results arrive as [`Output::Lease`]. Call only the table's methods for requests: this client takes the table's operations
-    /// and events, and passes in the replies.
+    /// lock. The results arrive as [`Output::Lease`]. Do not call the table's `poll_*` and `handle_*` methods, because this client calls
+    /// them itself. Use [`RedisClient::close`] and [`RedisClient::deadline`] instead of the table's methods with these names.
     ///
     /// With [token rotation](leases::Options::rotate_token), also [provide random bytes](LeaseTable::provide_random_bytes) before each
     /// call of [`poll_output`](RedisClient::poll_output) while the connection [is up](RedisClient::is_up).
@@ -235,8 +238,9 @@ impl RedisClient {
         &mut self.leases
     }
 
-    /// Closes the client. All requests and queries fail, and all held locks are reported as lost. The client continues to release locks
-    /// until [`is_finished`](RedisClient::is_finished) returns `true`.
+    /// Closes the client. All requests and queries fail, and all held locks are reported as lost. Call
+    /// [`drop_guard`](LeaseTable::drop_guard) for each lost lock, or it stays taken until its lease ends. Keep driving the client until
+    /// [`is_finished`](RedisClient::is_finished) returns `true`.
     pub fn close(&mut self, now: Tick) {
         self.leases.close(now);
         self.queries
@@ -400,7 +404,7 @@ impl RedisClient {
                             let next =
                                 Exchange::handle_reply(&reply, now, leases, capabilities, partial);
                             if error.is_none() {
-                                self.handle_success(exchange, remaining_replies);
+                                self.mark_healthy_after_write(exchange, remaining_replies);
                             }
                             if let Some(next_exchange) = next {
                                 self.submit_follow_up(next_exchange);
@@ -427,7 +431,7 @@ impl RedisClient {
 
     /// Treats the server as healthy again if it has answered a write without an error. A read is not enough: a replica answers reads, but
     /// cannot grant locks.
-    fn handle_success(&mut self, exchange: &Exchange, remaining_replies: u8) {
+    fn mark_healthy_after_write(&mut self, exchange: &Exchange, remaining_replies: u8) {
         let awaits_write = self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite;
         if (awaits_write || self.failed_connection_count > 0)
             && remaining_replies >= exchange.extra_reply_count()
@@ -501,7 +505,7 @@ impl RedisClient {
     }
 
     /// Submits the next commands of an operation that needs several round trips.
-    #[cold]
+    #[cold] // Keeps a second inlined copy of `submit` out of the loop over the replies.
     fn submit_follow_up(&mut self, exchange: Exchange) {
         self.submit(&exchange);
     }

@@ -85,8 +85,8 @@ impl<S: Session> SessionLocks<S> {
         }
     }
 
-    /// Executes the first group of `commands`. A group ends before the command that repeats one of its lock names. All commands of the same
-    /// kind share one statement.
+    /// Executes commands from the start of `commands`, and stops before a lock name occurs for the second time. Returns the replies to the
+    /// executed commands. All commands of the same kind share one statement.
     fn execute_group(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
         let (mut names_in_group, mut replies) = (HashSet::new(), Vec::new());
         let (mut releases, mut renewals, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
@@ -120,8 +120,8 @@ impl<S: Session> SessionLocks<S> {
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns whether one of these attempts may have acquired the command's lock. This is the case if `self.locked` contains the token of
-    /// that attempt for the name of the lock. This method does not ask the server.
+    /// Returns whether one of `attempts` may have acquired the command's lock. This is the case if the lock's entry in `self.locked` has
+    /// the token of such an attempt. This method does not ask the server.
     fn may_hold_lock(&self, named: &NamedCommand<'_, S>, attempts: &[u32]) -> bool {
         let factory = named.command.tokens;
         let mut tokens = attempts.iter().map(|attempt| factory.token(*attempt));
@@ -298,6 +298,7 @@ impl<S: Session> SessionLocks<S> {
             error.fault = StoreFault::Io;
         }
         self.session_error = Some(StoreError::new(error.fault, &error.text));
+        // `check_session` always fails here. It reports `Busy` until the lost locks have been reported.
         self.check_session().err().unwrap_or(error)
     }
 

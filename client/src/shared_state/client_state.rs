@@ -62,7 +62,8 @@ pub(super) struct ClientState<M, R> {
     is_driver_reading: bool,
     /// The waker of the task that is reading its own reply from the connection, if there is one.
     reader_task_waker: Option<Waker>,
-    /// The time at which a caller last sent a request. Whenever the driver runs, it resets this field to `None`.
+    /// The time at which a caller last sent a request whose reply it awaits. If `None`, no task may read its own reply. Whenever the driver
+    /// runs, it resets this field to `None`.
     last_request_at: Option<Tick>,
     pub(super) reader_selector: SocketReaderSelector,
     /// The time to which the driver's timer is set.
@@ -185,7 +186,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     pub(super) fn end(&mut self, lock_state: &Arc<LockState>, end_action: EndAction, now: Tick) {
         let Some(id) = lock_state.id() else { return };
         // Check whether the lock has expired, because the driver may not have noticed the expiry yet.
-        let unreported_loss = self.is_observed.then(|| lock_state.check(now));
+        let check_result = self.is_observed.then(|| lock_state.check(now));
         let (phase, began_at) = lock_state.begin_release(&mut self.wakers);
         let was_lost = phase == PhaseBeforeRelease::Lost;
         let leases = self.machine.leases_mut();
@@ -201,7 +202,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         // already told that the lock is lost.
         if was_lost || matches!(end_action, EndAction::Drop | EndAction::Cancel) {
             self.locks[id.index()].take_if(|present| Arc::ptr_eq(present, lock_state));
-            let change = match (phase, unreported_loss) {
+            let change = match (phase, check_result) {
                 (PhaseBeforeRelease::Request, _) => Some(LockChange::Cancelled),
                 (PhaseBeforeRelease::Lock, Some(Err(Error::Lost(lost)))) => {
                     Some(LockChange::Lost(lost))
@@ -225,6 +226,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         was_open
     }
 
+    /// Returns whether the client is closed and all its leases have ended.
     pub(super) fn has_ended(&self) -> bool {
         self.machine.leases().is_finished()
     }
@@ -246,8 +248,8 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     // ---- sending and receiving ----
 
-    /// Sends the commands of a caller that awaits the reply. While other commands are in flight, leaves them to the driver instead, which
-    /// sends the commands of several callers in one batch.
+    /// Sends a caller's commands. If other commands are in flight, this method only queues the new ones, and the driver sends them later in
+    /// one batch. Use this method only if the caller awaits the reply.
     #[inline(always)]
     pub(super) fn send_or_batch(&mut self, now: Tick) {
         // Flush at once if the lease table has an undelivered event, for example because a request failed immediately. `flush` must deliver
@@ -324,7 +326,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             .may_keep_reading(permit, in_flight_count)
     }
 
-    /// Sends as many commands as the socket accepts, and passes all results and events on to those who wait for them.
+    /// Sends as many commands as the socket accepts, and delivers all results and events to the waiting futures.
     ///
     /// If a renewal needs a new token, this method generates the token's random bytes just before sending. Bytes generated earlier could be
     /// copied with a snapshot of the virtual machine, and both copies would then create the same token.
@@ -436,8 +438,10 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     #[inline(always)]
     pub(super) fn wake_driver_if_needed(&mut self, now: Tick) {
         self.wake_driver_by(self.machine.deadline(now));
+        // Only the driver reads the replies to queries.
+        let has_unread_query = !self.is_driver_reading && !self.queries.is_empty();
         let is_needed = self.reader_task_waker.is_some()
-            || !(self.is_driver_reading || self.queries.is_empty())
+            || has_unread_query
             || self.machine.needs_driver()
             || self.has_ended()
             || self.driver_must_read();

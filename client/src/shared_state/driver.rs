@@ -139,8 +139,9 @@ impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
         let mut _dropped_after_unlock = None;
         let poll = shared.with_state(|state| {
             _dropped_after_unlock = watchers::replace_waker(&mut state.driver_waker, cx);
-            *has_yielded = state.batched_request_count > 0 && !*has_yielded;
-            if *has_yielded {
+            let must_yield = state.batched_request_count > 0 && !*has_yielded;
+            *has_yielded = must_yield;
+            if must_yield {
                 // Yield, so that other tasks can add their requests to the same write.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;

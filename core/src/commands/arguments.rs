@@ -88,7 +88,8 @@ impl Exchange {
                     }
                 }
             }
-            // Pass a mutable copy. Otherwise the compiler builds the whole `Command` in memory, even for the simple commands above.
+            // Pass a copy, so that only this arm builds the whole `Command` in memory. `script_arguments` does not change the copy. The
+            // `&mut` only keeps the compiler from removing the copy.
             _ => script_arguments(self.script(), &mut { *command }, &mut send),
         }
         if self.subscribes {

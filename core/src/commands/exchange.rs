@@ -168,10 +168,14 @@ impl Exchange {
     ) {
         let Exchange { op, form, .. } = *self;
         let mut earlier_reply = core::mem::take(partial_reply).parsed_reply;
-        if let Some((ParsedReply::Reply(Reply::Granted { .. }), _)) = earlier_reply {
+        let is_granted = matches!(
+            earlier_reply,
+            Some((ParsedReply::Reply(Reply::Granted { .. }), _))
+        );
+        if is_granted && self.replicas.is_some() {
             // Ignore a `Granted` reply if the lock requires replicas. Such a lock is acquired only when `WAIT` confirms the write, and the
             // reply to `WAIT` can no longer arrive.
-            earlier_reply.take_if(|_| self.replicas.is_some());
+            earlier_reply = None;
         }
         let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
             // An earlier reply already gave the result of the operation, so the missing replies are not needed.

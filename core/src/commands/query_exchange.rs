@@ -199,6 +199,7 @@ fn build_read_commands(names: &Names, key: &[u8], mut on_command: impl FnMut(&[A
 /// that have not arrived yet. Returns `false` if the query must fail, because the reply is an error or has an unexpected type.
 fn add_read_reply(partial: &mut PartialQueryReply, value: &Value<'_>, remaining: usize) -> bool {
     let key = &mut partial.key;
+    // `remaining` identifies the command: 3 reads the token, 2 the shared holders, 1 the fence counter, and 0 the TTL.
     match (remaining, value) {
         (3, Value::Bulk(token)) => key.tokens = [Bytes::from(*token)].into(),
         (3, _) if value.error().map(ServerError::of) == Some(ServerError::WrongType) => {}
@@ -244,7 +245,9 @@ fn parse_page(value: &Value<'_>) -> Option<QueryReply> {
 fn parse_removed_holder(value: &Value<'_>) -> Option<QueryReply> {
     Some(QueryReply::ForceRelease(match value {
         Value::Int(0) => None,
+        // The removed value was a string, but not a token of Tenure.
         Value::Int(1) => Some(LockInfo::of(Some(b""))),
+        // The removed value was not a string.
         Value::Int(2) => Some(LockInfo::of(None)),
         Value::Bulk(token) => Some(LockInfo::of(Some(token))),
         _ => return None,

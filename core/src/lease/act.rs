@@ -111,7 +111,7 @@ impl Lease {
             });
         }
         // Remember to delete the token when the request ends. Skip this step if the lock is held and every renewal writes a new token. In
-        // that case, a clone of this virtual machine may have written the token. Deleting the token would take the lock away from the clone.
+        // that case, a clone of this virtual machine may have written the token. Deleting the token would take the lock from the clone.
         if !(self.rotates_tokens() && self.state.is_held()) {
             self.attempts_to_clean_up.push(seen_attempt);
         }
@@ -230,7 +230,7 @@ impl Lease {
         let from = replace(&mut self.state, rule.next);
         for action in rule.actions {
             match *action {
-                // These two actions make up a renewal, which is the most frequent operation.
+                // Fast path: a renewal consists of these two actions. `perform_action` does the same, but is not inlined.
                 LeaseAction::RenewLease => self.renew(),
                 LeaseAction::ReportRenewal => self.report_success_and_schedule_renewal(*action),
                 action => self.perform_action(action, (from, input), now),

@@ -138,7 +138,7 @@ impl Outcome {
 pub enum LeaseEvent {
     /// The lock was acquired.
     Acquired {
-        /// The time at which the lock is lost unless its lease is renewed.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
         valid_until: Tick,
     },
     /// Another client holds the lock.
@@ -152,7 +152,7 @@ pub enum LeaseEvent {
     Failed(Failure),
     /// The lease was renewed.
     Renewed {
-        /// The time at which the lock is lost unless its lease is renewed again.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
         valid_until: Tick,
     },
     /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.

@@ -88,7 +88,8 @@ impl LeaseTable {
             Outcome::Released { .. } => Lease::handle_possible_release,
             Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_possible_release,
 
-            // This process may have written the key, so the server may have stopped notifying it of changes.
+            // This process may have written the key, so the server may have stopped notifying it of changes. Wake the waiter, so that its
+            // next attempt subscribes to the key again.
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {
                 Lease::handle_possible_release
             }

@@ -109,9 +109,8 @@ impl LeaseTable {
     /// Handles the reply to an operation. `sent_at` is the time just before the command was sent.
     pub fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, reply: Reply<'_>) {
         let id = op.id;
-        let is_shared = |key_state: &KeyState<'_>| key_state.holder == KeyHolder::SharedHolders;
-        let is_held_by_readers =
-            matches!(&reply, Reply::Refused(key_state) if is_shared(key_state));
+        let has_shared_holders =
+            matches!(&reply, Reply::Refused(state) if state.holder == KeyHolder::SharedHolders);
         let failed = |failure, maybe_executed| Outcome::Failed {
             failure,
             maybe_executed,
@@ -160,7 +159,7 @@ impl LeaseTable {
                 .record_round_trip_time(now.saturating_since(sent_at));
         }
         self.handle_outcome(now, id, op.seq, outcome);
-        if is_held_by_readers && op.waits && !op.fair {
+        if has_shared_holders && op.waits && !op.fair {
             // Make another attempt now, so that the request gets a place in the queue.
             self.make_fair(id);
             self.handle_key_changed_for_lease(now, id);
@@ -185,6 +184,7 @@ impl LeaseTable {
         if let (Some(extras), Some(fence)) =
             (&mut slot.extras, fence.filter(|_| lease.awaits_reply(seq)))
         {
+            // Keep the fence only if the request has asked for one.
             extras.fence = extras.options.fence_above.map(|_| fence);
         }
         if reads_key {

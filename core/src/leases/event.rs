@@ -23,7 +23,7 @@ pub struct LockEvent {
 pub enum EventKind {
     /// The lock was acquired.
     Acquired {
-        /// The time at which the lock is lost unless its lease is renewed.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
         valid_until: Tick,
         /// The fencing token, if one was requested.
         fence: Option<u64>,
@@ -36,15 +36,16 @@ pub enum EventKind {
     Failed(ErrorReport),
     /// The lease was renewed.
     Renewed {
-        /// The time at which the lock is lost unless its lease is renewed again.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
         valid_until: Tick,
     },
     /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.
     RenewalFailed(ErrorReport),
     /// This client no longer holds the lock, because the key was deleted or contains a different token. A later `Lost` event reports
-    /// the cause.
+    /// the cause. If the cause is known at once, the table reports only `Lost`.
     NoLongerHeld,
-    /// The lock was lost.
+    /// The lock was lost. Stop the work, and then call [`drop_guard`](super::LeaseTable::drop_guard). Until then, the lease stays in the
+    /// table, and the client does not delete the key.
     Lost {
         /// Why the lock was lost, and by when the work has to stop.
         lost: Loss,

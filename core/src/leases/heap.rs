@@ -55,7 +55,8 @@ impl DeadlineHeap {
         self.write(position, entry);
     }
 
-    /// Returns the parent of `position` if it is later than `entry`, or else the earliest child if it is earlier than `entry`.
+    /// Returns the position that `entry` must move to: the parent if `entry` is due before it, or the earlier child if `entry` is due after
+    /// it. Returns `None` if `entry` belongs at `position`.
     #[inline(always)]
     fn neighbour_out_of_order(&self, position: usize, entry: HeapEntry) -> Option<usize> {
         if position > 0 && entry < self.entries[(position - 1) / 2] {
@@ -63,12 +64,8 @@ impl DeadlineHeap {
         }
         let left = 2 * position + 1;
         let left_entry = self.entries.get(left)?;
-        let child = left
-            + usize::from(
-                self.entries
-                    .get(left + 1)
-                    .is_some_and(|right| right < left_entry),
-            );
+        let right_entry = self.entries.get(left + 1);
+        let child = left + usize::from(right_entry.is_some_and(|right| right < left_entry));
         (self.entries[child] < entry).then_some(child)
     }
 

@@ -91,8 +91,9 @@ struct LastSeen {
 struct LeaseExtras {
     /// The options of the request.
     ///
-    /// Do not raise `fence_above` to the fencing token that the store grants. If the grant arrives too late, the request may have to acquire
-    /// the lock again. A shared lock can then return the same fencing token, because all its holders share one. The request must accept it.
+    /// Do not raise `fence_above` to the fencing token that the store grants. If the grant arrives too late, the request may have to
+    /// acquire the lock again. A shared lock can then return the same fencing token, because all its holders share one. The request must
+    /// accept it.
     options: Options,
     /// The fencing token of the grant.
     fence: Option<u64>,

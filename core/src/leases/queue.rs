@@ -48,10 +48,12 @@ impl KeyIndex {
         self.remove_from_queue(slots, index);
         let first = self.first_in_queue(slots, &slots[index as usize].key);
         self.add_to_queue(slots, first, index);
-        place(slots, first?).is_first = false;
+        // The queue is a ring, so the last request becomes the first one by moving the mark `is_first`.
+        let former_first = first?;
+        place(slots, former_first).is_first = false;
         place(slots, index).is_first = true;
-        self.replace(first?, index);
-        first
+        self.replace(former_first, index);
+        Some(former_first)
     }
 
     /// Removes a lease from its queue, if it is in one. If the lease was at the front, returns its successor.

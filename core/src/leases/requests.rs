@@ -55,12 +55,12 @@ impl LeaseTable {
         Ok(id)
     }
 
-    /// Renews the lease as soon as possible.
+    /// Renews the lease as soon as possible. You do not have to call this, because leases are renewed automatically by default.
     pub fn renew_now(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::renew_now);
     }
 
-    /// Releases the lock. An event reports the result.
+    /// Releases the lock. An event reports the result, unless the lock was already reported as lost.
     pub fn release(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::release);
     }
@@ -127,6 +127,7 @@ impl LeaseTable {
                 extras: None,
             });
         }
+        // Take the slot from `free_slots` only after `write_key` has accepted the name. Otherwise an invalid name would leak the slot.
         let index = self.free_slots[self.free_slots.len() - 1];
         let (slot, options) = (&mut self.slots[index as usize], request.options);
         self.names.write_key(request.name, &mut slot.key)?;
@@ -149,12 +150,16 @@ fn check_options(request: &LeaseRequest<'_>) -> Result<(), ConfigError> {
     if let Some(waiter_lease) = options.fair_waiter_lease.filter(is_out_of_range) {
         return Err(ConfigError::WaiterLease(waiter_lease));
     }
+    if options.max_waiters == Some(0) {
+        return Err(ConfigError::MaxWaiters);
+    }
+    if options.sharing.max_holders() == 0 {
+        return Err(ConfigError::ZeroLimit);
+    }
+    if options.sharing.is_shared() && !timing.min_hold().is_zero() {
+        return Err(ConfigError::SharedMinHold);
+    }
     match options.replicas {
-        _ if options.max_waiters == Some(0) => Err(ConfigError::MaxWaiters),
-        _ if options.sharing.max_holders() == 0 => Err(ConfigError::ZeroLimit),
-        _ if options.sharing.is_shared() && !timing.min_hold().is_zero() => {
-            Err(ConfigError::SharedMinHold)
-        }
         Some(replicas) => replicas.check(timing.lease()),
         None => Ok(()),
     }

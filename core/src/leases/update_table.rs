@@ -77,11 +77,13 @@ impl LeaseTable {
         }
     }
 
-    #[inline(never)] // A loop in `update_table` would slow down renewals.
+    /// Calls `update_table` for a second lease that a change has affected.
+    #[inline(never)] // With inlining, the compiler turns the recursion into a loop, which slows down renewals.
     fn update_other_lease(&mut self, now: Tick, index: u32) {
         self.update_table(now, index);
     }
 
+    /// Returns the index of another lease that has changed because of the update to the local queue.
     #[inline(never)] // Inlining would slow down renewals.
     fn forward_events_and_update_queue(&mut self, now: Tick, id: LeaseId) -> Option<u32> {
         while let Some(event) = self.slots[id.index()].lease.poll_event() {

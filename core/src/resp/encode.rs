@@ -129,6 +129,7 @@ impl Arg<'_> {
             Self::Bytes(bytes) => bytes.to_vec(),
             Self::Parts(parts) => parts.concat(),
             Self::Int(number) => alloc::format!("{number}").into_bytes(),
+            // Skip the header, such as `$3\r\n`.
             Self::ShortText(short_text) => short_text.to_bytes()[4..4 + self.len()].to_vec(),
         }
     }
@@ -141,6 +142,7 @@ impl Arg<'_> {
                 .iter()
                 .fold(0, |sum, part| sum.saturating_add(part.len())),
             Self::Int(number) => digit_count(number),
+            // The header has four bytes, and the final CR LF has two.
             Self::ShortText(short_text) => short_text.encoded_len().saturating_sub(6),
         }
     }

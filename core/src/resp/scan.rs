@@ -95,7 +95,7 @@ pub struct Scanner {
     /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame itself, which is one value. Each deeper
     /// level is an aggregate that is not complete yet.
     remaining_values: [u32; MAX_DEPTH as usize + 1],
-    /// The number of bytes that were searched for the end of a line. All other work is constant per call, or done once per line.
+    /// The number of bytes that were searched for the end of a line. Tests use it to check that scanning takes linear time.
     #[cfg(test)]
     bytes_read: usize,
 }

@@ -18,7 +18,7 @@ use crate::resp::Value;
 use crate::store::{KeyHolder, KeyState, Reply, ReplyPart};
 use crate::time::Tick;
 
-/// Reads one reply to a command of `exchange`, and passes what it has learned to the lease table and to `capabilities`.
+/// Interprets one reply to a command of `exchange`, and updates `leases` and `capabilities`.
 pub(super) struct ReplyReader<'a> {
     pub(super) exchange: &'a Exchange,
     pub(super) now: Tick,
@@ -177,7 +177,7 @@ impl ReplyReader<'_> {
             }
             (Set, Value::Null) if is_acquire => {
                 // This user is not allowed to read the key, so the server will send no notifications about it.
-                self.capabilities.tracking = Tracking::Off;
+                self.capabilities.set_tracking(false);
                 KeyHolder::Unknown
             }
             (Set, Value::Null) if is_renewal(op.kind) => self.guess_holder_after_mismatch(),
@@ -280,7 +280,7 @@ impl ReplyReader<'_> {
         let mut parsed_reply = earlier_reply.unwrap_or(refusal_reply(KeyHolder::KnownToken(None)));
         let error = ttl.error().map(ServerError::of);
         if error == Some(ServerError::NoPerm) {
-            self.capabilities.tracking = Tracking::Off;
+            self.capabilities.set_tracking(false);
         }
         match &mut parsed_reply {
             ParsedReply::Reply(Reply::Refused(key_state))
@@ -323,7 +323,7 @@ impl ReplyReader<'_> {
         let token = token.and_then(|token| token.split(|byte| *byte == b' ').next());
         if error == Some(ServerError::NoPerm) {
             // This user is not allowed to read the key, so the server will send no notifications about it.
-            self.capabilities.tracking = Tracking::Off;
+            self.capabilities.set_tracking(false);
         } else if matches!(error, None | Some(ServerError::WrongType)) {
             details.is_subscribed = self.has_subscribed(details);
             // For a shared lock, `GET` fails with `WRONGTYPE`, because the key is a sorted set. This error does not mean that the key
@@ -410,10 +410,10 @@ impl ReplyReader<'_> {
             Reply::Released { was_held, .. } if !was_held => KeyLoss::Gone,
             _ => return None,
         };
-        Some(loss).filter(|_| {
-            self.leases
-                .should_check_for_force_release(&self.exchange.op)
-        })
+        let op = &self.exchange.op;
+        self.leases
+            .should_check_for_force_release(op)
+            .then_some(loss)
     }
 
     /// Passes the result of the operation to the lease table. If the operation is not complete yet, returns which commands to send next.
