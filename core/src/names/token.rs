@@ -71,7 +71,6 @@ impl Token {
     ///     assert_eq!(Token::parse(token.as_bytes()).unwrap().kind, kind);
     /// }
     /// ```
-
     pub fn with_kind(
         kind: TokenKind,
         label: &str,
