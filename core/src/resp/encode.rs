@@ -288,6 +288,11 @@ fn put_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
             return out.get_mut(6 + len..);
         }
     }
+    put_long_number(out, number)
+}
+
+#[inline(never)] // Inlining would slow down short numbers.
+fn put_long_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
     let mut digits = [0; decimal::BUFFER_LEN];
     let len = decimal::write(number, &mut digits);
     put_line(put_header(out, b'$', len)?, digits.get(..len)?)
