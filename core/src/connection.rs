@@ -252,7 +252,7 @@ impl<T: Copy> Connection<T> {
     // ---- helpers ----
 
     /// Handles the next frame.
-    #[inline(never)] // Inlining would add a copy of the reply.
+    #[inline(always)]
     fn poll_frame(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         // Short replies are the most common ones, so try the faster parsers first. The replies of the handshake do not use them.
         let was_ready = self.is_ready();

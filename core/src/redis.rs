@@ -279,6 +279,7 @@ impl RedisClient {
     }
 
     /// Returns the buffer for incoming bytes. The driver fills it from the transport.
+    #[inline(always)]
     pub fn receive_buffer(&mut self) -> &mut [u8] {
         self.connection.receive_buffer()
     }

@@ -235,5 +235,6 @@ fn waited_us(waiter: Option<Waiter>) -> Arg<'static> {
 
 /// Returns a duration in whole milliseconds, rounded up.
 fn ms_rounded_up(duration: Duration) -> Arg<'static> {
-    Arg::Int(micros(duration).div_ceil(1_000))
+    let ms = duration.as_secs().saturating_mul(1_000);
+    Arg::Int(ms.saturating_add(duration.subsec_nanos().div_ceil(1_000_000).into()))
 }
