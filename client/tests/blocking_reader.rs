@@ -244,6 +244,29 @@ fn check_forked_process(parent_id: u32, mut client: TestClient, (lock, second_lo
     assert!(!wire.closed, "the forked process has closed the socket");
 }
 
+/// A forked process must not lock the client's mutex, so it cannot give the permit back.
+#[cfg(unix)]
+#[test]
+fn rule_s18_returning_a_read_permit_does_nothing_in_a_forked_process() {
+    use fork::{Fork, fork, waitpid};
+
+    let client = TestClient::start();
+    let permit = client.acquire_read_permit();
+    let is_available_after_return = || {
+        client.blocking_reader.return_read_permit(permit);
+        client.blocking_reader.acquire_read_permit().is_some()
+    };
+    match fork().unwrap() {
+        Fork::Child => std::process::exit(i32::from(is_available_after_return())),
+        Fork::Parent(child) => assert_eq!(
+            waitpid(child).unwrap(),
+            0,
+            "the forked process changed the client"
+        ),
+    }
+    assert!(is_available_after_return());
+}
+
 /// A blocking method acquires the read permit before it checks whether its process was forked. So acquiring the permit must not wait for
 /// the client's mutex, which could stay locked forever in a forked process.
 #[test]

@@ -560,6 +560,13 @@ fn string_of_any_length_near_the_frame_limit_is_read_or_skipped() {
     }
 }
 
+/// The empty string replaces a skipped string. If it could be skipped too, the connection would replace it forever.
+#[test]
+fn empty_string_is_never_oversized() {
+    assert_eq!(oversized_string_frame_len(b"$1\r\n", 5), Some(7));
+    assert_eq!(oversized_string_frame_len(ENCODED_EMPTY_STRING, 5), None);
+}
+
 #[test]
 fn first_reply_can_arrive_before_the_second_command_is_sent() {
     let mut connection = ready_connection();
