@@ -359,7 +359,6 @@ opaque_debug! { Release WaitLost }
 
 #[cfg(all(test, unix))]
 mod tests {
-
     use std::process;
     use std::task::Waker;
     use std::thread;

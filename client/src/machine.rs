@@ -15,7 +15,6 @@ use crate::clock_comparison::ClockStep;
 /// Redis, for the in-memory store, and for stores that implement [`Engine`](crate::engine::Engine).
 pub(crate) trait Machine: Send + 'static {
     fn leases(&self) -> &LeaseTable;
-
     fn leases_mut(&mut self) -> &mut LeaseTable;
     /// Adds a request to the lease table. Fails if the request is invalid, or has an option that this store does not support.
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError>;
@@ -38,7 +37,6 @@ pub(crate) trait Machine: Send + 'static {
     fn caller_may_read(&self) -> bool {
         false
     }
-
     /// Reads once from the socket, and returns the time at which the data was processed. If nothing has arrived, returns `None`, and the
     /// task is woken when data arrives.
     fn read_once(&mut self, _cx: &mut Context<'_>) -> Option<Tick> {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use tenure_core::error::ConfigError;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::memory::MemoryStore;
-
 use tenure_core::queries::{Queries, Query, QueryId};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;

@@ -104,7 +104,6 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     fn unlock_and_notify(&self, mut state: MutexGuard<'_, ClientState<M, R>>) {
         let (ended_locks, wakers) = (take(&mut state.ended_locks), take(&mut state.wakers));
         let has_events = !state.observer_events.is_empty();
-
         drop(state);
         drop(ended_locks);
         wakers.into_iter().for_each(Waker::wake);

@@ -302,7 +302,6 @@ struct TestClient {
     locks: Locks,
     driver: Driver,
     blocking_reader: BlockingReader,
-
     now: Arc<AtomicU64>,
     wire: Arc<Mutex<Wire>>,
     /// Whether a thread has begun to write.
@@ -346,7 +345,6 @@ impl TestClient {
             locks,
             driver,
             blocking_reader,
-
             now,
             wire,
             is_writing,

@@ -283,7 +283,7 @@ impl Record {
             return false;
         }
         let was_held = self.remove_tokens(tokens, holder_attempts);
-        let had_stray_token = self.remove_tokens(tokens, unanswered_attempts);
+        let had_unanswered_token = self.remove_tokens(tokens, unanswered_attempts);
         match after_release {
             AfterRelease::Delete => {}
             // The placeholder token keeps the lock taken until the minimum hold time ends.
@@ -315,7 +315,7 @@ impl Record {
                 if was_shared {
                     self.holders.retain(|holder| holder.until > now);
                 }
-                let had_own_token = was_held || had_stray_token || was_reserved;
+                let had_own_token = was_held || had_unanswered_token || was_reserved;
                 match self.holders.is_empty() {
                     false if was_shared => self.grant_shared_lock_to_waiters(now),
                     true if was_shared || had_own_token => self.hand_over_to_first_waiter(now),

@@ -150,7 +150,6 @@ pub struct RedisClient {
     partial_reply: PartialReply,
     /// The longest time that the server may wait for replicas during any one of the unanswered commands, in milliseconds.
     longest_replica_wait_ms: u32,
-
     rng: Rng,
 }
 
@@ -176,7 +175,6 @@ impl RedisClient {
             client_tracking_retry: ClientTrackingRetry::No,
             partial_reply: PartialReply::default(),
             longest_replica_wait_ms: 0,
-
             rng: Rng::new(seed ^ 0x6a09_e667_f3bc_c908),
         }
     }

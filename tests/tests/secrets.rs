@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tenure_client::runtime::{Driver, connect_with};
-
 use tenure_client::{Attempt, Config, Error, Event, LockOptions, Locks, Observer, Reason, Wait};
 use tenure_core::config::LeaseConfig;
 use tenure_core::connection::ConnectionConfig;

@@ -117,7 +117,6 @@ struct ConnectionDriver<M: Machine, R: Runtime> {
     shared: Arc<Shared<M, R>>,
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<R::Timer>>>,
-
     /// Whether the driver has already yielded for the current batch of requests. It yields once before it sends a batch, so that other
     /// tasks can add their requests.
     has_yielded: bool,

@@ -127,7 +127,7 @@ fn script_arguments(
     let [queue, waiter_leases, counter] = helper_keys.each_ref().map(|parts| Arg::Parts(parts));
     let (key, ms) = (Arg::Bytes(command.key), ms_rounded_up(command.ttl));
     let [one_key, two_keys, three_keys, four_keys] = [1, 2, 3, 4].map(Arg::Int);
-    let (floor, limit) = (command.fence.map(Arg::Int), holder_limit(sharing));
+    let (fence_above, limit) = (command.fence.map(Arg::Int), holder_limit(sharing));
     let tokens_of = |attempts: &[u32]| Vec::from_iter(attempts.iter().map(|at| tokens.token(*at)));
     match command.action {
         Action::Swap {
@@ -136,10 +136,20 @@ fn script_arguments(
         } => {
             let (old, new) = (&tokens.token(old_attempt), &tokens.token(new_attempt));
             let (old, new) = (arg(old), arg(new));
-            match floor {
+            match fence_above {
                 _ if sharing.is_shared() => send(&[eval, text, one_key, key, old, ms, new, limit]),
                 None => send(&[eval, text, one_key, key, old, ms, new]),
-                Some(floor) => send(&[eval, text, two_keys, key, counter, new, ms, floor, old]),
+                Some(fence_above) => send(&[
+                    eval,
+                    text,
+                    two_keys,
+                    key,
+                    counter,
+                    new,
+                    ms,
+                    fence_above,
+                    old,
+                ]),
             }
         }
         Action::Acquire {
@@ -148,16 +158,25 @@ fn script_arguments(
         } => {
             let token = &tokens.token(attempt);
             let Some(options) = options else {
-                let floor = floor.unwrap_or(Arg::Int(0));
-                return send(&[eval, text, two_keys, key, counter, arg(token), ms, floor]);
+                let fence_above = fence_above.unwrap_or(Arg::Int(0));
+                return send(&[
+                    eval,
+                    text,
+                    two_keys,
+                    key,
+                    counter,
+                    arg(token),
+                    ms,
+                    fence_above,
+                ]);
             };
-            let (waiter, floor) = (options.waiter, floor.unwrap_or("".into()));
+            let (waiter, fence_above) = (options.waiter, fence_above.unwrap_or("".into()));
             let entry = waiter.map(|waiter| queue_entry(tokens, waiter.lease, sharing));
             let entry = Arg::Bytes(entry.as_deref().unwrap_or_default());
             let earlier_tokens = tokens_of(command.unanswered_attempts);
             let mut args = Vec::with_capacity(14 + earlier_tokens.len());
             args.extend([eval, text, four_keys, key, queue, waiter_leases, counter]);
-            args.extend([arg(token), ms, entry, waited_us(waiter), floor]);
+            args.extend([arg(token), ms, entry, waited_us(waiter), fence_above]);
             // The last arguments are optional, so the client omits them if the request does not use them.
             if options.max_waiters.is_some() || sharing.is_shared() {
                 args.push(Arg::Int(options.max_waiters.unwrap_or(0).into()));
@@ -235,6 +254,5 @@ fn waited_us(waiter: Option<Waiter>) -> Arg<'static> {
 
 /// Returns a duration in whole milliseconds, rounded up.
 fn ms_rounded_up(duration: Duration) -> Arg<'static> {
-    let ms = duration.as_secs().saturating_mul(1_000);
-    Arg::Int(ms.saturating_add(duration.subsec_nanos().div_ceil(1_000_000).into()))
+    Arg::Int(micros(duration).div_ceil(1_000))
 }

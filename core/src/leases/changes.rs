@@ -87,7 +87,6 @@ impl LeaseTable {
         let wake = match outcome {
             Outcome::Released { .. } => Lease::handle_possible_release,
             Outcome::Refused { .. } if slot.lease.is_fair() => Lease::handle_possible_release,
-
             // This process may have written the key, so the server may have stopped notifying it of changes. Wake the waiter, so that its
             // next attempt subscribes to the key again.
             Outcome::Failed { maybe_executed, .. } if maybe_executed && is_shared => {

@@ -59,7 +59,6 @@ use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT};
 use crate::error::Failure;
 use crate::lease::{KeyLoss, Lease, LeaseOp, LeaseSettings, OpKind, Outcome, Seq, State};
 use crate::names::{Names, Token};
-
 use crate::rng::Rng;
 use crate::time::{Deadline, Tick};
 use cell::LeaseCell;

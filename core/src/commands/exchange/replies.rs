@@ -9,7 +9,6 @@ use crate::commands::CommandForm::{
 };
 use crate::commands::ParsedReply::{self, Resend};
 use crate::commands::{Capabilities, Script, Tracking, confirm, failure_reply, refusal_reply};
-
 use crate::error::{Failure, ServerError};
 use crate::fence::FenceFault;
 use crate::lease::{KeyLoss, Lease, OpKind, Outcome};
@@ -434,7 +433,6 @@ impl ReplyReader<'_> {
         if let Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
             // If another request holds the lock, read the key's TTL to find out when the holder's lease ends.
-
             let lacks_ttl =
                 op.kind.requests_lock() && !is_follow_up && !exchange.may_join_fair_queue();
             if key_state.holder == KeyHolder::KnownToken(None) && lacks_ttl {
@@ -450,7 +448,6 @@ impl ReplyReader<'_> {
                 return Some(CommandForm::ReadForceReleaseMarker(loss));
             }
         }
-
         let may_have_changed = match &reply {
             // The lock became free before the client subscribed to the lock's key, so the server will not send a notification. Treat the
             // key as changed anyway.
