@@ -463,3 +463,43 @@ async fn rule_s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<
     assert_eq!(store.state().execute_limits[0], Duration::from_millis(100));
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn rule_s10_attempt_that_is_cut_off_by_the_end_of_the_wait_reports_a_timeout()
+-> Result<(), Error> {
+    // The test never lets the runtime idle, because a paused clock would then jump ahead.
+    async fn yield_until(condition: impl Fn() -> bool) {
+        while !condition() {
+            tokio::task::yield_now().await;
+        }
+    }
+    let store = TestStore::default();
+    let other_token = b"other".as_slice().into();
+    let key: Bytes = b"lock:a".as_slice().into();
+    store.state().token_by_key.insert(key.clone(), other_token);
+    let config = Config::in_memory().max_poll_interval(HOUR);
+    let (locks, driver) = open_with(TokioRuntime::new(), &config, store.clone())?;
+    tokio::spawn(driver);
+    let waiting = tokio::spawn(locks.lock("a").wait(HOUR).acquire());
+    yield_until(|| !store.state().log.is_empty()).await;
+
+    // The first attempt was refused. A notification starts a second one, which gets no reply.
+    let change_notifier = store.state().change_notifier.clone().unwrap();
+    store.set_blocked(true);
+    store.state().changed.push(key);
+    change_notifier.notify();
+    yield_until(|| store.state().execute_limits.len() == 2).await;
+
+    // The attempt fails before the driver notices that the wait has ended. The call of `changes` shows that the attempt is over.
+    store.take_log();
+    store.fail_next(StoreFault::Io, true);
+    change_notifier.notify();
+    store.set_blocked(false);
+    while !store.state().log.iter().any(|call| call == "changes") {
+        std::thread::yield_now();
+    }
+    tokio::time::advance(2 * HOUR).await;
+    let result = waiting.await.unwrap();
+    assert!(matches!(result, Err(Error::TimedOut { .. })), "{result:?}");
+    Ok(())
+}

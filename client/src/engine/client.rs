@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
-use tenure_core::lease::OpKind;
+use tenure_core::lease::{Lease, OpKind};
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep};
 use tenure_core::redis::{ConnectionEvent, RedisConfig};
@@ -165,11 +165,9 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns the timeout for an operation.
     fn op_timeout(&self, op: &Op, now: Tick) -> Duration {
-        let time_left = match self.leases.lease(op.id).map(|lease| lease.deadline()) {
-            // The operation may block the thread that requested the lock. So limit the timeout to the request's remaining wait time.
-            Some(Deadline::At(at, DeadlineReason::WaitTimeout)) => at.saturating_since(now),
-            _ => Duration::MAX,
-        };
+        // The operation may block the thread that requested the lock. So limit the timeout to the request's remaining wait time.
+        let wait_end = self.leases.lease(op.id).and_then(wait_end);
+        let time_left = wait_end.map_or(Duration::MAX, |end| end.saturating_since(now));
         let max_timeout = self.leases.reply_timeout(op).min(self.job_timeout());
         time_left.max(MIN_JOB_TIMEOUT).min(max_timeout)
     }
@@ -302,6 +300,14 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: StoreError) {
+        // `op_timeout` ends an attempt when the wait ends, so a missing reply at that time is not a failure of the request. If the last
+        // reply named a holder, leave the request to `handle_timeout`, which reports that holder.
+        let has_timed_out = self.leases.lease(op.id).is_some_and(|lease| {
+            lease.last_failure().is_none() && wait_end(lease).is_some_and(|end| now >= end)
+        });
+        if has_timed_out && error.maybe_executed {
+            return self.handle_fault(now, error);
+        }
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let text = ReplyPart::ErrorText(error.text.as_bytes());
         self.leases.handle_reply_part(op.id, text);
@@ -388,6 +394,14 @@ fn first_option_unsupported_by_session_locks(request: &LeaseRequest<'_>) -> Opti
     ];
     let mut options = options.into_iter();
     options.find_map(|(name, is_set)| is_set.then_some(name))
+}
+
+/// Returns the end of the wait, if this is the next deadline of `lease`.
+fn wait_end(lease: &Lease) -> Option<Tick> {
+    match lease.deadline() {
+        Deadline::At(end, DeadlineReason::WaitTimeout) => Some(end),
+        _ => None,
+    }
 }
 
 /// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
