@@ -20,7 +20,7 @@
 //!         Ok(())
 //!     }
 //!
-//!     fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply<'static>, StoreError>> {
+//!     fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
 //!         let execute = |command: &Command<'_>| match command.action {
 //!             Action::Release { .. } => Reply::Released { was_held: true, force_release_marker: None },
 //!             _ => Reply::Granted { fence: None },

@@ -152,7 +152,7 @@ impl Locks {
     /// default). [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`] are returned at once.
     /// `docs/operations.md` lists the permissions that the user needs on the server.
     pub fn inspect(&self, name: impl AsRef<[u8]>) -> Inspect {
-        let name = name.as_ref().to_vec().into();
+        let name = name.into();
         Inspect(QueryFuture::new(&self.handle, Query::Inspect { name }))
     }
 
@@ -178,7 +178,7 @@ impl Locks {
     /// Returns the same errors as [`inspect`](Locks::inspect). The client reads the names in pages, and the timeout applies to each page,
     /// not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
-        let (start, limit) = (start.as_ref().to_vec().into(), DEFAULT_LIST_LIMIT);
+        let (start, limit) = (start.into(), DEFAULT_LIST_LIMIT);
         List(QueryFuture::new(&self.handle, Query::List { start, limit }))
     }
 
@@ -208,7 +208,7 @@ impl Locks {
     /// client does not try again. All other errors are the same as for [`inspect`](Locks::inspect), and mean that the lock was not
     /// released.
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> ForceRelease {
-        let name = name.as_ref().to_vec().into();
+        let name = name.into();
         ForceRelease(QueryFuture::new(&self.handle, Query::ForceRelease { name }))
     }
 
@@ -235,8 +235,7 @@ impl Locks {
     /// # Errors
     /// See [`force_release`](Locks::force_release).
     pub fn release_by_token(&self, name: impl AsRef<[u8]>, token: &OwnerToken) -> ForceRelease {
-        let name = name.as_ref().to_vec().into();
-        let token = token.as_str().as_bytes().to_vec().into();
+        let (name, token) = (name.into(), token.as_str().into());
         let query = Query::ReleaseByToken { name, token };
         ForceRelease(QueryFuture::new(&self.handle, query))
     }

@@ -18,7 +18,7 @@ pub(crate) trait Machine: Send + 'static {
     fn leases_mut(&mut self) -> &mut LeaseTable;
     /// Adds a request to the lease table. Fails if the request is invalid, or has an option that this store does not support.
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, ConfigError>;
-    fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError>;
+    fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError>;
     fn cancel_query(&mut self, id: QueryId);
     fn close(&mut self, now: Tick);
     fn handle_timeout(&mut self, now: Tick);

@@ -66,7 +66,7 @@ impl Machine for Memory {
         self.leases.acquire(now, request)
     }
 
-    fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
+    fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         self.queries.start_query(now, query)
     }
 

@@ -19,13 +19,13 @@ pub(crate) const DEFAULT_LIST_LIMIT: usize = 10_000;
 pub(crate) struct QueryFuture {
     handle: Arc<Handle>,
     /// The query to send. `None` after the first poll.
-    unsent_query: Option<Query<'static>>,
+    unsent_query: Option<Query>,
     /// The ID of the query, from the first poll until the result is known.
     pending_query: Option<QueryId>,
 }
 
 impl QueryFuture {
-    pub(crate) fn new(handle: &Arc<Handle>, query: Query<'static>) -> QueryFuture {
+    pub(crate) fn new(handle: &Arc<Handle>, query: Query) -> QueryFuture {
         QueryFuture {
             handle: Arc::clone(handle),
             unsent_query: Some(query),

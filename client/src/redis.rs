@@ -192,7 +192,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         self.redis.leases_mut().acquire(now, request)
     }
 
-    fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
+    fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         self.redis.start_query(now, query)
     }
 

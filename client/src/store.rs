@@ -64,7 +64,7 @@ pub(crate) trait Store: Send + Sync + 'static {
     fn token(&self, lock_state: &LockState) -> Option<OwnerToken>;
 
     /// Starts a query, such as `inspect` or `list`.
-    fn start_query(&self, query: &Query<'_>) -> Result<QueryId, Error>;
+    fn start_query(&self, query: &Query) -> Result<QueryId, Error>;
 
     /// Waits for the result of a query.
     fn poll_query(&self, id: QueryId, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>>;

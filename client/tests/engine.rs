@@ -86,16 +86,16 @@ impl TestStore {
 }
 
 impl StoreState {
-    fn refuse(&self, key: &[u8]) -> Reply<'static> {
+    fn refuse(&self, key: &[u8]) -> Reply {
         let current_token = self.token_by_key.get(key).cloned();
-        let holder = current_token.map(|token| KeyHolder::Token(token.into_vec().into()));
+        let holder = current_token.map(KeyHolder::Token);
         Reply::Refused(KeyState {
             remaining: Some(HOUR),
             ..KeyState::new(holder.unwrap_or(KeyHolder::Nobody))
         })
     }
 
-    fn execute(&mut self, command: &Command<'_>) -> Reply<'static> {
+    fn execute(&mut self, command: &Command<'_>) -> Reply {
         let Command { key, tokens, .. } = *command;
         let current_token = self.token_by_key.get(key);
         let holds = |attempt| {
@@ -139,7 +139,7 @@ impl StoreState {
 
 impl TestStore {
     /// Waits while the store is blocked. Then executes the command, or fails as the test has requested.
-    fn execute_or_fail(&self, command: &Command<'_>) -> Result<Reply<'static>, StoreError> {
+    fn execute_or_fail(&self, command: &Command<'_>) -> Result<Reply, StoreError> {
         let mut state = self.state();
         while state.is_blocked {
             state = self.0.1.wait(state).unwrap();
@@ -175,7 +175,7 @@ impl Engine for TestStore {
         &mut self,
         commands: &[Command<'_>],
         limit: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    ) -> Vec<Result<Reply, StoreError>> {
         let mut state = self.state();
         state.execute_limits.push(limit);
         state.largest_batch = state.largest_batch.max(commands.len());
@@ -474,9 +474,10 @@ async fn rule_s10_attempt_that_is_cut_off_by_the_end_of_the_wait_reports_a_timeo
         }
     }
     let store = TestStore::default();
-    let other_token = b"other".as_slice().into();
-    let key: Bytes = b"lock:a".as_slice().into();
-    store.state().token_by_key.insert(key.clone(), other_token);
+    store
+        .state()
+        .token_by_key
+        .insert("lock:a".into(), "theirs".into());
     let config = Config::in_memory().max_poll_interval(HOUR);
     let (locks, driver) = open_with(TokioRuntime::new(), &config, store.clone())?;
     tokio::spawn(driver);
@@ -486,7 +487,7 @@ async fn rule_s10_attempt_that_is_cut_off_by_the_end_of_the_wait_reports_a_timeo
     // The first attempt was refused. A notification starts a second one, which gets no reply.
     let change_notifier = store.state().change_notifier.clone().unwrap();
     store.set_blocked(true);
-    store.state().changed.push(key);
+    store.state().changed.push("lock:a".into());
     change_notifier.notify();
     yield_until(|| store.state().execute_limits.len() == 2).await;
 

@@ -261,6 +261,7 @@ impl Process {
                 match error.maybe_executed {
                     true => Reply::Unanswered {
                         failure,
+                        text: Default::default(),
                         maybe_executed: true,
                     },
                     false => Reply::Failed {

@@ -34,13 +34,11 @@ mod info;
 mod query_exchange;
 mod scripts;
 
-use alloc::borrow::Cow;
-
 use crate::connection::{ServerInfo, ServerKind};
 use crate::error::{Failure, ServerError};
 use crate::lease::{KeyLoss, OpKind};
 use crate::leases::Op;
-use crate::store::{KeyHolder, KeyState, Reply};
+use crate::store::{Bytes, KeyHolder, KeyState, Reply};
 pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
 pub use query_exchange::QueryExchange;
@@ -109,7 +107,7 @@ enum Tracking {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ParsedReply {
     /// The operation is complete, and this is its result.
-    Reply(Reply<'static>),
+    Reply(Reply),
     /// The operation is not complete. Send these commands next.
     Resend(CommandForm),
 }
@@ -263,7 +261,7 @@ impl CommandForm {
 
     /// Returns the result to report if the server does not reply. Some commands just add details, such as the TTL, to an outcome that is
     /// already known. For such a command, this method returns the outcome without the details. For any other command, it returns `None`.
-    fn fallback_reply(self, kind: OpKind) -> Option<Reply<'static>> {
+    fn fallback_reply(self, kind: OpKind) -> Option<Reply> {
         let holder = match self {
             CommandForm::ReadForceReleaseMarker(KeyLoss::Gone) if kind == OpKind::Release => {
                 return Some(Reply::released(false));
@@ -277,15 +275,15 @@ impl CommandForm {
     }
 }
 
-fn refusal_reply(holder: KeyHolder<'static>) -> ParsedReply {
+fn refusal_reply(holder: KeyHolder) -> ParsedReply {
     ParsedReply::Reply(Reply::Refused(KeyState::new(holder)))
 }
 
 fn failure_reply(failure: Failure, maybe_executed: bool) -> ParsedReply {
     ParsedReply::Reply(Reply::Failed {
         failure,
-        // The lease table has already received the error text, as a `ReplyPart`.
-        text: Cow::default(),
+        // The lease table has already received the error text.
+        text: Bytes::default(),
         maybe_executed,
     })
 }

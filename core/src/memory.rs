@@ -5,8 +5,8 @@
 use alloc::collections::BTreeMap;
 
 use crate::queries::{Queries, QueryId, QueryReply, QueryStep, StoreFacts};
-use crate::record::{Bytes, Record};
-use crate::store::{Command, Reply};
+use crate::record::Record;
+use crate::store::{Bytes, Command, Reply};
 use crate::time::Tick;
 
 /// The minimum number of records at which the store deletes unneeded ones. The store deletes them again whenever the number of records has
@@ -31,7 +31,7 @@ impl MemoryStore {
     }
 
     /// Executes a command.
-    pub fn execute(&mut self, now: Tick, command: &Command<'_>) -> Reply<'static> {
+    pub fn execute(&mut self, now: Tick, command: &Command<'_>) -> Reply {
         let now = self.unix_us(now);
         if let Some(record) = self.records.get_mut(command.key) {
             return record.execute(now, command);
@@ -167,7 +167,7 @@ mod tests {
         }
 
         /// Executes the next operation. Returns the operation and the reply. The caller has to pass the reply to the lease table.
-        fn execute_next(&mut self, now: Tick) -> (Op, Reply<'static>) {
+        fn execute_next(&mut self, now: Tick) -> (Op, Reply) {
             let op = self.leases.poll_op(now).expect("there is one");
             let command = self.leases.command(&op).expect("it is wanted");
             (op, self.store.execute(now, &command))
@@ -257,6 +257,7 @@ mod tests {
                 .provide_random_bytes(Some([u8::from(is_answered); 16]));
             let (op, reply) = process.execute_next(now);
             let lost_reply = Reply::Unanswered {
+                text: Bytes::default(),
                 maybe_executed: true,
                 failure: Failure::NoReply,
             };

@@ -17,7 +17,7 @@
 //!
 //! let now = Tick::from_micros(0);
 //! let mut queries = Queries::new(Names::new("lock:", "doc")?, Duration::from_secs(10));
-//! let id = queries.start_query(now, &Query::Inspect { name: b"a".into() })?;
+//! let id = queries.start_query(now, &Query::Inspect { name: "a".into() })?;
 //!
 //! assert_eq!(queries.next_ready_query(), Some(id));
 //! assert!(matches!(queries.step(id), Some(QueryStep::Read { keys }) if *keys[0] == *b"lock:a"));
@@ -34,7 +34,6 @@
 mod answer;
 mod list;
 
-use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
@@ -44,7 +43,8 @@ use core::time::Duration;
 use crate::error::{ConfigError, ConnectionFault, Failure};
 use crate::leases::ErrorReport;
 use crate::names::{Names, escape_text};
-use crate::record::{Bytes, KeyInfo};
+use crate::record::KeyInfo;
+use crate::store::Bytes;
 use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use list::ListProgress;
@@ -54,30 +54,30 @@ const MAX_RESTARTS: u8 = 3;
 
 /// A query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Query<'a> {
+pub enum Query {
     /// Returns the holder of a lock.
     Inspect {
         /// The name of the lock, 1 to 1,024 bytes.
-        name: Cow<'a, [u8]>,
+        name: Bytes,
     },
     /// Returns the names of the locks that are held, with their holders.
     List {
         /// The prefix of the names to list. An empty prefix matches all names.
-        start: Cow<'a, [u8]>,
+        start: Bytes,
         /// The maximum number of names to return.
         limit: usize,
     },
     /// Releases a lock by force, no matter which client holds the lock.
     ForceRelease {
         /// The name of the lock, 1 to 1,024 bytes.
-        name: Cow<'a, [u8]>,
+        name: Bytes,
     },
     /// Releases a lock only if the value of its key is `token`.
     ReleaseByToken {
         /// The name of the lock, 1 to 1,024 bytes.
-        name: Cow<'a, [u8]>,
+        name: Bytes,
         /// The holder's token. It must match the key's value byte for byte. Anyone who knows this token can release the lock.
-        token: Cow<'a, [u8]>,
+        token: Bytes,
     },
     /// Returns what the store reports about itself.
     StoreInfo,
@@ -268,7 +268,7 @@ impl Queries {
     ///
     /// # Errors
     /// [`ConfigError::Name`] if the name is not valid. In this case, no query starts.
-    pub fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
+    pub fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         let force_release = |key, expected_token: Option<&[u8]>| {
             QueryStep::ForceRelease(ForceReleaseArgs {
                 key,

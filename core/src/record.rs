@@ -3,8 +3,6 @@
 //! The simplest store loads a [`Record`], executes a command on it and saves it again, all in one transaction. Other stores implement the
 //! same logic in scripts or database statements. Randomized tests check that these stores behave like this module.
 
-use alloc::borrow::Cow;
-use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -13,7 +11,8 @@ use crate::config::Sharing;
 use crate::fence::{self, FenceFault};
 use crate::names::ALL_HOLDERS;
 use crate::store::{
-    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, TokenFactory, Waiter,
+    Action, AfterRelease, Bytes, Command, KeyHolder, KeyState, QueueOptions, Reply, TokenFactory,
+    Waiter,
 };
 use crate::time::micros;
 
@@ -24,9 +23,6 @@ const MAX_MARKER_TTL_US: u64 = 2_592_000_000_000;
 
 /// One command grants a shared lock to at most this many waiters.
 const MAX_GRANTS_PER_COMMAND: usize = 100;
-
-/// The bytes of a key or a token.
-pub type Bytes = Box<[u8]>;
 
 /// The data that a store keeps for one lock. All times are Unix time in microseconds, on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,7 +80,7 @@ pub struct KeyInfo {
 
 impl Record {
     /// Executes a command. `now` is Unix time in microseconds, on the store's clock.
-    pub fn execute(&mut self, now: u64, command: &Command<'_>) -> Reply<'static> {
+    pub fn execute(&mut self, now: u64, command: &Command<'_>) -> Reply {
         let tokens = &command.tokens;
         match command.action {
             Action::Acquire { attempt, queue } => match queue {
@@ -183,7 +179,7 @@ impl Record {
             && self.force_release_marker_at(now).is_none()
     }
 
-    fn grant(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply<'static> {
+    fn grant(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply {
         let fence = match self.next_fence(now, command.fence) {
             Ok(fence) => fence,
             Err(fault) => return fault.into(),
@@ -201,7 +197,7 @@ impl Record {
         command: &Command<'_>,
         attempt: u32,
         queue: QueueOptions,
-    ) -> Reply<'static> {
+    ) -> Reply {
         let tokens = &command.tokens;
         self.queue.retain(|entry| entry.until > now);
         self.holders.retain(|holder| holder.until > now);
@@ -254,7 +250,7 @@ impl Record {
     }
 
     /// Adds a holder to a shared lock.
-    fn grant_shared(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply<'static> {
+    fn grant_shared(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply {
         // All holders share one fence. With different fences, the protected resource would accept only the holder with the highest one.
         let fence = match command.fence {
             Some(floor) if self.shared_fence > Some(floor) => self.shared_fence,
@@ -397,7 +393,7 @@ impl Record {
     }
 
     /// Returns the state of the lock, as reported to a request that is not one of the holders.
-    fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState<'static> {
+    fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState {
         let mut state = self.state(now, None);
         // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten the
         // client's token.
@@ -409,7 +405,7 @@ impl Record {
 
     /// Returns the state of the lock. If the calling request has an entry in `holders`, pass the index of that entry as `own_index`. The
     /// result then shows that entry as the holder, even if the entry has expired.
-    fn state(&self, now: u64, own_index: Option<usize>) -> KeyState<'static> {
+    fn state(&self, now: u64, own_index: Option<usize>) -> KeyState {
         let entry = match own_index {
             Some(own_index) => self.holders.get(own_index),
             None => self.current_holders(now).next(),
@@ -419,7 +415,7 @@ impl Record {
             Some(entry) if entry.sharing.is_shared() && own_index.is_none() => {
                 KeyHolder::SharedHolders
             }
-            Some(entry) => KeyHolder::Token(Cow::Owned(entry.token.to_vec())),
+            Some(entry) => KeyHolder::Token(entry.token.clone()),
         };
         // Report the remaining time only for an exclusive lock. A shared lock has several holders, and the lease of `entry` may not be the
         // first to end.
@@ -433,9 +429,9 @@ impl Record {
         }
     }
 
-    fn force_release_marker_at(&self, now: u64) -> Option<Cow<'static, [u8]>> {
+    fn force_release_marker_at(&self, now: u64) -> Option<Bytes> {
         let (marker, until) = self.force_release_marker.as_ref()?;
-        (*until > now).then(|| Cow::Owned(marker.to_vec()))
+        (*until > now).then(|| marker.clone())
     }
 
     fn next_fence(&mut self, now: u64, floor: Option<u64>) -> Result<Option<u64>, FenceFault> {

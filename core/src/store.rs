@@ -35,7 +35,8 @@
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
 
-use alloc::borrow::Cow;
+mod bytes;
+
 use alloc::boxed::Box;
 use core::time::Duration;
 
@@ -43,6 +44,7 @@ use crate::config::Sharing;
 use crate::error::Failure;
 use crate::fence::FenceFault;
 use crate::names::{Names, Token, TokenKind};
+pub use bytes::Bytes;
 
 /// A command, which the store executes atomically.
 #[derive(Clone, Copy, Debug)]
@@ -157,30 +159,30 @@ pub struct TokenFactory<'a> {
 
 /// The reply of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply<'a> {
+pub enum Reply {
     /// The token was written, so the lock is acquired or renewed.
     Granted {
         /// The fence, if one was requested.
         fence: Option<u64>,
     },
     /// The store has written no token: the condition for the write was not met, or the command only reads the key.
-    Refused(KeyState<'a>),
+    Refused(KeyState),
     /// The key is taken, and the request could not join the queue, because the queue is full.
-    QueueFull(KeyState<'a>),
+    QueueFull(KeyState),
     /// The release is complete: the key now contains none of the tokens listed in the command.
     Released {
         /// Whether the request still held the lock when the store executed the release. This is `false` if the key only contained the token
         /// of an attempt whose reply never arrived.
         was_held: bool,
         /// A marker that says which client released the lock by force. [`KeyState::force_release_marker`] describes the format.
-        force_release_marker: Option<Cow<'a, [u8]>>,
+        force_release_marker: Option<Bytes>,
     },
     /// The store returned an error.
     Failed {
         /// The error.
         failure: Failure,
-        /// The text of the error.
-        text: Cow<'a, [u8]>,
+        /// The text of the error. May be empty.
+        text: Bytes,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
     },
@@ -188,6 +190,8 @@ pub enum Reply<'a> {
     Unanswered {
         /// The reason.
         failure: Failure,
+        /// Details of the failure, for the error message. May be empty.
+        text: Bytes,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
     },
@@ -195,44 +199,33 @@ pub enum Reply<'a> {
 
 /// The state of a key, as the store reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyState<'a> {
+pub struct KeyState {
     /// The holder of the key.
-    pub holder: KeyHolder<'a>,
+    pub holder: KeyHolder,
     /// The remaining TTL of the token. `None` if it is not known.
     pub remaining: Option<Duration>,
     /// Whether the store sends a notification for the next change of the key.
     pub will_notify: bool,
     /// The marker that a forced release has left in the store, if any. The format is `LABEL.TOKEN`, where `LABEL` identifies the client
     /// that forced the release, and `TOKEN` is the removed token.
-    pub force_release_marker: Option<Cow<'a, [u8]>>,
+    pub force_release_marker: Option<Bytes>,
 }
 
 /// The holder of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeyHolder<'a> {
+pub enum KeyHolder {
     /// The key is free.
     Nobody,
     /// The key has this token.
-    Token(Cow<'a, [u8]>),
+    Token(Bytes),
     /// The key has a token that the client already knows. If this request wrote the token, the field is the number of the attempt that
-    /// wrote it. If the field is `None`, the token belongs to another holder, and the store has already reported it in a
-    /// [`ReplyPart::KeyHolder`].
+    /// wrote it. If the field is `None`, the token belongs to another holder, which the lease table has already recorded. Only the
+    /// Redis client uses this variant, because it reads a reply in several parts.
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SharedHolders,
     /// The key is taken by an unknown holder. For example, the user has no permission to read the key, or the key is not a string.
     Unknown,
-}
-
-/// One part of a [`Reply`]. A store can report such a part early, while it still waits for the rest of the reply from the server.
-#[derive(Clone, Copy, Debug)]
-pub enum ReplyPart<'a> {
-    /// The key has this token.
-    KeyHolder(&'a [u8]),
-    /// A marker that says which client released the lock by force. [`KeyState::force_release_marker`] describes the format.
-    ForceReleaseMarker(&'a [u8]),
-    /// The text of an error reply. Empty if there was no error.
-    ErrorText(&'a [u8]),
 }
 
 impl<'a> TokenFactory<'a> {
@@ -303,9 +296,9 @@ impl<'a> TokenFactory<'a> {
     }
 }
 
-impl<'a> KeyState<'a> {
+impl KeyState {
     /// Returns the state of a key with this holder. All other fields are `None` or `false`.
-    pub const fn new(holder: KeyHolder<'a>) -> KeyState<'a> {
+    pub const fn new(holder: KeyHolder) -> KeyState {
         KeyState {
             holder,
             remaining: None,
@@ -315,7 +308,7 @@ impl<'a> KeyState<'a> {
     }
 }
 
-impl Reply<'_> {
+impl Reply {
     /// Returns [`Reply::Released`] without a force-release marker.
     pub const fn released(was_held: bool) -> Self {
         Reply::Released {
@@ -326,11 +319,11 @@ impl Reply<'_> {
 }
 
 /// Returns the reply of a store that could not create a fence. In this case, the store has written nothing.
-impl From<FenceFault> for Reply<'_> {
+impl From<FenceFault> for Reply {
     fn from(fault: FenceFault) -> Self {
         Reply::Failed {
             failure: Failure::Fence(fault),
-            text: Cow::default(),
+            text: Bytes::default(),
             maybe_executed: false,
         }
     }

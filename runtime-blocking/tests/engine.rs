@@ -24,7 +24,7 @@ struct SlowStore {
 }
 
 impl SlowStore {
-    fn run(&self, command: &Command<'_>) -> Reply<'static> {
+    fn run(&self, command: &Command<'_>) -> Reply {
         if let Action::Release { .. } = command.action {
             LAST_IS_RELEASED.fetch_or(command.key.ends_with(b"last"), Ordering::Relaxed);
             return Reply::Released {
@@ -48,11 +48,7 @@ impl Engine for SlowStore {
         Ok(())
     }
 
-    fn execute(
-        &mut self,
-        commands: &[Command<'_>],
-        _: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
         let replies = commands.iter().map(|command| Ok(self.run(command)));
         replies.collect()
     }

@@ -13,7 +13,8 @@ use tenure_core::config::LeaseConfig;
 use tenure_core::connection::ConnectionConfig;
 use tenure_core::leases::{LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
-use tenure_core::queries::Query;
+use tenure_core::queries::{Queries, Query};
+use tenure_core::record::Record;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::resp::Value;
 use tenure_core::time::Tick;
@@ -605,6 +606,55 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     ] {
         let text = format!("{reply:?} {reply:#?}");
         assert!(!text.contains(PASSWORD) && !text.contains(&hex), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn rule_s13_debug_output_of_commands_replies_and_queries_shows_no_secret() -> Outcome {
+    let (output, now) = (CollectedOutput::default(), Tick::ZERO);
+    let names = Names::new("lock:", "me")?;
+    let mut record = Record::default();
+    // The first client acquires the lock. The second one is refused, and joins the queue.
+    for requested_at_ms in [1, 2] {
+        let request = LeaseRequest {
+            name: NAME.as_bytes(),
+            timing: LeaseConfig::new(MINUTE).build()?,
+            wait: Wait::Forever,
+            secret: [0xa7; 16],
+            options: Options {
+                fair_waiter_lease: Some(MINUTE),
+                ..Options::NONE
+            },
+            requested_at_ms,
+        };
+        let mut leases = LeaseTable::new(names.clone(), 1);
+        leases.acquire(now, &request)?;
+        let op = leases.poll_op(now).ok_or("no operation")?;
+        let command = leases.command(&op).ok_or("no command")?;
+        output.debug(&(command, command.to_owned()));
+        output.debug(&record.execute(0, &command));
+    }
+    assert_eq!((record.holders.len(), record.queue.len()), (1, 1));
+    output.debug(&(&record, record.inspect(0)));
+
+    let token = record
+        .force_release(0, "operator", None)
+        .ok_or("no holder")?;
+    output.debug(&record);
+    let query = Query::ReleaseByToken {
+        name: NAME.into(),
+        token,
+    };
+    let mut queries = Queries::new(names, MINUTE);
+    let id = queries.start_query(now, &query)?;
+    output.debug(&(&query, queries.step(id)));
+
+    // Look for the secret as text, as the numbers of that text, and as its own numbers.
+    let text = output.text();
+    assert!(text.contains("Token(me, attempt 1)"), "{text}");
+    for part in ["a7a7", "97, 55", "167, 167"] {
+        assert!(!text.contains(part), "{}", line_with(&text, part));
     }
     Ok(())
 }

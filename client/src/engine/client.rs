@@ -12,7 +12,7 @@ use tenure_core::lease::{Lease, OpKind};
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep};
 use tenure_core::redis::{ConnectionEvent, RedisConfig};
-use tenure_core::store::{Reply, ReplyPart};
+use tenure_core::store::{Bytes, Reply};
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Engine, PollingSettings, StoreError};
@@ -281,7 +281,7 @@ impl<E: Engine> EngineClient<E> {
         self.unreported_events.push_back(event);
     }
 
-    fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, mut reply: Reply<'static>) {
+    fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, mut reply: Reply) {
         self.consecutive_failures = 0;
         if let (Reply::Granted { .. }, Some(lease)) = (&reply, self.leases.lease(op.id)) {
             let give_up_after = lease.timing().give_up_after();
@@ -309,20 +309,20 @@ impl<E: Engine> EngineClient<E> {
             return self.handle_fault(now, error);
         }
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
-        let text = ReplyPart::ErrorText(error.text.as_bytes());
-        self.leases.handle_reply_part(op.id, text);
+        let (text, maybe_executed) = (error.text.as_bytes().into(), error.maybe_executed);
         // If the connection broke during a release, report `Reply::Unanswered`, so that the release is retried as soon as the client has
         // reconnected. Reporting `Reply::Failed` would delay the retry.
         let needs_reconnect = op.kind == OpKind::Release && error.fault == StoreFault::Io;
-        let reply = match error.maybe_executed || needs_reconnect {
+        let reply = match maybe_executed || needs_reconnect {
             true => Reply::Unanswered {
                 failure,
-                maybe_executed: error.maybe_executed,
+                text,
+                maybe_executed,
             },
             false => Reply::Failed {
                 failure,
-                text: Default::default(),
-                maybe_executed: false,
+                text,
+                maybe_executed,
             },
         };
         self.leases.handle_reply(now, op, sent_at, reply);
@@ -359,6 +359,7 @@ impl<E: Engine> EngineClient<E> {
                 Job::Execute(op, _) => {
                     let reply = Reply::Unanswered {
                         failure,
+                        text: Bytes::default(),
                         maybe_executed: false,
                     };
                     self.leases.handle_reply(now, &op, now, reply);
@@ -431,7 +432,7 @@ impl<E: Engine> Machine for EngineClient<E> {
         self.leases.acquire(now, request)
     }
 
-    fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
+    fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         self.queries.start_query(now, query)
     }
 

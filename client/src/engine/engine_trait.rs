@@ -7,7 +7,8 @@ use std::time::Duration;
 use tenure_core::error::StoreFault;
 use tenure_core::store::{Command, Reply};
 
-pub use tenure_core::record::{Bytes, KeyInfo};
+pub use tenure_core::record::KeyInfo;
+pub use tenure_core::store::Bytes;
 
 /// A blocking interface to a store that keeps locks, such as a database.
 ///
@@ -39,7 +40,7 @@ pub trait Engine: Send + 'static {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>>;
+    ) -> Vec<Result<Reply, StoreError>>;
 
     /// Returns the state of each key, in the order of `keys`.
     ///

@@ -46,7 +46,7 @@ type OpWithCommand = (Op, Box<OwnedCommand>);
 pub(super) enum JobResult {
     Opened(Result<(), StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
-    Executed(Vec<(Op, Result<Reply<'static>, StoreError>)>),
+    Executed(Vec<(Op, Result<Reply, StoreError>)>),
     QueryFinished(QueryId, QueryStep, Result<QueryReply, StoreError>),
 }
 
@@ -347,11 +347,7 @@ mod tests {
             Ok(())
         }
 
-        fn execute(
-            &mut self,
-            _: &[Command<'_>],
-            _: Duration,
-        ) -> Vec<Result<Reply<'static>, StoreError>> {
+        fn execute(&mut self, _: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
             Vec::new()
         }
 

@@ -67,7 +67,7 @@ struct NamedCommand<'a, S: Session> {
     position: usize,
 }
 
-type Replies = Vec<Result<Reply<'static>, StoreError>>;
+type Replies = Vec<Result<Reply, StoreError>>;
 /// A method that executes commands of the same kind with one SQL statement.
 type Statement<S> = fn(&mut SessionLocks<S>, &[NamedCommand<'_, S>], Duration) -> Replies;
 
@@ -130,7 +130,7 @@ impl<S: Session> SessionLocks<S> {
     }
 
     /// Answers a command from local state. Returns `None` if the command has to go to the server.
-    fn reply_from_local_state(&self, named: &NamedCommand<'_, S>) -> Option<Reply<'static>> {
+    fn reply_from_local_state(&self, named: &NamedCommand<'_, S>) -> Option<Reply> {
         match (named.command.action, self.locked.get(&named.name)) {
             (Action::Acquire { .. }, None) => None,
             (Action::Swap { old_attempt, .. }, _) if self.may_hold_lock(named, &[old_attempt]) => {
@@ -141,7 +141,7 @@ impl<S: Session> SessionLocks<S> {
             (_, None) => Some(Reply::Refused(KeyState::new(KeyHolder::Nobody))),
             (_, Some(locked)) => Some(Reply::Refused(KeyState {
                 remaining: Some(locked.held_until.saturating_since(self.session.now())),
-                ..KeyState::new(KeyHolder::Token(locked.token.to_vec().into()))
+                ..KeyState::new(KeyHolder::Token(locked.token.clone()))
             })),
         }
     }
@@ -188,7 +188,7 @@ impl<S: Session> SessionLocks<S> {
             true => Reply::Granted { fence: None },
             false => Reply::Refused(KeyState::new(match owners.next() {
                 Some(Owner::OtherSession { label, .. }) => {
-                    KeyHolder::Token(token_for_display(&label).into())
+                    KeyHolder::Token(token_for_display(&label))
                 }
                 _ => KeyHolder::Unknown,
             })),
@@ -422,7 +422,7 @@ impl<S: Session> Engine for SessionLocks<S> {
                 fence: None,
             },
             (_, Owner::OtherSession { label, .. }) => KeyInfo {
-                tokens: vec![token_for_display(&label).into()],
+                tokens: vec![token_for_display(&label)],
                 ..KeyInfo::default()
             },
             _ => KeyInfo::default(),
@@ -457,7 +457,7 @@ impl<S: Session> Engine for SessionLocks<S> {
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.check_session()?;
         let mut facts = self.session.facts(timeout)?;
-        facts.push((b"locks".as_slice().into(), b"session".as_slice().into()));
+        facts.push(("locks".into(), "session".into()));
         Ok(facts)
     }
 
@@ -522,7 +522,7 @@ fn new_token(command: &Command<'_>) -> Bytes {
 }
 
 /// Creates a dummy token that contains `label`, the description of another session. It is used only to display the holder.
-fn token_for_display(label: &str) -> Vec<u8> {
+fn token_for_display(label: &str) -> Bytes {
     let label = escape(label.as_bytes(), usize::MAX);
-    Token::new(&label, 0, &[0; 16], 0).as_bytes().to_vec()
+    Token::new(&label, 0, &[0; 16], 0).as_bytes().into()
 }

@@ -93,7 +93,7 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         OwnerToken::from_bytes(token.as_bytes())
     }
 
-    fn start_query(&self, query: &Query<'_>) -> Result<QueryId, Error> {
+    fn start_query(&self, query: &Query) -> Result<QueryId, Error> {
         self.change_and_send(|state, now| {
             state.check_is_open()?;
             let id = state.machine.start_query(now, query)?;

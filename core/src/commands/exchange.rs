@@ -13,7 +13,7 @@ use crate::lease::{Lease, OpKind};
 use crate::leases::{LeaseTable, Op};
 use crate::replicas::Replicas;
 use crate::resp::Arg;
-use crate::store::{Reply, ReplyPart};
+use crate::store::{Bytes, Reply};
 use crate::time::Tick;
 use replies::{ReplyDetails, ReplyReader};
 
@@ -183,13 +183,14 @@ impl Exchange {
             // An earlier reply showed that the server did not execute the operation. The client has not retried it yet.
             Some((ParsedReply::Resend(form), at)) => (form.fallback_reply(op.kind), false, at),
             None => {
-                leases.handle_reply_part(op.id, ReplyPart::ErrorText(&[]));
+                leases.set_error_text(op.id, &[]);
                 (form.fallback_reply(op.kind), maybe_executed, now)
             }
         };
         let unanswered = Reply::Unanswered {
-            maybe_executed,
             failure,
+            text: Bytes::default(),
+            maybe_executed,
         };
         leases.handle_reply(now, &op, sent_at, fallback_reply.unwrap_or(unanswered));
     }

@@ -12,8 +12,8 @@ use crate::error::{Failure, ServerError};
 use crate::leases::LeaseTable;
 use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, Names, glob_pattern};
 use crate::queries::{LockInfo, PartialQueryReply, Queries, QueryId, QueryReply, QueryStep};
-use crate::record::Bytes;
 use crate::resp::{Arg, Value};
+use crate::store::Bytes;
 use crate::time::Tick;
 
 /// The index of the last byte that `GETRANGE` reads from a token. This limit keeps the reply small, even if another program has stored a

@@ -7,8 +7,7 @@ use crate::error::Failure;
 use crate::lease::{Lease, OpKind, Outcome, Seq, State};
 use crate::names::{ALL_HOLDERS, Token, TokenKind, escape_text, force_released_by};
 use crate::store::{
-    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, ReplyPart,
-    TokenFactory, Waiter,
+    Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, TokenFactory, Waiter,
 };
 use crate::time::Tick;
 
@@ -97,20 +96,16 @@ impl LeaseTable {
         })
     }
 
-    /// Handles a part of a reply before the whole reply has arrived.
-    pub fn handle_reply_part(&mut self, id: LeaseId, part: ReplyPart<'_>) {
-        match part {
-            ReplyPart::KeyHolder(token) => self.remember_holder(id, token),
-            ReplyPart::ForceReleaseMarker(marker) => self.record_force_release(id, marker),
-            ReplyPart::ErrorText(text) => self.set_error_text(id, text),
-        }
-    }
-
     /// Handles the reply to an operation. `sent_at` is the time just before the command was sent.
-    pub fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, reply: Reply<'_>) {
+    pub fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, reply: Reply) {
         let id = op.id;
         let has_shared_holders =
             matches!(&reply, Reply::Refused(state) if state.holder == KeyHolder::SharedHolders);
+        if let Reply::Failed { text, .. } | Reply::Unanswered { text, .. } = &reply {
+            if !text.is_empty() {
+                self.set_error_text(id, text);
+            }
+        }
         let failed = |failure, maybe_executed| Outcome::Failed {
             failure,
             maybe_executed,
@@ -137,17 +132,13 @@ impl LeaseTable {
             }
             Reply::Failed {
                 failure,
-                text,
                 maybe_executed,
-            } => {
-                if !text.is_empty() {
-                    self.set_error_text(id, &text);
-                }
-                failed(failure, maybe_executed)
-            }
+                ..
+            } => failed(failure, maybe_executed),
             Reply::Unanswered {
                 failure,
                 maybe_executed,
+                ..
             } => Outcome::Unanswered {
                 failure,
                 maybe_executed,
@@ -207,7 +198,7 @@ impl LeaseTable {
 
     /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Despite its name, `Reply::Refused` is also the reply to a successful
     /// read of the key. If such a read finds the holder's own token, the outcome is `StillHeld`.
-    fn outcome_from_key_state(&mut self, op: &Op, key_state: KeyState<'_>) -> Outcome {
+    fn outcome_from_key_state(&mut self, op: &Op, key_state: KeyState) -> Outcome {
         if let Some(force_release_marker) = &key_state.force_release_marker {
             self.record_force_release(op.id, force_release_marker);
         }
@@ -320,7 +311,7 @@ impl LeaseTable {
 
     /// Remembers which client released this lock by force. `marker` comes from the store, and names that client and the holder that it
     /// removed. If that holder is not the request `id`, this method does nothing.
-    fn record_force_release(&mut self, id: LeaseId, marker: &[u8]) {
+    pub(crate) fn record_force_release(&mut self, id: LeaseId, marker: &[u8]) {
         let Some(slot) = self.slot(id) else { return };
         let tokens = self.token_factory_for(slot);
         let names_attempt = |attempt| force_released_by(marker, tokens.token(attempt).as_bytes());
@@ -336,7 +327,7 @@ impl LeaseTable {
     }
 
     /// Stores the text of an error reply until the failure is reported. If `text` is empty, clears the stored text.
-    pub(super) fn set_error_text(&mut self, id: LeaseId, text: &[u8]) {
+    pub(crate) fn set_error_text(&mut self, id: LeaseId, text: &[u8]) {
         if !text.is_empty() {
             let text = escape_text(text).into_boxed_str();
             if let Some(last_seen) = self.last_seen(id) {

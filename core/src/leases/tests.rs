@@ -8,7 +8,6 @@ use proptest::prelude::*;
 use super::*;
 use crate::config::{LeaseConfig, Sharing, Wait};
 use crate::error::ConnectionFault;
-use crate::store::ReplyPart;
 
 const MS: Duration = Duration::from_millis(1);
 const START: Tick = Tick::from_micros(1_000_000);
@@ -81,8 +80,8 @@ fn reused_slot_gets_a_new_lease_id() {
     assert_eq!(LeaseId::from_bits(second_id.to_bits()), second_id);
     // Late calls with the first ID do not affect the second lease.
     leases.handle_outcome(START, first_id, op.seq, Outcome::Granted { sent_at: START });
-    leases.handle_reply_part(first_id, ReplyPart::ErrorText(b"ERR"));
-    leases.handle_reply_part(first_id, ReplyPart::KeyHolder(b"x"));
+    leases.set_error_text(first_id, b"ERR");
+    leases.identify_holder(first_id, b"x");
     leases.release(START, first_id);
     assert!(leases.lease(first_id).is_none() && leases.key(first_id).is_empty());
     assert!(take_events(&mut leases).is_empty());

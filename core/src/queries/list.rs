@@ -6,7 +6,7 @@ use core::mem;
 
 use super::{LockInfo, LockList, QueryStep};
 use crate::names::Names;
-use crate::record::Bytes;
+use crate::store::Bytes;
 
 /// The maximum number of keys that a query reads in one batch. The server sends up to four replies per key, and the total number of replies
 /// must fit into a `u8`.

@@ -42,7 +42,7 @@ impl RedisClient {
     ///
     /// # Errors
     /// [`ConfigError::Name`] if the name is not valid. The client then sends no query.
-    pub fn start_query(&mut self, now: Tick, query: &Query<'_>) -> Result<QueryId, ConfigError> {
+    pub fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         let id = self.queries.start_query(now, query)?;
         if self.leases.is_closed() {
             self.queries.close(|id| withdraw(&mut self.connection, id));

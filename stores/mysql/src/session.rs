@@ -223,7 +223,7 @@ impl Session for MySqlSession {
         let mut rows = connection.query(timeout, GREETING.to_owned())?;
         let version: Option<String> = rows.first_mut().and_then(|row| value(row, 2));
         let version = version.unwrap_or_default().into_bytes();
-        Ok(vec![(b"version".as_slice().into(), version.into())])
+        Ok(vec![("version".into(), version.into())])
     }
 
     fn now(&self) -> Tick {

@@ -1,6 +1,5 @@
 //! The engine: leases in a table. Each command takes one round trip.
 
-use std::borrow::Cow;
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::thread;
@@ -155,7 +154,7 @@ impl MySql {
         &mut self,
         command: &Command<'_>,
         timeout: Duration,
-    ) -> Result<Reply<'static>, StoreError> {
+    ) -> Result<Reply, StoreError> {
         let until = Instant::now() + timeout;
         if self.should_skip(command, timeout) {
             return Err(error::locked_row());
@@ -212,7 +211,7 @@ impl MySql {
         &mut self,
         group: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    ) -> Vec<Result<Reply, StoreError>> {
         // A renewal must wait long enough to tell a locked row from a broken connection, even if its lease is short.
         let timeout = match group.iter().all(is_renewal) {
             true => timeout.max(MAX_ROW_WAIT),
@@ -240,7 +239,7 @@ impl MySql {
         group: &[Command<'_>],
         timeout: Duration,
         error: &StoreError,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    ) -> Vec<Result<Reply, StoreError>> {
         let keys: Vec<&[u8]> = group.iter().map(|command| command.key).collect();
         let unlocked = match self.query(timeout, true, |table| table.unlocked_rows(&keys)) {
             // The whole table is locked, for example by a backup.
@@ -277,7 +276,7 @@ impl MySql {
         command: &Command<'_>,
         renewed: &HashSet<Bytes>,
         timeout: Duration,
-    ) -> Result<Reply<'static>, StoreError> {
+    ) -> Result<Reply, StoreError> {
         if !renewed.contains(&new_token(command)) {
             return self.execute_one(command, timeout);
         }
@@ -318,7 +317,7 @@ impl Engine for MySql {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    ) -> Vec<Result<Reply, StoreError>> {
         self.until_sweep = self.until_sweep.checked_sub(1).unwrap_or(SWEEP_EVERY);
         if self.until_sweep == 0 {
             // If this fails, a later call deletes the rows.
@@ -435,7 +434,7 @@ impl Engine for MySql {
 fn try_to_execute(
     table: &mut MySqlTable<'_>,
     command: &Command<'_>,
-) -> Result<Option<Reply<'static>>, StoreError> {
+) -> Result<Option<Reply>, StoreError> {
     let Command {
         key,
         tokens,
@@ -472,7 +471,7 @@ fn try_to_execute(
             let (state, has_place) = shared::read(table, key, own.as_bytes())?;
             let mut found = key_state_for_other(state);
             if has_place {
-                found.holder = KeyHolder::Token(own.as_bytes().to_vec().into());
+                found.holder = KeyHolder::Token(own.as_bytes().into());
             }
             Some(Reply::Refused(found))
         }
@@ -521,7 +520,7 @@ fn acquire_fair(
     command: &Command<'_>,
     attempt: u32,
     queue: QueueOptions,
-) -> Result<Option<Reply<'static>>, StoreError> {
+) -> Result<Option<Reply>, StoreError> {
     let (token, waiting) = (command.tokens.token(attempt), command.tokens.waiter_token());
     let request = fair::AttemptParameters {
         key: command.key,
@@ -573,7 +572,7 @@ fn release(
     own: &[Bytes],
     holder_token_count: usize,
     after_release: AfterRelease<'_>,
-) -> Result<Reply<'static>, StoreError> {
+) -> Result<Reply, StoreError> {
     let (key, tokens) = (command.key, &command.tokens);
     let placeholder = tokens.placeholder();
     let mut was_held = false;
@@ -618,7 +617,7 @@ fn release(
         .position(|token| Some(token) == state.token.as_ref());
     Ok(Reply::Released {
         was_held: was_held || at.is_some_and(|at| at < holder_token_count),
-        force_release_marker: state.note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: state.note,
     })
 }
 
@@ -638,7 +637,7 @@ fn new_token(command: &Command<'_>) -> Bytes {
 }
 
 /// Returns the reply to an attempt to write `token`, depending on the state of the key. `None` if the key has become free.
-fn answer(state: MySqlKeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply<'static>> {
+fn answer(state: MySqlKeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply> {
     if state.token.as_deref() == Some(token) {
         return Some(granted(&state, floor));
     }
@@ -648,7 +647,7 @@ fn answer(state: MySqlKeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply<
     }
 }
 
-fn granted(state: &MySqlKeyRow, floor: Option<u64>) -> Reply<'static> {
+fn granted(state: &MySqlKeyRow, floor: Option<u64>) -> Reply {
     Reply::Granted {
         fence: floor.map(|_| unsigned(state.fence)),
     }
@@ -658,25 +657,25 @@ fn granted(state: &MySqlKeyRow, floor: Option<u64>) -> Reply<'static> {
 const ENDLESS: i64 = i64::MAX;
 
 /// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-fn key_state(state: MySqlKeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState<'static> {
+fn key_state(state: MySqlKeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState {
     let (is_held, is_shared) = (state.is_held(), state.is_shared());
     let remaining = remaining(&state);
     let token = state.token.filter(|token| is_held || is_own(token));
     let holder = match token {
         Some(_) if is_shared => KeyHolder::SharedHolders,
-        Some(token) => KeyHolder::Token(Cow::Owned(token.into())),
+        Some(token) => KeyHolder::Token(token),
         None => KeyHolder::Nobody,
     };
     KeyState {
         // For a shared lock, the end of the last lease does not say when another request can join.
         remaining: remaining.filter(|_| !is_shared && holder != KeyHolder::Nobody),
-        force_release_marker: state.note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: state.note,
         ..KeyState::new(holder)
     }
 }
 
 /// Describes the lock for a request that no longer holds a share of it.
-fn key_state_for_other(state: MySqlKeyRow) -> KeyState<'static> {
+fn key_state_for_other(state: MySqlKeyRow) -> KeyState {
     let is_shared = state.is_shared();
     let mut found = key_state(state, |_| false);
     if is_shared {
@@ -692,7 +691,7 @@ fn remaining(state: &MySqlKeyRow) -> Option<Duration> {
 }
 
 /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &MySqlKeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
+fn fence_error(state: &MySqlKeyRow, floor: Option<u64>) -> Option<Reply> {
     let counter = Some(unsigned(state.fence));
     fence::new_fence(unsigned(state.now_us), counter, floor?)
         .err()

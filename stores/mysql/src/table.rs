@@ -338,7 +338,7 @@ impl MySqlTable<'_> {
         let named = facts.iter().zip(values);
         Ok(named
             .filter_map(|(fact, value)| Some((fact.as_bytes().into(), value?)))
-            .chain([(b"may_delete".as_slice().into(), may_delete.into())])
+            .chain([("may_delete".into(), may_delete.into())])
             .collect())
     }
 
@@ -496,7 +496,7 @@ mod tests {
                     .unwrap();
             }
             for key in [b"free".as_slice(), b"fenced"] {
-                let tokens = [b"me".as_slice().into()];
+                let tokens = ["me".into()];
                 table.release(key, (&tokens, 1), None).unwrap();
             }
             table.sweep().unwrap();
@@ -523,7 +523,7 @@ mod tests {
                 table.acquire(key, b"me", TIMEOUT, None).unwrap();
                 MySqlRenewal {
                     key: key.as_slice().into(),
-                    token: b"me".as_slice().into(),
+                    token: "me".into(),
                     ttl: TIMEOUT,
                 }
             });

@@ -65,7 +65,7 @@ impl Watched {
 
 impl WatchedKeys {
     /// Records from a reply what this client holds, and what it waits for.
-    pub(crate) fn handle_reply(&mut self, command: &Command<'_>, reply: &Reply<'_>) {
+    pub(crate) fn handle_reply(&mut self, command: &Command<'_>, reply: &Reply) {
         let tokens = &command.tokens;
         match (command.action, reply) {
             (

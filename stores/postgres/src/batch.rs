@@ -12,7 +12,7 @@ use crate::store::{Postgres, key_state, released, unsigned};
 use crate::table::{Acquired, Acquisition, PostgresRenewal, TokenToRelease};
 
 /// The replies, with their keys. A command without a reply must be executed alone.
-type KeyedReplies = Result<Vec<(Bytes, Reply<'static>)>, StoreError>;
+type KeyedReplies = Result<Vec<(Bytes, Reply)>, StoreError>;
 
 /// Which commands a statement can execute together, and the function that does it.
 type BatchKind = (
@@ -45,14 +45,14 @@ impl Postgres {
         &self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Option<Result<Reply<'static>, StoreError>>> {
+    ) -> Vec<Option<Result<Reply, StoreError>>> {
         let mut replies: Vec<_> = commands.iter().map(|_| None).collect();
         for (is_one, execute) in KINDS {
             let chosen: Vec<&Command<'_>> = commands.iter().filter(|one| is_one(one)).collect();
             if chosen.len() < 2 {
                 continue;
             }
-            let mut done: HashMap<Bytes, Reply<'static>> = match execute(self, &chosen, timeout) {
+            let mut done: HashMap<Bytes, Reply> = match execute(self, &chosen, timeout) {
                 Ok(done) => done.into_iter().collect(),
                 // One locked row delays all of them. Executed alone, the others succeed.
                 Err(error) if error.fault == StoreFault::Busy => continue,
@@ -170,7 +170,7 @@ impl Postgres {
     }
 }
 
-fn granted(key: Bytes) -> (Bytes, Reply<'static>) {
+fn granted(key: Bytes) -> (Bytes, Reply) {
     (key, Reply::Granted { fence: None })
 }
 

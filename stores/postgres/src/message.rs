@@ -134,9 +134,6 @@ pub(crate) fn integer(text: Option<&str>) -> i64 {
 pub(crate) fn hex(text: Option<&str>) -> Option<Bytes> {
     let text = text?.as_bytes();
     let digit = |digit: u8| char::from(digit).to_digit(16).unwrap_or(0) as u8;
-    Some(
-        text.chunks_exact(2)
-            .map(|pair| 16 * digit(pair[0]) + digit(pair[1]))
-            .collect(),
-    )
+    let byte = |pair: &[u8]| 16 * digit(pair[0]) + digit(pair[1]);
+    Some(Vec::from_iter(text.chunks_exact(2).map(byte)).into())
 }

@@ -189,10 +189,7 @@ impl Session for PostgresSession {
         let rows = connection.query(timeout, VERSION, Vec::new())?;
         let fact = |row: &Row| {
             let version: &str = row.get(0);
-            (
-                b"server_version".as_slice().into(),
-                version.as_bytes().into(),
-            )
+            ("server_version".into(), version.as_bytes().into())
         };
         Ok(rows.iter().map(fact).collect())
     }

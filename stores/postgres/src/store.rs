@@ -1,6 +1,5 @@
 //! The engine: leases in a table. Each command takes one round trip.
 
-use std::borrow::Cow;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -150,11 +149,7 @@ impl Postgres {
         })
     }
 
-    fn execute_one(
-        &self,
-        command: &Command<'_>,
-        timeout: Duration,
-    ) -> Result<Reply<'static>, StoreError> {
+    fn execute_one(&self, command: &Command<'_>, timeout: Duration) -> Result<Reply, StoreError> {
         let until = Instant::now() + timeout;
         for _ in 0..TRIES {
             let left = until.saturating_duration_since(Instant::now());
@@ -173,7 +168,7 @@ impl Postgres {
         &self,
         command: &Command<'_>,
         timeout: Duration,
-    ) -> Result<Option<Reply<'static>>, StoreError> {
+    ) -> Result<Option<Reply>, StoreError> {
         let table = self.table(timeout)?;
         let Command {
             key,
@@ -288,7 +283,7 @@ impl Postgres {
         attempt: u32,
         queue: QueueOptions,
         timeout: Duration,
-    ) -> Result<Option<Reply<'static>>, StoreError> {
+    ) -> Result<Option<Reply>, StoreError> {
         let table = self.table(timeout)?;
         let waiting = command.tokens.waiter_token();
         let awaited = &self.listener.awaited;
@@ -335,7 +330,7 @@ impl Engine for Postgres {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    ) -> Vec<Result<Reply, StoreError>> {
         let mut replies = Vec::with_capacity(commands.len());
         let was_blocked = self
             .blocked_at
@@ -401,7 +396,7 @@ impl Engine for Postgres {
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let mut facts = self.query(timeout, |table| table.facts())?;
         let notifies: &[u8] = if self.is_pooled { b"no" } else { b"yes" };
-        facts.push((b"notifications".as_slice().into(), notifies.into()));
+        facts.push(("notifications".into(), notifies.into()));
         Ok(facts)
     }
 
@@ -443,34 +438,31 @@ impl Engine for Postgres {
     }
 }
 
-pub(crate) fn released(was_held: bool, note: Option<Bytes>) -> Reply<'static> {
+pub(crate) fn released(was_held: bool, note: Option<Bytes>) -> Reply {
     Reply::Released {
         was_held,
-        force_release_marker: note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: note,
     }
 }
 
 /// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-pub(crate) fn key_state(
-    state: PostgresKeyRow,
-    is_own: impl Fn(&[u8]) -> bool,
-) -> KeyState<'static> {
+pub(crate) fn key_state(state: PostgresKeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState {
     let is_held = state.until_us > state.now_us;
     let (is_shared, remaining) = (state.is_shared(), state.remaining());
     let token = state.token.filter(|token| is_held || is_own(token));
     KeyState {
         remaining: remaining.filter(|_| token.is_some() && !is_shared),
-        force_release_marker: state.note.map(|note| Cow::Owned(note.into())),
+        force_release_marker: state.note,
         ..KeyState::new(match token {
             Some(_) if is_shared => KeyHolder::SharedHolders,
-            Some(token) => KeyHolder::Token(Cow::Owned(token.into())),
+            Some(token) => KeyHolder::Token(token),
             None => KeyHolder::Nobody,
         })
     }
 }
 
 /// Describes the lock for a request whose token it does not have. If the request shares the lock, the other holders do not matter.
-fn key_state_for_other(mut state: PostgresKeyRow, command: &Command<'_>) -> KeyState<'static> {
+fn key_state_for_other(mut state: PostgresKeyRow, command: &Command<'_>) -> KeyState {
     if state.is_shared() && command.sharing.is_shared() {
         state.token = None;
     }
@@ -478,7 +470,7 @@ fn key_state_for_other(mut state: PostgresKeyRow, command: &Command<'_>) -> KeyS
 }
 
 /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &PostgresKeyRow, floor: Option<u64>) -> Option<Reply<'static>> {
+fn fence_error(state: &PostgresKeyRow, floor: Option<u64>) -> Option<Reply> {
     let counter = Some(unsigned(state.fence));
     fence::new_fence(unsigned(state.now_us), counter, floor?)
         .err()

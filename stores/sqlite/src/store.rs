@@ -155,7 +155,7 @@ impl Sqlite {
         Ok(false)
     }
 
-    fn execute(&self, command: &Command<'_>) -> Result<Reply<'static>, StoreError> {
+    fn execute(&self, command: &Command<'_>) -> Result<Reply, StoreError> {
         let (key, needs) = (command.key, Some(command));
         if let Action::Acquire { queue: None, .. } | Action::Read { .. } = command.action {
             // A refused request only reads, so it does not delay other clients that write.
@@ -242,7 +242,7 @@ impl Engine for Sqlite {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    ) -> Vec<Result<Reply, StoreError>> {
         let execute = |command| {
             self.prepare(timeout)?;
             Sqlite::execute(self, command)

@@ -223,7 +223,7 @@ impl SqliteTable {
             Some((token, until)) => run(conn, &self.put, params![key, token, ms(until)])?,
             None => run(conn, &self.delete, params![key])?,
         }
-        let delete = |table: &str, token: &Bytes| {
+        let delete = |table: &str, token: &[u8]| {
             let delete = format!("delete from {table} where key = ?1 and value = ?2");
             run(conn, &delete, params![key, token])
         };
@@ -241,7 +241,7 @@ impl SqliteTable {
         for place in new {
             let put = "insert or replace into tenure_holders (key, value, until_ms, most) values (?1, ?2, ?3, ?4)";
             let (until_ms, most) = (ms(place.until), place.sharing.max_holders());
-            run(conn, put, params![key, place.token, until_ms, most])?;
+            run(conn, put, params![key, &*place.token, until_ms, most])?;
         }
         let (gone, new) = changes(&before.queue, &after.queue);
         for entry in gone {
@@ -255,7 +255,7 @@ impl SqliteTable {
                 integer(entry.lease.as_millis()),
                 entry.sharing.max_holders(),
             );
-            let entry = params![key, entry.token, came_us, alive_ms, lease_ms, most];
+            let entry = params![key, &*entry.token, came_us, alive_ms, lease_ms, most];
             run(conn, put, entry)?;
         }
         if let Some(fence) = after.fence.filter(|_| after.fence != before.fence) {
@@ -267,7 +267,7 @@ impl SqliteTable {
         {
             let put =
                 "insert or replace into tenure_forced (key, note, until_ms) values (?1, ?2, ?3)";
-            run(conn, put, params![key, note, ms(*until)])?;
+            run(conn, put, params![key, &**note, ms(*until)])?;
         }
         Ok(())
     }

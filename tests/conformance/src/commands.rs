@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, KeyState, Reply, StoreError};
+use tenure_client::engine::{
+    Bytes, Command, Engine, KeyHolder, KeyInfo, KeyState, Reply, StoreError,
+};
 use tenure_core::fence;
 use tenure_core::names::Names;
 use tenure_core::record::Record;
@@ -50,7 +52,7 @@ enum Step {
 /// The response of a store to a step.
 #[derive(Clone, Debug, PartialEq)]
 enum Response {
-    Replies(Vec<Result<Reply<'static>, StoreError>>),
+    Replies(Vec<Result<Reply, StoreError>>),
     Removed(Result<Option<Bytes>, StoreError>),
     Keys(Result<(Vec<KeyInfo>, Vec<Bytes>), StoreError>),
     Nothing,
@@ -160,7 +162,7 @@ fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String
         if !agree(&expected, &actual, began.elapsed() + ROUNDING) {
             let last = steps.last().unwrap_or(&steps[0]);
             return Ok(Some(format!(
-                "at the step {last}\n  expected {expected:?}\n  but got  {actual:?}"
+                "at the step {last}\n  expected {expected}\n  but got  {actual}"
             )));
         }
     }
@@ -209,7 +211,7 @@ impl Reference {
         (self.records.entry(key.into()).or_default(), now)
     }
 
-    fn execute(&mut self, command: &Command<'_>) -> Reply<'static> {
+    fn execute(&mut self, command: &Command<'_>) -> Reply {
         let passed = self.passed;
         // Floors that are times refer to the clock of the store.
         let fence = command.fence.map(|floor| match floor {
@@ -280,12 +282,12 @@ fn agree(expected: &Response, actual: &Response, tolerance: Duration) -> bool {
         let span = |fence: &Option<u64>| fence.map(Duration::from_micros);
         near(&span(one), &span(other))
     };
-    let same_found = |one: &KeyState<'_>, other: &KeyState<'_>| {
+    let same_found = |one: &KeyState, other: &KeyState| {
         one.holder == other.holder
             && one.force_release_marker == other.force_release_marker
             && near(&one.remaining, &other.remaining)
     };
-    let same_reply = |one: &Reply<'_>, other: &Reply<'_>| match (one, other) {
+    let same_reply = |one: &Reply, other: &Reply| match (one, other) {
         (Reply::Granted { fence: one }, Reply::Granted { fence: other }) => near_fence(one, other),
         (Reply::Refused(one), Reply::Refused(other))
         | (Reply::QueueFull(one), Reply::QueueFull(other)) => same_found(one, other),
@@ -368,8 +370,54 @@ impl fmt::Display for Step {
                     "{joins}request {request} of {key:?}: {action:?}, lease {ttl:?}, fence {fence:?}"
                 )
             }
+            Step::ForceRelease {
+                key,
+                expected_token,
+            } => {
+                let token = expected_token.as_deref().map(String::from_utf8_lossy);
+                write!(
+                    f,
+                    "force release of {}, token {token:?}",
+                    key.escape_ascii()
+                )
+            }
             other => write!(f, "{other:?}"),
         }
+    }
+}
+
+// `Debug` hides keys and tokens. They are no secrets in this test, and they may be all that differs between two responses.
+impl fmt::Display for Response {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut hidden: Vec<&Bytes> = Vec::new();
+        match self {
+            Response::Replies(replies) => {
+                for reply in replies.iter().flatten() {
+                    match reply {
+                        Reply::Refused(state) | Reply::QueueFull(state) => {
+                            if let KeyHolder::Token(token) = &state.holder {
+                                hidden.push(token);
+                            }
+                            hidden.extend(&state.force_release_marker);
+                        }
+                        Reply::Released {
+                            force_release_marker,
+                            ..
+                        } => hidden.extend(force_release_marker),
+                        _ => {}
+                    }
+                }
+            }
+            Response::Removed(Ok(token)) => hidden.extend(token),
+            Response::Keys(Ok((infos, keys))) => {
+                hidden.extend(infos.iter().flat_map(|info| &info.tokens).chain(keys))
+            }
+            _ => {}
+        }
+        write!(f, "{self:?}")?;
+        hidden
+            .iter()
+            .try_for_each(|bytes| write!(f, "\n    {}", bytes.escape_ascii()))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::fence::FenceFault;
 use crate::lease::{KeyLoss, Lease, OpKind, Outcome};
 use crate::leases::{LeaseTable, Op};
 use crate::resp::Value;
-use crate::store::{KeyHolder, KeyState, Reply, ReplyPart};
+use crate::store::{KeyHolder, KeyState, Reply};
 use crate::time::Tick;
 
 /// Interprets one reply to a command of `exchange`, and updates `leases` and `capabilities`.
@@ -79,7 +79,7 @@ impl ReplyReader<'_> {
             }
         } else {
             if let Some(text) = value.error() {
-                self.handle_reply_part(ReplyPart::ErrorText(text));
+                self.leases.set_error_text(id, text);
             }
             match reads_ttl && remaining_replies == 0 {
                 true => self.handle_ttl(earlier_reply, value, details),
@@ -148,7 +148,7 @@ impl ReplyReader<'_> {
             || form == CheckForLoss && remaining_replies == 1
         {
             let marker = value.as_bytes().unwrap_or_default();
-            self.handle_reply_part(ReplyPart::ForceReleaseMarker(marker));
+            self.leases.record_force_release(op.id, marker);
             return form.fallback_reply(op.kind).map(ParsedReply::Reply);
         }
         match error {
@@ -363,13 +363,10 @@ impl ReplyReader<'_> {
         let Some(replicas) = self.exchange.replicas.filter(|_| is_granted) else {
             return reply;
         };
-        self.handle_reply_part(ReplyPart::ErrorText(value.error().unwrap_or_default()));
+        let text = value.error().unwrap_or_default();
+        self.leases.set_error_text(self.exchange.op.id, text);
         let failure = confirm::parse_confirmation(replicas, value);
         failure.map_or(reply, |failure| failure_reply(failure, true))
-    }
-
-    fn handle_reply_part(&mut self, part: ReplyPart<'_>) {
-        self.leases.handle_reply_part(self.exchange.op.id, part);
     }
 
     /// Whether the operation expects to find this token in the key.
@@ -382,7 +379,7 @@ impl ReplyReader<'_> {
 
     /// Uses the key's token to identify the holder. If the token belongs to another request, this method passes the token to the lease
     /// table right away. It cannot do so later, because `token` points into the receive buffer, which will be overwritten.
-    fn identify_holder(&mut self, token: &[u8]) -> KeyHolder<'static> {
+    fn identify_holder(&mut self, token: &[u8]) -> KeyHolder {
         KeyHolder::KnownToken(self.leases.identify_holder(self.exchange.op.id, token))
     }
 
@@ -390,7 +387,7 @@ impl ReplyReader<'_> {
     ///
     /// If an earlier renewal tried to write a new token and got no reply, this method assumes that the key contains the new token.
     /// Otherwise, it assumes that nobody holds the lock.
-    fn guess_holder_after_mismatch(&self) -> KeyHolder<'static> {
+    fn guess_holder_after_mismatch(&self) -> KeyHolder {
         let lease = self.leases.lease(self.exchange.op.id);
         match lease.and_then(Lease::oldest_unanswered_token_rotation) {
             None => KeyHolder::Nobody,
@@ -399,7 +396,7 @@ impl ReplyReader<'_> {
     }
 
     /// If the reply to a renewal or a release shows that a held lock is lost, returns how it was lost. Otherwise returns `None`.
-    fn key_loss(&self, reply: &Reply<'_>) -> Option<KeyLoss> {
+    fn key_loss(&self, reply: &Reply) -> Option<KeyLoss> {
         let loss = match reply {
             Reply::Refused(key_state) => match key_state.holder {
                 KeyHolder::Nobody => KeyLoss::Gone,

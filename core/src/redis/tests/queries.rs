@@ -2,7 +2,7 @@
 //! during a query.
 
 use core::time::Duration;
-use std::borrow::{Cow, ToOwned};
+use std::borrow::ToOwned;
 use std::format;
 use std::string::String;
 use std::vec::Vec;
@@ -18,12 +18,14 @@ use crate::queries::{Answer, LockInfo, LockList, Query, Warning};
 use crate::time::Tick;
 
 const LEASE: Duration = ms(30_000);
-const INSPECT: Query<'_> = Query::Inspect {
-    name: Cow::Borrowed(b"a"),
-};
-const FORCE_RELEASE: Query<'_> = Query::ForceRelease {
-    name: Cow::Borrowed(b"a"),
-};
+
+fn inspect_query() -> Query {
+    Query::Inspect { name: "a".into() }
+}
+
+fn force_release_query() -> Query {
+    Query::ForceRelease { name: "a".into() }
+}
 
 fn token_of(label: &str) -> Vec<u8> {
     Token::new(label, 7, &[9; 16], 1).as_bytes().to_vec()
@@ -63,7 +65,7 @@ fn list(world: &mut World, start: &str, limit: usize) -> LockList {
 }
 
 fn force_release(world: &mut World) -> Option<LockInfo> {
-    let id = world.query(&FORCE_RELEASE);
+    let id = world.query(&force_release_query());
     world.run(ms(5));
     match world.query_result(id).1 {
         Ok(Answer::Removed(removed)) => removed.clone(),
@@ -118,7 +120,7 @@ fn lock_is_inspected_in_one_round_trip() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(ms(9_000)));
     let requested_at = world.now;
-    let id = world.query(&INSPECT);
+    let id = world.query(&inspect_query());
     world.run(ms(5));
     let (tick, result) = world.query_result(id);
     assert_eq!(tick, requested_at + world.latency * 2);
@@ -304,7 +306,7 @@ fn rule_s8_holder_learns_who_force_released_its_lock_even_if_it_is_taken_again()
 
 #[test]
 fn permission_errors_of_admin_queries_are_reported() {
-    for query in [INSPECT, FORCE_RELEASE] {
+    for query in [inspect_query(), force_release_query()] {
         let mut world = connected_world(Server::redis());
         world.server.can_read_keys = false;
         let id = world.query(&query);
@@ -320,9 +322,9 @@ fn admin_query_waits_for_a_connection_until_its_timeout() {
     let mut world = World::new(Server::redis());
     world.connect_result = ConnectResult::Refused;
     let requested_at = world.now;
-    let early_query = world.query(&INSPECT);
+    let early_query = world.query(&inspect_query());
     world.run(ms(9_000));
-    let late_query = world.query(&INSPECT);
+    let late_query = world.query(&inspect_query());
     world.run(ms(1_500));
     assert_eq!(
         failure(&world, early_query),
@@ -342,7 +344,7 @@ fn admin_query_waits_for_a_connection_until_its_timeout() {
 #[test]
 fn permanent_connection_error_fails_an_admin_query_at_once() {
     let mut world = World::new(Server::redis());
-    let id = world.query(&INSPECT);
+    let id = world.query(&inspect_query());
     world.run(Duration::from_micros(1_200));
     world.client.receive_buffer()[..13].copy_from_slice(b"-WRONGPASS no");
     world.client.receive_buffer()[13..15].copy_from_slice(b"\r\n");
@@ -358,11 +360,11 @@ fn queries_are_resent_after_a_disconnect_but_a_forced_release_is_not() {
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
     let start = b"".into();
     let reads = [
-        world.query(&INSPECT),
+        world.query(&inspect_query()),
         world.query(&Query::List { start, limit: 9 }),
     ];
     world.run(Duration::from_micros(600));
-    let force_release = world.query(&FORCE_RELEASE);
+    let force_release = world.query(&force_release_query());
     world.run(Duration::from_micros(100));
     // The server has executed the reads, but has not received the force release yet.
     world.disconnect();
@@ -382,7 +384,7 @@ fn unsent_force_release_is_sent_on_the_next_connection() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
     world.max_bytes_per_write = 0;
-    let id = world.query(&FORCE_RELEASE);
+    let id = world.query(&force_release_query());
     world.run(ms(5));
     world.max_bytes_per_write = usize::MAX;
     world.disconnect();
@@ -399,12 +401,12 @@ fn unanswered_force_release_has_an_unknown_outcome() {
     let mut world = connected_world(Server::redis());
     world.connect_result = ConnectResult::Refused;
     world.max_bytes_per_write = 0;
-    let unsent = world.query(&FORCE_RELEASE);
+    let unsent = world.query(&force_release_query());
     world.run(ms(11_000));
     assert_eq!(failure(&world, unsent).1, Failure::NoReply);
     world.max_bytes_per_write = usize::MAX;
     world.loses_replies = true;
-    let sent = world.query(&FORCE_RELEASE);
+    let sent = world.query(&force_release_query());
     world.run(ms(11_000));
     let unknown_outcome = Failure::OutcomeUnknown;
     assert_eq!(failure(&world, sent).1, unknown_outcome);
@@ -429,7 +431,7 @@ fn list_query_ends_even_if_connections_keep_failing() {
     while world.query_results.is_empty() {
         world.run(ms(30));
         // The connection closes before the list is complete.
-        world.query(&INSPECT);
+        world.query(&inspect_query());
         let scans_before = world.server.count_commands_containing("SCAN");
         world.run_until(world.now + ms(2));
         if world.server.count_commands_containing("SCAN") > scans_before || disconnects == 0 {
@@ -446,10 +448,10 @@ fn cancelled_admin_query_is_neither_sent_nor_answered() {
     let mut world = connected_world(Server::redis());
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
     world.max_bytes_per_write = 0;
-    let unsent = world.query(&FORCE_RELEASE);
+    let unsent = world.query(&force_release_query());
     world.client.cancel_query(unsent);
     world.max_bytes_per_write = usize::MAX;
-    let sent = world.query(&INSPECT);
+    let sent = world.query(&inspect_query());
     world.client.cancel_query(sent);
     world.run(ms(20));
     assert_eq!(world.query_results, []);
@@ -461,10 +463,13 @@ fn cancelled_admin_query_is_neither_sent_nor_answered() {
 #[test]
 fn each_query_fails_exactly_once_when_the_client_closes() {
     let mut world = connected_world(Server::redis());
-    let (inspection, force_release) = (world.query(&INSPECT), world.query(&FORCE_RELEASE));
+    let (inspection, force_release) = (
+        world.query(&inspect_query()),
+        world.query(&force_release_query()),
+    );
     world.client.close(world.now);
     world.drive();
-    let late_inspection = world.query(&INSPECT);
+    let late_inspection = world.query(&inspect_query());
     assert_eq!(failure(&world, inspection).1, Failure::Closed);
     assert_eq!(failure(&world, force_release).1, Failure::OutcomeUnknown);
     assert_eq!(failure(&world, late_inspection).1, Failure::Closed);

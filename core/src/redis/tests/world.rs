@@ -234,7 +234,7 @@ impl World {
         clone
     }
 
-    pub(super) fn query(&mut self, query: &Query<'_>) -> QueryId {
+    pub(super) fn query(&mut self, query: &Query) -> QueryId {
         let id = self
             .client
             .start_query(self.now, query)

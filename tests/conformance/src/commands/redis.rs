@@ -2,7 +2,6 @@
 //!
 //! An [`Exchange`] builds the commands, as in the real client. They are executed one at a time, without a lease table.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use tenure_client::StoreFault;
@@ -128,7 +127,7 @@ impl Redis {
         }
     }
 
-    fn execute_one(&mut self, command: &Command<'_>) -> Result<Reply<'static>, StoreError> {
+    fn execute_one(&mut self, command: &Command<'_>) -> Result<Reply, StoreError> {
         let exchange = Exchange::new(&self.capabilities, self.op(command));
         let mut commands: Vec<Vec<Vec<u8>>> = Vec::new();
         exchange.commands(command, |arguments| {
@@ -205,11 +204,7 @@ impl Redis {
         })
     }
 
-    fn refused(
-        &mut self,
-        command: &Command<'_>,
-        holder: KeyHolder<'static>,
-    ) -> Result<Reply<'static>, StoreError> {
+    fn refused(&mut self, command: &Command<'_>, holder: KeyHolder) -> Result<Reply, StoreError> {
         let has_one_holder =
             matches!(holder, KeyHolder::Token(_)) && !self.is_shared(command.key)?;
         let remaining = match has_one_holder {
@@ -234,10 +229,7 @@ impl Redis {
         })
     }
 
-    fn force_release_marker(
-        &mut self,
-        key: &[u8],
-    ) -> Result<Option<Cow<'static, [u8]>>, StoreError> {
+    fn force_release_marker(&mut self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let note = self.names.helper_key(key, FORCE_RELEASE_SUFFIX);
         Ok(match self.send(&[&b"GET"[..], &note])? {
             RedisReply::Bulk(note) => Some(without_limit(&note).to_vec().into()),
@@ -290,11 +282,7 @@ impl Engine for Redis {
         Ok(())
     }
 
-    fn execute(
-        &mut self,
-        commands: &[Command<'_>],
-        _: Duration,
-    ) -> Vec<Result<Reply<'static>, StoreError>> {
+    fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
         let replies = commands.iter().map(|command| self.execute_one(command));
         replies.collect()
     }
@@ -338,7 +326,7 @@ impl Engine for Redis {
     }
 }
 
-fn holder(token: &[u8]) -> KeyHolder<'static> {
+fn holder(token: &[u8]) -> KeyHolder {
     KeyHolder::Token(without_limit(token).to_vec().into())
 }
 
