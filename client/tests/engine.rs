@@ -2,17 +2,20 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tenure_client::engine::{
     Action, Bytes, ChangeNotifier, Command, Engine, KeyHolder, KeyInfo, KeyState, PollingSettings,
     Reply, StoreError, open_with,
 };
 use tenure_client::{Config, Error, LockOptions, Locks, StoreFault};
+use tenure_core::names::Token;
 use tenure_tokio::TokioRuntime;
 
 /// A duration that is longer than any test takes.
 const HOUR: Duration = Duration::from_secs(3600);
+/// How long a test waits, in real time, for something that must happen.
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// A store in memory. The test controls when and how it replies.
 #[derive(Clone, Default)]
@@ -71,6 +74,18 @@ impl TestStore {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         panic!("the condition was not met in time");
+    }
+
+    /// Like `wait_until`, but never lets the runtime idle, because a paused clock would then jump ahead.
+    async fn yield_until(&self, condition: impl Fn(&StoreState) -> bool) {
+        let start = Instant::now();
+        while !condition(&self.state()) {
+            assert!(
+                start.elapsed() < MAX_WAIT,
+                "the condition was not met in time"
+            );
+            tokio::task::yield_now().await;
+        }
     }
 
     async fn connect(&self) -> Result<Locks, Error> {
@@ -467,40 +482,65 @@ async fn rule_s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<
 #[tokio::test(start_paused = true)]
 async fn rule_s10_attempt_that_is_cut_off_by_the_end_of_the_wait_reports_a_timeout()
 -> Result<(), Error> {
-    // The test never lets the runtime idle, because a paused clock would then jump ahead.
-    async fn yield_until(condition: impl Fn() -> bool) {
-        while !condition() {
-            tokio::task::yield_now().await;
+    // A store with leases reports a missing reply in the first way. A store with session locks uses the other two.
+    for (fault, maybe_executed) in [
+        (StoreFault::Io, true),
+        (StoreFault::Io, false),
+        (StoreFault::Busy, true),
+    ] {
+        match wait_whose_last_attempt_fails(fault, maybe_executed).await? {
+            Error::TimedOut { holder } => assert_eq!(holder.label.as_deref(), Some("other")),
+            error => panic!("{fault:?}: {error:?}"),
         }
     }
+    let error = wait_whose_last_attempt_fails(StoreFault::Denied, true).await?;
+    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+    Ok(())
+}
+
+/// Waits for a taken lock, and returns the error. The last attempt fails just before the driver notices that the wait has ended.
+async fn wait_whose_last_attempt_fails(
+    fault: StoreFault,
+    maybe_executed: bool,
+) -> Result<Error, Error> {
     let store = TestStore::default();
+    let token = Token::new("other", 0, &[7; 16], 1);
     store
         .state()
         .token_by_key
-        .insert("lock:a".into(), "theirs".into());
+        .insert("lock:a".into(), token.as_bytes().into());
     let config = Config::in_memory().max_poll_interval(HOUR);
     let (locks, driver) = open_with(TokioRuntime::new(), &config, store.clone())?;
     tokio::spawn(driver);
-    let waiting = tokio::spawn(locks.lock("a").wait(HOUR).acquire());
-    yield_until(|| !store.state().log.is_empty()).await;
+    let waiting = tokio::spawn(locks.lock("a").lease(HOUR).wait(HOUR).acquire());
+    store.yield_until(|state| !state.log.is_empty()).await;
 
-    // The first attempt was refused. A notification starts a second one, which gets no reply.
+    // The first attempt was refused. A notification starts a second one, which blocks.
     let change_notifier = store.state().change_notifier.clone().unwrap();
     store.set_blocked(true);
     store.state().changed.push("lock:a".into());
     change_notifier.notify();
-    yield_until(|| store.state().execute_limits.len() == 2).await;
+    store
+        .yield_until(|state| state.execute_limits.len() == 2)
+        .await;
 
-    // The attempt fails before the driver notices that the wait has ended. The call of `changes` shows that the attempt is over.
+    // Keep the driver from running until the attempt has failed. The call of `changes` comes after the attempt.
     store.take_log();
-    store.fail_next(StoreFault::Io, true);
+    store.fail_next(fault, maybe_executed);
     change_notifier.notify();
     store.set_blocked(false);
+    let start = Instant::now();
     while !store.state().log.iter().any(|call| call == "changes") {
+        assert!(start.elapsed() < MAX_WAIT, "the attempt has not ended");
         std::thread::yield_now();
     }
     tokio::time::advance(2 * HOUR).await;
-    let result = waiting.await.unwrap();
-    assert!(matches!(result, Err(Error::TimedOut { .. })), "{result:?}");
-    Ok(())
+    let error = waiting.await.unwrap().unwrap_err();
+
+    // The attempt may have written its token, so the client must try to remove it once it has reopened the store.
+    tokio::time::advance(Duration::from_secs(2)).await;
+    store
+        .yield_until(|state| state.log.iter().any(|call| call == "clear lock:a"))
+        .await;
+    Ok(error)
 }

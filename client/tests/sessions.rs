@@ -261,12 +261,12 @@ impl Process {
                 match error.maybe_executed {
                     true => Reply::Unanswered {
                         failure,
-                        text: Default::default(),
+                        text: None,
                         maybe_executed: true,
                     },
                     false => Reply::Failed {
                         failure,
-                        text: Default::default(),
+                        text: None,
                         maybe_executed: false,
                     },
                 }

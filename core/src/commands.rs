@@ -38,7 +38,7 @@ use crate::connection::{ServerInfo, ServerKind};
 use crate::error::{Failure, ServerError};
 use crate::lease::{KeyLoss, OpKind};
 use crate::leases::Op;
-use crate::store::{Bytes, KeyHolder, KeyState, Reply};
+use crate::store::{KeyHolder, KeyState, Reply};
 pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
 pub use query_exchange::QueryExchange;
@@ -283,7 +283,7 @@ fn failure_reply(failure: Failure, maybe_executed: bool) -> ParsedReply {
     ParsedReply::Reply(Reply::Failed {
         failure,
         // The lease table has already received the error text.
-        text: Bytes::default(),
+        text: None,
         maybe_executed,
     })
 }

@@ -257,7 +257,7 @@ mod tests {
                 .provide_random_bytes(Some([u8::from(is_answered); 16]));
             let (op, reply) = process.execute_next(now);
             let lost_reply = Reply::Unanswered {
-                text: Bytes::default(),
+                text: None,
                 maybe_executed: true,
                 failure: Failure::NoReply,
             };

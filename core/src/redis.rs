@@ -57,6 +57,7 @@
 
 mod config;
 mod events;
+mod output;
 mod queries;
 mod replica_delay;
 mod server_checks;
@@ -70,15 +71,16 @@ use crate::commands::{Capabilities, Exchange, InfoSection, PartialReply, QueryEx
 use crate::connection::{Connection, Incoming, Response, ServerInfo};
 use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::OpKind;
-use crate::leases::{self, LeaseTable, Op};
+use crate::leases::{LeaseTable, Op};
 use crate::names::escape_text;
-use crate::queries::{Queries, QueryResult};
+use crate::queries::Queries;
 use crate::resp::encode_to;
 use crate::rng::Rng;
 use crate::time::{Deadline, DeadlineReason, Tick, micros};
 pub use config::RedisConfig;
 pub use events::{ConnectionEvent, NoNotifications};
 use events::{ConnectionEvents, handle_push};
+pub use output::Output;
 use queries::RequestTag;
 use server_checks::{FaultWithText, ServerChecks};
 
@@ -87,27 +89,6 @@ const MAX_UNSENT_BYTES: usize = 16 * 1024;
 /// The maximum delay before the first attempt to reconnect. The maximum doubles with each failure, up to
 /// [`RedisConfig::max_reconnect_delay`].
 const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(10);
-
-/// What the driver has to do next.
-#[derive(Debug)]
-#[must_use]
-pub enum Output<'a> {
-    /// Report this event to the caller that requested the lock.
-    Lease(leases::LockEvent),
-    /// Return this result to the caller that made the query.
-    Query(QueryResult),
-    /// Report this event to the observers of the connection.
-    Connection(ConnectionEvent),
-    /// Abort the connection, or the attempt to connect. Do not close it gracefully: the transport must discard its buffered bytes, so that
-    /// they cannot reach the server later.
-    Disconnect,
-    /// Connect, then call [`RedisClient::handle_connected`] or [`RedisClient::handle_connect_failed`].
-    Connect,
-    /// Send as many of these bytes as the transport accepts, then call [`RedisClient::handle_transmitted`].
-    Transmit(&'a [u8]),
-    /// There is nothing to do until new input arrives or [`RedisClient::deadline`] is reached.
-    Idle,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {

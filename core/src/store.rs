@@ -181,8 +181,8 @@ pub enum Reply {
     Failed {
         /// The error.
         failure: Failure,
-        /// The text of the error. May be empty.
-        text: Bytes,
+        /// Details for the error message. With `None`, the request keeps the details of its previous failure.
+        text: Option<Bytes>,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
     },
@@ -190,8 +190,8 @@ pub enum Reply {
     Unanswered {
         /// The reason.
         failure: Failure,
-        /// Details of the failure, for the error message. May be empty.
-        text: Bytes,
+        /// Details for the error message. With `None`, the request keeps the details of its previous failure.
+        text: Option<Bytes>,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
     },
@@ -323,7 +323,7 @@ impl From<FenceFault> for Reply {
     fn from(fault: FenceFault) -> Self {
         Reply::Failed {
             failure: Failure::Fence(fault),
-            text: Bytes::default(),
+            text: None,
             maybe_executed: false,
         }
     }

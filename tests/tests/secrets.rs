@@ -556,7 +556,9 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     // The commands are in the client's buffer. The transport accepts first half of the bytes, and then the rest.
     for half in [true, false, true, false, true, false] {
         loop {
-            match redis.poll_output(now) {
+            let next = redis.poll_output(now);
+            output.debug(&next);
+            match next {
                 Output::Connect => redis.handle_connected(now),
                 Output::Transmit(bytes) => {
                     let taken = if half { bytes.len() / 2 } else { bytes.len() };
@@ -565,7 +567,7 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
                     break;
                 }
                 Output::Idle => break,
-                other => output.debug(&other),
+                _ => {}
             }
         }
         output.debug(&redis);

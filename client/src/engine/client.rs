@@ -12,7 +12,7 @@ use tenure_core::lease::{Lease, OpKind};
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep};
 use tenure_core::redis::{ConnectionEvent, RedisConfig};
-use tenure_core::store::{Bytes, Reply};
+use tenure_core::store::Reply;
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Engine, PollingSettings, StoreError};
@@ -300,16 +300,18 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: StoreError) {
-        // `op_timeout` ends an attempt when the wait ends, so a missing reply at that time is not a failure of the request. If the last
-        // reply named a holder, leave the request to `handle_timeout`, which reports that holder.
-        let has_timed_out = self.leases.lease(op.id).is_some_and(|lease| {
+        // `op_timeout` cuts off an attempt when the wait ends. If that is the only failure since the lock was last seen taken, leave the
+        // request to `handle_timeout`. The result is then the same, whether the attempt or the wait times out first.
+        let got_no_reply = error.fault == StoreFault::Io
+            || (error.fault == StoreFault::Busy && error.maybe_executed);
+        let was_taken_until_wait_end = self.leases.lease(op.id).is_some_and(|lease| {
             lease.last_failure().is_none() && wait_end(lease).is_some_and(|end| now >= end)
         });
-        if has_timed_out && error.maybe_executed {
+        if got_no_reply && was_taken_until_wait_end {
             return self.handle_fault(now, error);
         }
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
-        let (text, maybe_executed) = (error.text.as_bytes().into(), error.maybe_executed);
+        let (text, maybe_executed) = (Some(error.text.as_str().into()), error.maybe_executed);
         // If the connection broke during a release, report `Reply::Unanswered`, so that the release is retried as soon as the client has
         // reconnected. Reporting `Reply::Failed` would delay the retry.
         let needs_reconnect = op.kind == OpKind::Release && error.fault == StoreFault::Io;
@@ -359,7 +361,7 @@ impl<E: Engine> EngineClient<E> {
                 Job::Execute(op, _) => {
                     let reply = Reply::Unanswered {
                         failure,
-                        text: Bytes::default(),
+                        text: None,
                         maybe_executed: false,
                     };
                     self.leases.handle_reply(now, &op, now, reply);

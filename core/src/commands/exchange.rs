@@ -13,7 +13,7 @@ use crate::lease::{Lease, OpKind};
 use crate::leases::{LeaseTable, Op};
 use crate::replicas::Replicas;
 use crate::resp::Arg;
-use crate::store::{Bytes, Reply};
+use crate::store::Reply;
 use crate::time::Tick;
 use replies::{ReplyDetails, ReplyReader};
 
@@ -189,7 +189,7 @@ impl Exchange {
         };
         let unanswered = Reply::Unanswered {
             failure,
-            text: Bytes::default(),
+            text: None,
             maybe_executed,
         };
         leases.handle_reply(now, &op, sent_at, fallback_reply.unwrap_or(unanswered));
