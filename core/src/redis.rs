@@ -1,5 +1,5 @@
-//! A client for Redis and Valkey that keeps many leases on one connection. It combines [`leases`], [`commands`](crate::commands) and
-//! [`connection`](crate::connection), and decides when to reconnect. It does no I/O itself.
+//! A client for Redis and Valkey that keeps many leases on one connection. It combines [`leases`](crate::leases),
+//! [`commands`](crate::commands) and [`connection`](crate::connection), and decides when to reconnect. It does no I/O itself.
 //!
 //! A driver owns the transport and the clock, and repeats these steps:
 //!
@@ -211,8 +211,8 @@ impl RedisClient {
     /// lock. The results arrive as [`Output::Lease`]. Do not call the table's `poll_*` and `handle_*` methods, because this client calls
     /// them itself. Use [`RedisClient::close`] and [`RedisClient::deadline`] instead of the table's methods with these names.
     ///
-    /// With [token rotation](leases::Options::rotate_token), also [provide random bytes](LeaseTable::provide_random_bytes) before each
-    /// call of [`poll_output`](RedisClient::poll_output) while the connection [is up](RedisClient::is_up).
+    /// With [token rotation](crate::leases::Options::rotate_token), also [provide random bytes](LeaseTable::provide_random_bytes) before
+    /// each call of [`poll_output`](RedisClient::poll_output) while the connection [is up](RedisClient::is_up).
     pub fn leases_mut(&mut self) -> &mut LeaseTable {
         &mut self.leases
     }
