@@ -66,18 +66,8 @@ impl TestStore {
         std::mem::take(&mut self.state().log)
     }
 
+    /// Runs the other tasks until `condition` holds. Never lets the runtime idle, because a paused clock would then jump ahead.
     async fn wait_until(&self, condition: impl Fn(&StoreState) -> bool) {
-        for _ in 0..10_000 {
-            if condition(&self.state()) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        panic!("the condition was not met in time");
-    }
-
-    /// Like `wait_until`, but never lets the runtime idle, because a paused clock would then jump ahead.
-    async fn yield_until(&self, condition: impl Fn(&StoreState) -> bool) {
         let start = Instant::now();
         while !condition(&self.state()) {
             assert!(
@@ -482,7 +472,7 @@ async fn rule_s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<
 #[tokio::test(start_paused = true)]
 async fn rule_s10_attempt_that_is_cut_off_by_the_end_of_the_wait_reports_a_timeout()
 -> Result<(), Error> {
-    // A store with leases reports a missing reply in the first way. A store with session locks uses the other two.
+    // These errors all mean "no reply". The first comes from stores with leases, and the others from stores with session locks.
     for (fault, maybe_executed) in [
         (StoreFault::Io, true),
         (StoreFault::Io, false),
@@ -513,7 +503,7 @@ async fn wait_whose_last_attempt_fails(
     let (locks, driver) = open_with(TokioRuntime::new(), &config, store.clone())?;
     tokio::spawn(driver);
     let waiting = tokio::spawn(locks.lock("a").lease(HOUR).wait(HOUR).acquire());
-    store.yield_until(|state| !state.log.is_empty()).await;
+    store.wait_until(|state| !state.log.is_empty()).await;
 
     // The first attempt was refused. A notification starts a second one, which blocks.
     let change_notifier = store.state().change_notifier.clone().unwrap();
@@ -521,7 +511,7 @@ async fn wait_whose_last_attempt_fails(
     store.state().changed.push("lock:a".into());
     change_notifier.notify();
     store
-        .yield_until(|state| state.execute_limits.len() == 2)
+        .wait_until(|state| state.execute_limits.len() == 2)
         .await;
 
     // Keep the driver from running until the attempt has failed. The call of `changes` comes after the attempt.
@@ -540,7 +530,7 @@ async fn wait_whose_last_attempt_fails(
     // The attempt may have written its token, so the client must try to remove it once it has reopened the store.
     tokio::time::advance(Duration::from_secs(2)).await;
     store
-        .yield_until(|state| state.log.iter().any(|call| call == "clear lock:a"))
+        .wait_until(|state| state.log.iter().any(|call| call == "clear lock:a"))
         .await;
     Ok(error)
 }
