@@ -101,14 +101,10 @@ impl LeaseTable {
         let id = op.id;
         let has_shared_holders =
             matches!(&reply, Reply::Refused(state) if state.holder == KeyHolder::SharedHolders);
-        if let Reply::Failed {
-            text: Some(text), ..
-        }
-        | Reply::Unanswered {
-            text: Some(text), ..
-        } = &reply
-        {
-            self.set_error_text(id, text);
+        if let Reply::Failed { text, .. } | Reply::Unanswered { text, .. } = &reply {
+            if let Some(text) = text {
+                self.set_error_text(id, text);
+            }
         }
         let failed = |failure, maybe_executed| Outcome::Failed {
             failure,

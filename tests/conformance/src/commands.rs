@@ -386,7 +386,7 @@ impl fmt::Display for Step {
     }
 }
 
-// `Debug` hides keys and tokens. They are no secrets in this test, and they may be all that differs between two responses.
+// `Debug` hides keys and tokens. In this test they are not secret, and two responses may differ only in them.
 impl fmt::Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut hidden: Vec<&Bytes> = Vec::new();

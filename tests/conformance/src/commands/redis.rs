@@ -327,7 +327,7 @@ impl Engine for Redis {
 }
 
 fn holder(token: &[u8]) -> KeyHolder {
-    KeyHolder::Token(without_limit(token).to_vec().into())
+    KeyHolder::Token(without_limit(token).into())
 }
 
 /// Removes the limit that follows the token when a shared lock is handed over to a waiter.
