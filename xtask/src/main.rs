@@ -9,9 +9,11 @@ mod freestanding;
 mod fuzz;
 mod mutants;
 mod oldest_rust;
+mod pages;
 mod steps;
 mod test;
 mod thumb;
+mod workspace;
 
 use std::env;
 use std::fs;
@@ -32,12 +34,11 @@ For everybody:
                           features   builds with fewer features, with the oldest Rust, and without a standard library
                           servers    the tests of `test` on the other servers
                           runtimes   the runtimes that `test` leaves out, on every store; databases get one of them,
-                                     another one every day
+                                     which the commit selects
                           databases  every runtime on PostgreSQL, MariaDB and MySQL; only if it is named
                           searches   every interleaving of a few leases
                           histories  new random histories in the simulated world, and the inputs that fuzzing found
-                          mutants    break a quarter of the safety rules, another quarter every day, and see that the
-                                     tests fail
+                          mutants    break safety rules and see that the tests fail; the commit selects a quarter of them
                           budgets    instructions, allocations and system calls of a lock
                           browser    the example `11_shop` in Chromium, which is installed if it is missing
   servers [--on SERVERS]
@@ -48,8 +49,8 @@ When a step fails or a table is out of date:
   outcomes [--check]    make docs/outcomes.md from tests/outcomes.toml, or check both
   mutants [--part N/M] [NAME]...
                         run all mutants, those with NAME in their name, or every M-th
-  mutants --check       check that the patches apply, that their tests exist, and that their list is up to date
-  mutants --table       update the list
+  mutants --check       check that the mutants can be applied, and that their tests exist
+  pages [--check]       update the table of rules in docs/verification.md, or check it and the names on the pages
   core-rules            check that the core depends on `bytes` only and names no clock, runtime or randomness
   freestanding          run the core in a program without a standard library
   fuzz-replay           run every input that fuzzing found
@@ -94,6 +95,8 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["outcomes"] => outcomes(&root, false),
         ["outcomes", "--check"] => outcomes(&root, true),
         ["mutants", arguments @ ..] => mutants::run(&root, arguments),
+        ["pages"] => pages::update(&root),
+        ["pages", "--check"] => pages::check(&root),
         ["core-rules"] => core_rules::check(&root),
         ["fuzz-replay"] => fuzz::replay(&root),
         ["freestanding"] => freestanding::check(&root),

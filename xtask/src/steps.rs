@@ -8,6 +8,8 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::workspace;
+
 /// The maximum width of a progress line on a terminal.
 const WIDTH: usize = 79;
 
@@ -17,6 +19,7 @@ pub(crate) struct Steps {
     logs: PathBuf,
     began: Instant,
     failed: Vec<String>,
+    commit_number: usize,
 }
 
 impl Steps {
@@ -28,7 +31,13 @@ impl Steps {
             logs,
             began: Instant::now(),
             failed: Vec::new(),
+            commit_number: workspace::commit_number(root)?,
         })
+    }
+
+    /// Returns a number below `count` that follows from the commit. So a commit gets the same checks on every day.
+    pub(crate) fn choice(&self, count: usize) -> usize {
+        self.commit_number % count
     }
 
     /// Runs a command in the root of the workspace, and returns whether it succeeded. `line` is split at spaces, except

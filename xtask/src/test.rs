@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use xtask::servers::{KINDS_VARIABLE, ServerVersion};
 
-use crate::mutants;
 use crate::steps::Steps;
 
 /// The server on which `cargo xtask test` runs by default.
@@ -16,10 +15,10 @@ const NEWEST: ServerVersion = ServerVersion::Redis86;
 /// Everything is built with the same features, so that tests, examples and documentation share one build.
 const ALL: &str = "--workspace --all-features";
 
-/// The number of parts into which the mutants are split. `cargo xtask verify` runs one part, and another one each day.
-const MUTANT_PARTS: u64 = 4;
+/// The number of parts into which the mutants are split. `cargo xtask verify` runs one part.
+const MUTANT_PARTS: usize = 4;
 
-/// All runtimes. `cargo xtask verify` tests one of them on the databases, and another one each day.
+/// All runtimes. `cargo xtask verify` tests one of them on the databases.
 const RUNTIMES: [&str; 5] = [
     "tokio-threads",
     "tokio-one-thread",
@@ -54,6 +53,7 @@ pub(crate) fn test(root: &Path, selected: Option<&[ServerVersion]>) -> Result<()
         );
         steps.run("table of outcomes", &[], "cargo xtask outcomes --check");
         steps.run("list of mutants", &[], "cargo xtask mutants --check");
+        steps.run("names on the pages", &[], "cargo xtask pages --check");
     }
     steps.finish()
 }
@@ -184,8 +184,7 @@ fn runtimes(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     );
     steps.run("other runtimes", &[(KINDS_VARIABLE, &selected)], &line);
     if databases(steps) {
-        let today = mutants::part_of_today(RUNTIMES.len() as u64);
-        on_databases(steps, RUNTIMES[today as usize - 1]);
+        on_databases(steps, RUNTIMES[steps.choice(RUNTIMES.len())]);
     }
 }
 
@@ -237,9 +236,9 @@ fn run_mutants(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if !fetch(steps, &ids(&ServerVersion::ALL)) {
         return;
     }
-    let part = format!("{}/{MUTANT_PARTS}", mutants::part_of_today(MUTANT_PARTS));
+    let part = format!("{}/{MUTANT_PARTS}", steps.choice(MUTANT_PARTS) + 1);
     steps.run(
-        "mutants of today",
+        &format!("mutants {}", part.replace('/', " of ")),
         &[],
         &format!("cargo xtask mutants --part {part}"),
     );
