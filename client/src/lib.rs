@@ -42,7 +42,7 @@
 //!
 //! These three modules may change before version 1.0.
 
-mod blocking_reader;
+mod api;
 mod clock_comparison;
 mod config;
 mod debug;
@@ -50,25 +50,14 @@ pub mod engine;
 mod error;
 mod escape;
 pub mod fence;
-mod inspection;
-mod lead;
-mod lock;
-mod lock_set;
-mod lock_state;
-mod locks;
-mod machine;
 mod memory;
 mod observer;
-mod observer_events;
 mod open;
 mod options;
 mod process;
-mod queries;
 mod redis;
-mod run;
 pub mod runtime;
 mod shared_state;
-mod store;
 #[cfg(feature = "system")]
 pub mod system;
 #[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]
@@ -77,21 +66,20 @@ pub mod telemetry;
 mod tls;
 mod token;
 mod url;
-mod watchers;
 
+pub use api::inspection::{Inspection, Listed, Removed, StoreInfo};
+pub use api::lock::{Held, Lock, Release, Released, WaitLost};
+pub use api::lock_set::{LockSet, RequestAll};
+pub use api::locks::{Acquire, Attempt, Close, Locks, Ready, Request, TryAcquire};
+pub use api::queries::{ForceRelease, GetStoreInfo, Inspect, List};
+pub use api::run::RunError;
 pub use clock_comparison::ClockStep;
 pub use config::Config;
 pub use error::{Error, Lost, Reason};
 #[doc(hidden)]
 pub use escape::Escaped;
-pub use inspection::{Inspection, Listed, Removed, StoreInfo};
-pub use lock::{Held, Lock, Release, Released, WaitLost};
-pub use lock_set::{LockSet, RequestAll};
-pub use locks::{Acquire, Attempt, Close, Locks, Ready, Request, TryAcquire};
 pub use observer::{Event, LockContext, ObservedLock, Observer};
 pub use options::LockOptions;
-pub use queries::{ForceRelease, GetStoreInfo, Inspect, List};
-pub use run::RunError;
 pub use tenure_core::commands::Risk;
 pub use tenure_core::config::{MAX_NAME_LENGTH, Wait};
 pub use tenure_core::connection::{ServerInfo, ServerKind};

@@ -10,14 +10,14 @@ use tenure_core::queries::{Queries, Query, QueryId};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
+use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::error::Error;
-use crate::locks::Locks;
-use crate::machine::{Machine, MachineEvent};
 use crate::open::open;
 use crate::runtime::Runtime;
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
+use crate::shared_state::machine::{Machine, MachineEvent};
 
 /// Creates a client that stores its locks in memory and uses the clock of `runtime`. The caller must run the returned driver, which handles
 /// renewals and timeouts.

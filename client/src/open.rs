@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::error::Error;
-use crate::locks::Locks;
-use crate::machine::Machine;
 use crate::runtime::Runtime;
 use crate::shared_state::Shared;
 use crate::shared_state::driver::Driver;
-use crate::store::Handle;
+use crate::shared_state::handle::Handle;
+use crate::shared_state::machine::Machine;
 
 /// Creates the handle and the driver of a client.
 ///

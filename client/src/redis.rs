@@ -14,15 +14,15 @@ use tenure_core::queries::{Query, QueryId};
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
+use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::error::{Error, PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
-use crate::locks::Locks;
-use crate::machine::{Machine, MachineEvent, ReceiveResult};
 use crate::memory::memory_with;
 use crate::open::open;
 use crate::runtime::{Endpoint, Runtime, Stream};
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
+use crate::shared_state::machine::{Machine, MachineEvent, ReceiveResult};
 
 /// The maximum number of reads before the client checks its deadlines.
 const MAX_READS_PER_ROUND: usize = 16;

@@ -6,9 +6,15 @@
 //! While earlier commands are in flight, calls such as `acquire` and `release` only queue their commands. The driver then sends the queued
 //! commands in one batch.
 
+pub(crate) mod blocking_reader;
 mod callers;
 mod client_state;
 pub(crate) mod driver;
+pub(crate) mod handle;
+pub(crate) mod lock_state;
+pub(crate) mod machine;
+mod observer_events;
+pub(crate) mod watchers;
 
 use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,11 +25,11 @@ use tenure_core::time::Tick;
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::machine::{JobRunner, Machine};
 use crate::observer::Observer;
 use crate::process::OwnerProcess;
 use crate::runtime::Runtime;
 use client_state::{ClientState, fill_random};
+use machine::{JobRunner, Machine};
 
 /// The maximum number of jobs (blocking calls to the store) that a caller's thread executes in a row. Without a limit, a caller that
 /// already has its result could stay busy with the jobs of other callers.

@@ -17,15 +17,15 @@ use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Engine, PollingSettings, StoreError};
 use super::queue::{FinishedJob, Job, JobQueue, JobResult, SHORT_JOB_TIMEOUT};
+use crate::api::locks::Locks;
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
 use crate::error::Error;
-use crate::locks::Locks;
-use crate::machine::{JobRunner, Machine, MachineEvent, ReceiveResult};
 use crate::open::open;
 use crate::runtime::Runtime;
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
+use crate::shared_state::machine::{JobRunner, Machine, MachineEvent, ReceiveResult};
 
 /// As a request nears its deadline, the client shortens the timeout of its calls to the store, but never below this value. With a shorter
 /// timeout, a healthy store might not reply in time.

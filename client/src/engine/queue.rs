@@ -18,9 +18,9 @@ use tenure_core::store::{Command, OwnedCommand, Reply};
 use tenure_core::time::Tick;
 
 use super::engine_trait::{Bytes, ChangeNotifier, Engine, PollingSettings, StoreError};
-use crate::machine::JobRunner;
 use crate::process::OwnerProcess;
-use crate::watchers;
+use crate::shared_state::machine::JobRunner;
+use crate::shared_state::watchers;
 
 /// While the client holds a lock with a short lease, it reduces the timeout of each call to the store, but never below this value. A higher
 /// value would let a hanging call delay renewals for longer. With a lower value, a call could time out while it is only waiting for a row

@@ -9,17 +9,17 @@ use tenure_core::time::Tick;
 
 use super::Shared;
 use super::client_state::PendingQuery;
-use crate::blocking_reader::{SharedReader, SocketReadPermit};
 use crate::error::Error;
-use crate::lock_state::LockState;
-use crate::machine::Machine;
 use crate::observer::LockDetails;
-use crate::observer_events::{LockChange, report_request_start};
 use crate::options::LockOptions;
 use crate::runtime::Runtime;
-use crate::store::{EndAction, Store};
+use crate::shared_state::blocking_reader::{SharedReader, SocketReadPermit};
+use crate::shared_state::handle::{EndAction, Store};
+use crate::shared_state::lock_state::LockState;
+use crate::shared_state::machine::Machine;
+use crate::shared_state::observer_events::{LockChange, report_request_start};
+use crate::shared_state::watchers::{self, WaitReason, WatcherId};
 use crate::token::OwnerToken;
-use crate::watchers::{self, WaitReason, WatcherId};
 
 impl<M: Machine, R: Runtime> Store for Shared<M, R> {
     fn acquire(

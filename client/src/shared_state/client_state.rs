@@ -13,15 +13,15 @@ use tenure_core::queries::{Answer, QueryId, QueryResult};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
-use crate::blocking_reader::{SocketReadPermit, SocketReaderSelector};
 use crate::error::Error;
-use crate::lock_state::{LockState, PhaseBeforeRelease};
-use crate::machine::{Machine, MachineEvent};
-use crate::observer_events::{LockChange, ObserverEvent};
 use crate::options::LockOptions;
 use crate::runtime::Runtime;
-use crate::store::EndAction;
-use crate::watchers::{WaitReason, Wakers, Watchers};
+use crate::shared_state::blocking_reader::{SocketReadPermit, SocketReaderSelector};
+use crate::shared_state::handle::EndAction;
+use crate::shared_state::lock_state::{LockState, PhaseBeforeRelease};
+use crate::shared_state::machine::{Machine, MachineEvent};
+use crate::shared_state::observer_events::{LockChange, ObserverEvent};
+use crate::shared_state::watchers::{WaitReason, Wakers, Watchers};
 
 /// Normally, the driver reads all replies from the socket, but a task can also read its own reply. If the task has not done so within this
 /// time, the driver resumes reading.

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use tenure_core::time::Tick;
 
 use super::{ClientState, Shared};
-use crate::blocking_reader::BlockingReader;
 use crate::debug::opaque_debug;
-use crate::machine::Machine;
 use crate::runtime::{Runtime, Timer};
-use crate::watchers;
+use crate::shared_state::blocking_reader::BlockingReader;
+use crate::shared_state::machine::Machine;
+use crate::shared_state::watchers;
 
 /// While any lock is held, the driver wakes at least this often to check the clock. Timers stop while the machine is suspended, so a timer
 /// alone could report an expiry much too late.

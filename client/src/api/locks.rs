@@ -12,15 +12,17 @@ use tenure_core::leases::Holder;
 use tenure_core::queries::Query;
 use tenure_core::time::Tick;
 
+use crate::api::lock::Lock;
+use crate::api::queries::{
+    DEFAULT_LIST_LIMIT, ForceRelease, GetStoreInfo, Inspect, List, QueryFuture,
+};
 use crate::debug::opaque_debug;
 use crate::error::Error;
-use crate::lock::Lock;
-use crate::lock_state::LockState;
 use crate::options::LockOptions;
-use crate::queries::{DEFAULT_LIST_LIMIT, ForceRelease, GetStoreInfo, Inspect, List, QueryFuture};
-use crate::store::{EndAction, Handle};
+use crate::shared_state::handle::{EndAction, Handle};
+use crate::shared_state::lock_state::LockState;
+use crate::shared_state::watchers::WatcherId;
 use crate::token::OwnerToken;
-use crate::watchers::WatcherId;
 
 /// Acquires locks by name. `Locks` is the entry point of a client.
 ///

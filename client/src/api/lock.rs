@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use crate::debug::opaque_debug;
 use crate::error::{Error, Lost};
-use crate::lock_state::LockState;
 use crate::process::OwnerProcess;
-use crate::store::{EndAction, Handle};
+use crate::shared_state::handle::{EndAction, Handle};
+use crate::shared_state::lock_state::LockState;
+use crate::shared_state::watchers::WatcherId;
 use crate::token::OwnerToken;
-use crate::watchers::WatcherId;
 
 /// The guard of an acquired lock. You hold the lock until you release it, lose it, or drop the guard.
 ///

@@ -11,11 +11,11 @@ use tenure_core::queries::{Answer, Query, QueryId};
 use tenure_core::time::Tick;
 
 use crate::error::Error;
-use crate::lock_state::LockState;
 use crate::options::LockOptions;
 use crate::process::OwnerProcess;
+use crate::shared_state::lock_state::LockState;
+use crate::shared_state::watchers::WatcherId;
 use crate::token::OwnerToken;
-use crate::watchers::WatcherId;
 
 /// The handle to a client, which [`Locks`](crate::Locks) and its guards share. Dropping the handle closes the client and ends the driver.
 pub(crate) struct Handle {

@@ -7,10 +7,10 @@ use std::task::{Context, Poll, ready};
 
 use tenure_core::queries::{Answer, Query, QueryId};
 
+use crate::api::inspection::{Inspection, Listed, Removed, StoreInfo};
 use crate::debug::opaque_debug;
 use crate::error::Error;
-use crate::inspection::{Inspection, Listed, Removed, StoreInfo};
-use crate::store::Handle;
+use crate::shared_state::handle::Handle;
 
 /// The maximum number of names that `list` returns by default.
 pub(crate) const DEFAULT_LIST_LIMIT: usize = 10_000;

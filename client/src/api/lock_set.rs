@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tenure_core::config::Wait;
 
+use crate::api::lock::{Held, Lock};
+use crate::api::locks::{Attempt, Locks, Request};
 use crate::error::{Error, Lost};
-use crate::lock::{Held, Lock};
-use crate::locks::{Attempt, Locks, Request};
 use crate::options::LockOptions;
 
 impl Locks {

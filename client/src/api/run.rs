@@ -6,9 +6,9 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::api::lock::{Held, Lock};
+use crate::api::locks::{Request, Timeout};
 use crate::error::{Error, Lost};
-use crate::lock::{Held, Lock};
-use crate::locks::{Request, Timeout};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
 ///

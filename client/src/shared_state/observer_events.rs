@@ -11,8 +11,8 @@ use tenure_core::time::Tick;
 
 use crate::clock_comparison::ClockStep;
 use crate::error::{Error, Lost};
-use crate::lock_state::LockState;
 use crate::observer::{Event, LockDetails, ObservedLock, Observer};
+use crate::shared_state::lock_state::LockState;
 
 /// One queued event.
 pub(crate) enum ObserverEvent {

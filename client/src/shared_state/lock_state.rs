@@ -10,7 +10,7 @@ use tenure_core::time::Tick;
 
 use crate::error::{Error, Lost};
 use crate::observer::LockDetails;
-use crate::watchers::{self, WaitReason, Wakers, WatcherId, Watchers};
+use crate::shared_state::watchers::{self, WaitReason, Wakers, WatcherId, Watchers};
 
 /// The value that `LockState::id` has until the lease table assigns an id to the request.
 const NO_ID: u64 = u64::MAX;

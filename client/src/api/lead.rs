@@ -6,9 +6,9 @@ use std::task::Poll;
 
 use tenure_core::config::Wait;
 
+use crate::api::lock::Held;
+use crate::api::locks::Request;
 use crate::error::Error;
-use crate::lock::Held;
-use crate::locks::Request;
 
 impl Request {
     /// Runs `work` while this process is the leader. The other processes wait to take over.

@@ -1,0 +1,9 @@
+//! What callers use: the entry point to all locks, requests, guards, and the futures and results of their methods.
+
+pub(crate) mod inspection;
+mod lead;
+pub(crate) mod lock;
+pub(crate) mod lock_set;
+pub(crate) mod locks;
+pub(crate) mod queries;
+pub(crate) mod run;
