@@ -46,8 +46,6 @@
 //! - [`runtime`] runs a client on another async runtime or executor. [`connect_over`] uses a connection that you open.
 //! - [`mysql`], [`postgres`] and [`sqlite`] are the stores for these databases. The first two also have locks that belong to a transaction.
 //!
-//! [`engine`] and [`runtime`] may change before version 1.0.
-//!
 //! # Features
 //!
 //! | feature | adds |
@@ -63,7 +61,7 @@
 //! # Guarantees
 //!
 //! In the repository, `docs/safety.md` lists what is guaranteed and under which assumptions. `docs/outcomes.md` says what happens in each
-//! of about seventy situations.
+//! situation, and `docs/upgrading.md` what stays the same from release to release.
 
 #[cfg(feature = "macros")]
 #[doc(hidden)]

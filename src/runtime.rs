@@ -6,8 +6,6 @@
 //!   there.
 //! - To support another async runtime, implement [`Runtime`], [`Stream`] and [`Timer`].
 //! - To use a store that this crate does not know, pass its `open` function to [`open_with`].
-//!
-//! This module may change before version 1.0.
 
 #[doc(inline)]
 pub use tenure_client::runtime::*;

@@ -1,5 +1,4 @@
-//! Lets you add a store that has a blocking interface, such as an embedded database or a blocking database driver. This module may change
-//! before version 1.0.
+//! Lets you add a store that has a blocking interface, such as an embedded database or a blocking database driver.
 //!
 //! An [`Engine`] stores the locks. It receives commands, executes each command atomically, and returns the replies. [`tenure_core::store`]
 //! specifies what each command must do.

@@ -39,8 +39,6 @@
 //!
 //! - [`engine`] lets you store locks in another database or service.
 //! - [`runtime`] lets you run a client on another async runtime. [`system`] provides the clock and the random bytes that a runtime needs.
-//!
-//! These three modules may change before version 1.0.
 
 mod api;
 mod clock_comparison;

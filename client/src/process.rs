@@ -2,7 +2,7 @@
 
 /// The process that created an object, such as a client with its socket.
 ///
-/// Runtime crates use this type, which may change before version 1.0.
+/// Runtime crates use this type.
 ///
 /// A forked child has a copy of all objects, and shares the sockets and the poller (for example `epoll`) with its parent. The child must
 /// not use or close these sockets. [`is_current`](OwnerProcess::is_current) detects a fork without a system call: it reads a counter that a

@@ -22,8 +22,6 @@
 //!
 //! A runtime for blocking code also uses [`BlockingReader`], which lets a thread read the reply to its own request. [`OwnerProcess`]
 //! detects a forked process.
-//!
-//! This module may change before version 1.0.
 
 use std::fmt;
 use std::future::Future;

@@ -1,6 +1,6 @@
 //! Operating system services that every runtime needs: a clock that includes time spent suspended, random bytes, and socket helpers.
 //!
-//! This module is for code that implements the `Runtime` trait. Its API may change before version 1.0.
+//! This module is for code that implements the `Runtime` trait.
 
 use std::fmt;
 use std::io;

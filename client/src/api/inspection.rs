@@ -7,7 +7,7 @@ use tenure_core::queries::{self, Warning};
 
 /// Who holds a lock. Returned by [`Locks::inspect`](crate::Locks::inspect).
 ///
-/// This is a snapshot: the lock may already have another holder. The `Display` output is meant for humans, and its format may change.
+/// This is a snapshot: the lock may already have another holder. The `Display` output is meant for people, so do not parse it.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -72,7 +72,7 @@ pub struct Listed {
 /// The former holder of a lock that was released by force. Returned by [`Locks::force_release`](crate::Locks::force_release) and
 /// [`Locks::release_by_token`](crate::Locks::release_by_token).
 ///
-/// The `Display` output is meant for humans, and its format may change.
+/// The `Display` output is meant for people, so do not parse it.
 ///
 /// ```
 /// # use tenure_client as tenure;

@@ -103,7 +103,7 @@ impl Lock {
     /// Runs `work` until it finishes or the lock is lost. Before each poll of `work`, checks that the lock has not expired.
     ///
     /// The attribute `#[tenure::locked]` and [`Request::run`] call this method. After it returns, drop the future `work`, and then call
-    /// [`release_after_work`](Lock::release_after_work). This method may change before version 1.0.
+    /// [`release_after_work`](Lock::release_after_work).
     ///
     /// # Errors
     /// Returns why the lock was lost.
@@ -145,7 +145,7 @@ impl Lock {
 
     /// Releases the lock after the work has finished. Returns `Ok(result)` unless the lock was lost.
     ///
-    /// Runtime crates and [`Request::run`] call this method. The method may change before version 1.0.
+    /// Runtime crates and [`Request::run`] call this method.
     ///
     /// # Errors
     /// Returns [`RunError::FinishedAfterLoss`] if the lock was lost.

@@ -78,7 +78,7 @@ impl Driver {
         }
     }
 
-    /// Returns a [`BlockingReader`], which lets a thread read the reply to its own request. This method may change before version 1.0.
+    /// Returns a [`BlockingReader`], which lets a thread read the reply to its own request.
     pub fn blocking_reader(&self) -> BlockingReader {
         self.blocking_reader.clone()
     }
