@@ -1,7 +1,7 @@
 //! Compares the RESP parser and encoder of this crate with those of redis-protocol.
 //!
 //! Each library must be able to read what the other library writes. For damaged or random bytes, both parsers must have the same result.
-//! The known exceptions are listed in `docs/architecture.md`.
+//! The known exceptions are listed in `README.md`, in this folder.
 
 mod difference_classes;
 mod nodes;
@@ -324,16 +324,13 @@ fn every_class_of_differences_has_an_example_that_differs() {
 
 #[test]
 fn every_class_of_differences_is_documented_with_its_example() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/architecture.md");
-    let Ok(text) = std::fs::read_to_string(path) else {
-        return; // A published crate does not contain the documentation.
-    };
+    let text = include_str!("README.md");
     for class in DIFFERENCE_CLASSES {
         let row = text
             .lines()
             .find(|line| line.starts_with(&format!("| `{}` ", class.name)));
-        let row = row.unwrap_or_else(|| panic!("{} is not in docs/architecture.md", class.name));
-        // In `docs/architecture.md`, the example is in a table, where a `|` must be written as `\|`.
+        let row = row.unwrap_or_else(|| panic!("{} is not in README.md", class.name));
+        // The example is in a table, where a `|` must be written as `\|`.
         let example = class
             .example
             .1

@@ -1,18 +1,19 @@
-//! Generates `docs/runtimes.md`: the runtimes, the stores, and which scenario runs where.
+//! Generates `tests/conformance/README.md`: the runtimes, the stores, and which scenario runs where.
 
 use std::fmt::Write as _;
 
 use crate::{Need, matrix, scenarios};
 
 const HEAD: &str = "\
-# Runtimes and stores
+# Conformance scenarios
 
 <!-- made by `cargo run -p tenure-conformance --bin runtimes` -->
 
 With this page, you can look up which tests run on your runtime and store.
 
-Every runtime gives the same guarantees on every store. The scenarios in `tests/conformance/src/scenarios` test this. Each scenario is
-written once, and runs on every runtime and on every store that has the features it needs.
+The scenarios in `src/scenarios` test that leases behave in the same way on every runtime and store. Each scenario is written once, and
+runs on every runtime and on every store that has the features it needs. No scenario runs on session locks or transaction locks, which
+have their own tests in `stores/postgres/tests` and `stores/mysql/tests`.
 
 | command | runs the scenarios |
 |---|---|
@@ -37,7 +38,7 @@ const SCENARIOS: &str = "
 ## Scenarios
 
 Each cell shows how many runtimes run the scenario. `-` means that the store lacks a feature that the scenario needs. Some scenario names
-begin with the [safety rule](safety.md#rules) that they test.
+begin with the [safety rule](../../docs/safety.md#rules) that they test.
 
 ";
 
@@ -152,10 +153,10 @@ fn line(page: &mut String, cells: &[&str]) {
 mod tests {
     #[test]
     fn the_page_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/runtimes.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
         assert!(
             std::fs::read_to_string(path).unwrap() == super::page(),
-            "docs/runtimes.md is out of date: run `cargo run -p tenure-conformance --bin runtimes`"
+            "tests/conformance/README.md is out of date: run `cargo run -p tenure-conformance --bin runtimes`"
         );
     }
 
