@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::debug::opaque_debug;
 
-/// Lets threads other than the driver's thread read replies. Only runtime crates need this type. It can still change before version 1.0.
+/// Lets threads other than the driver's thread read replies. Only runtime crates need this type.
 ///
 /// A caller's thread uses a `BlockingReader` as follows:
 ///
