@@ -24,7 +24,8 @@ pub(crate) struct Apt {
 impl Apt {
     /// Creates the configuration in an empty folder. It uses the same mirror as the machine.
     pub(crate) fn new(folder: &Path) -> io::Result<Self> {
-        let site = mirror()?;
+        let site = mirror()
+            .map_err(|error| io::Error::other(format!("only Debian can download it ({error})")))?;
         for sub in ["lists/partial", "cache/archives/partial"] {
             fs::create_dir_all(folder.join(sub))?;
         }
@@ -187,6 +188,11 @@ pub(crate) fn loader(root: &Path) -> io::Result<(PathBuf, String)> {
         })?;
     let libraries: Vec<String> = folders.iter().map(|path| text(path)).collect();
     Ok((loader, libraries.join(":")))
+}
+
+/// Returns whether this machine can download packages from Debian.
+pub(crate) fn is_available() -> bool {
+    mirror().is_ok()
 }
 
 /// Returns the Debian mirror from the configuration of the machine.

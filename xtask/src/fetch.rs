@@ -1,11 +1,10 @@
 //! `cargo xtask servers`: finds or downloads the servers on which tests run.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::env;
 use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
-use std::process;
+use std::path::Path;
+use std::process::{self, Command};
 
 use xtask::servers::{self, InstalledServer, Manifest, ServerVersion};
 
@@ -29,18 +28,58 @@ pub(crate) fn servers(kinds: &[ServerVersion]) -> Result<(), String> {
     if missing.is_empty() {
         return Ok(());
     }
-    let names: Vec<&str> = missing.keys().map(|kind| kind.wanted()).collect();
+    let lines = missing
+        .keys()
+        .map(|kind| format!("\n  {}, with the program {}", kind.wanted(), kind.program()));
     Err(format!(
-        "could not have {}.\n\
-         Debian machines fetch them from their own mirror. Elsewhere, install them and put \
-         their programs\non PATH, or name each in {}, as\n\n\
+        "install these servers, and put their programs on the PATH:{}\n\n\
+         Or name each in {}, as\n\n\
          [[server]]\nkind = \"{}\"\nversion = \"as it says itself\"\nargv = [\"/path/to/{}\"]\n\n\
-         To test on other servers: `--on KIND,KIND`.",
-        names.join(", "),
+         `--on` selects other versions of Redis and Valkey; `cargo xtask help` lists them.",
+        lines.collect::<String>(),
         Manifest::path(&folder).display(),
         missing.keys().next().map_or("", |kind| kind.id()),
         missing.keys().next().map_or("", |kind| kind.program()),
     ))
+}
+
+/// Finds or downloads MariaDB and MySQL, and finds or installs PostgreSQL and PgBouncer.
+pub(crate) fn databases() -> Result<(), String> {
+    let results = [postgres(), servers(&ServerVersion::SQL)];
+    let errors: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(errors.join("\n\n")),
+    }
+}
+
+fn postgres() -> Result<(), String> {
+    let find = || servers::postgres_folder().zip(servers::programs("pgbouncer").next());
+    if find().is_none() && apt::is_available() {
+        let install =
+            "apt-get update && apt-get install -y --no-install-recommends postgresql pgbouncer";
+        // This run level keeps the packages from starting their services.
+        let mut shell = Command::new("sh");
+        shell.args(["-c", install]).env("RUNLEVEL", "1");
+        shell.status().map_err(|error| format!("sh: {error}"))?;
+    }
+    let (postgres, pgbouncer) = find().ok_or(
+        "install PostgreSQL and PgBouncer, and put the programs initdb and pgbouncer on the PATH",
+    )?;
+    println!("  {:<20} {}", "postgres", postgres.display());
+    println!("  {:<20} {}", "pgbouncer", pgbouncer.display());
+    Ok(())
+}
+
+/// Returns the server for `cargo xtask test`: the newest Redis. If it cannot be downloaded, another installed server takes its place.
+pub(crate) fn default_server() -> ServerVersion {
+    use ServerVersion::{Redis70, Redis86, Valkey81, Valkey91};
+
+    let manifest = Manifest::load_default().unwrap_or_default();
+    let is_installed = |kind: &_| on_path(*kind).is_some() || manifest.find(*kind).is_some();
+    let mut kinds = [Redis86, Valkey91, Valkey81, Redis70].into_iter();
+    let installed = kinds.find(is_installed).filter(|_| !apt::is_available());
+    installed.unwrap_or(Redis86)
 }
 
 /// Searches for each server on PATH, then in the manifest, then on the Debian mirror. Returns the new manifest, and why servers are
@@ -178,8 +217,6 @@ fn fetch_one(
 }
 
 fn on_path(kind: ServerVersion) -> Option<InstalledServer> {
-    env::split_paths(&env::var_os("PATH")?)
-        .map(|folder| folder.join(kind.program()))
-        .filter(|program: &PathBuf| program.is_file())
+    servers::programs(kind.program())
         .find_map(|program| InstalledServer::probe(kind, &[program.to_string_lossy().into_owned()]))
 }

@@ -43,7 +43,7 @@ For everybody:
                           browser    the example `11_shop` in Chromium, which is installed if it is missing
   servers [--on SERVERS]
                         find or fetch the servers
-  servers sql           find or fetch MariaDB and MySQL, for the tests of tenure-mysql
+  servers sql           find or fetch MariaDB and MySQL, and find or install PostgreSQL and PgBouncer
 
 When a step fails or a table is out of date:
   outcomes [--check]    make docs/outcomes.md from tests/outcomes.toml, or check both
@@ -91,7 +91,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["test"] => test::test(&root, selected.as_deref()),
         ["verify", parts @ ..] => test::verify(&root, parts, selected.as_deref()),
         ["servers"] => fetch::servers(selected.as_deref().unwrap_or(&ServerVersion::ALL)),
-        ["servers", "sql"] => fetch::servers(&ServerVersion::SQL),
+        ["servers", "sql"] => fetch::databases(),
         ["outcomes"] => outcomes(&root, false),
         ["outcomes", "--check"] => outcomes(&root, true),
         ["mutants", arguments @ ..] => mutants::run(&root, arguments),

@@ -247,6 +247,27 @@ pub fn folder() -> io::Result<PathBuf> {
         .ok_or_else(|| io::Error::other(format!("neither {FOLDER_VARIABLE} nor HOME is set")))
 }
 
+/// Returns the programs with this name on the PATH, and in `/usr/sbin`, where distributions put servers.
+pub fn programs(name: &str) -> impl Iterator<Item = PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let folders: Vec<PathBuf> = env::split_paths(&path).collect();
+    let folders = folders.into_iter().chain(["/usr/sbin".into()]);
+    let programs = folders.map(move |folder| folder.join(name));
+    programs.filter(|program| program.is_file())
+}
+
+/// Returns the folder with the programs of PostgreSQL: that of `initdb` on the PATH, or that of the newest Debian package.
+#[must_use]
+pub fn postgres_folder() -> Option<PathBuf> {
+    let packaged = || {
+        let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
+        let programs = versions.map(|version| version.path().join("bin/initdb"));
+        programs.filter(|program| program.is_file()).max()
+    };
+    let initdb = programs("initdb").next().or_else(packaged)?;
+    Some(fs::canonicalize(initdb).ok()?.parent()?.to_owned())
+}
+
 /// Parses the output of `--version`, such as `Redis server v=7.0.15 sha=..` or `mysqld  Ver 9.7.4 for Linux ..`.
 ///
 /// Returns `None` if it is from another product. For example, a program with the name `mysqld` can be a link to MariaDB.

@@ -7,9 +7,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use xtask::servers::{KINDS_VARIABLE, ServerVersion};
 
+use crate::fetch::default_server;
 use crate::steps::Steps;
 
-/// The server on which `cargo xtask test` runs by default.
+/// The server on which `cargo xtask test` runs on Debian.
 const NEWEST: ServerVersion = ServerVersion::Redis86;
 
 /// Everything is built with the same features, so that tests, examples and documentation share one build.
@@ -29,7 +30,7 @@ const RUNTIMES: [&str; 5] = [
 
 /// Runs every test once, on one server.
 pub(crate) fn test(root: &Path, selected: Option<&[ServerVersion]>) -> Result<(), String> {
-    let selected = ids(selected.unwrap_or(&[NEWEST]));
+    let selected = ids(selected.unwrap_or(&[default_server()]));
     println!("Every test once, on {selected}. This takes about 10 minutes, with the build.");
     if !has_nextest() {
         println!(
@@ -37,8 +38,8 @@ pub(crate) fn test(root: &Path, selected: Option<&[ServerVersion]>) -> Result<()
         );
     }
     let mut steps = Steps::new(root)?;
-    let ready = fetch(&mut steps, &selected)
-        && databases(&mut steps)
+    // Both run, so that one run names everything that is missing.
+    let ready = (fetch(&mut steps, &selected) & databases(&mut steps))
         && steps.run("build", &[], &format!("cargo test {ALL} --no-run"));
     if ready {
         steps.run(
@@ -283,11 +284,7 @@ fn fetch(steps: &mut Steps, selected: &str) -> bool {
 
 /// Finds, installs or downloads the databases and PgBouncer. Returns whether all of them are available.
 fn databases(steps: &mut Steps) -> bool {
-    // This run level keeps the packages from starting their services.
-    let install = "sh -c 'apt-get update && RUNLEVEL=1 apt-get install -y --no-install-recommends postgresql pgbouncer'";
-    let installed = Path::new("/usr/lib/postgresql").exists() && succeeds("pgbouncer", "--version");
-    (installed || steps.run("install PostgreSQL and PgBouncer", &[], install))
-        && steps.run("databases", &[], "cargo xtask servers sql")
+    steps.run("databases", &[], "cargo xtask servers sql")
 }
 
 /// Builds the programs for `histories` and `budgets` together, so that both use the same features.
