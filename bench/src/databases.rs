@@ -1,13 +1,9 @@
 //! Compares locks in a database with `select 1`, and with locks written by hand on the same driver.
 
-// The tests use the same servers. Their durability is set below.
-#[path = "../../stores/mysql/tests/common/mod.rs"]
-mod mysql_server;
-#[path = "../../stores/postgres/tests/common/mod.rs"]
-mod postgres_server;
-
 use std::time::{Duration, Instant};
 
+// The tests use the same servers. Their durability is set below.
+use tenure_databases::{mysql as mysql_server, postgres as postgres_server};
 use xtask::servers::ServerVersion;
 
 use crate::BenchResult;

@@ -1,11 +1,9 @@
 //! Tests of `run`, `schema` and `doctor` with databases. One test uses a PostgreSQL user with few privileges.
 
 use tenure_conformance::backends::{Database, InDatabase};
+use tenure_databases::postgres;
 
 use crate::harness::{output_of, tenure, tenure_on};
-
-#[path = "../../../stores/postgres/tests/common/mod.rs"]
-mod postgres;
 
 #[test]
 fn schema_command_prints_the_tables_without_connecting() {

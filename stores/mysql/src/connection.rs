@@ -236,7 +236,7 @@ async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::on_both;
+    use tenure_databases::mysql::on_both;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -70,13 +70,6 @@
 
 #![forbid(unsafe_code)]
 
-// The unit tests share the module `common` with the tests in `tests/`. That module uses this name for the crate.
-#[cfg(test)]
-extern crate self as tenure_mysql;
-
-#[cfg(test)]
-#[path = "../tests/common/mod.rs"]
-mod common;
 mod connection;
 mod error;
 mod fair;

@@ -340,10 +340,10 @@ pub(crate) fn force_release(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::{Server, on_both};
     use crate::connection::MySqlConnection;
     use tenure_client::engine::ServerClock;
     use tenure_core::config::Sharing;
+    use tenure_databases::mysql::{Server, on_both};
 
     const TIMEOUT: Duration = Duration::from_secs(60);
     /// One holder, which has a permit of a lock that at most two can share.

@@ -476,7 +476,7 @@ pub(crate) fn value<T: FromValue>(row: &mut Row, column: usize) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::on_both;
+    use tenure_databases::mysql::on_both;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -1,7 +1,5 @@
 //! Tests with the tables and statements of an earlier version, which has only exclusive locks.
 
-mod common;
-
 const EARLIER_TABLES: &str = "\
 create table if not exists tenure_locks (
   name varbinary(1400) not null, slot int not null default 0, token varbinary(400) not null default '',
@@ -25,7 +23,7 @@ const EARLIER_JOIN: &str = "insert into tenure_queue (name, token, came_us, aliv
 
 #[test]
 fn earlier_version_and_readers_exclude_each_other_whichever_has_created_the_tables() {
-    common::on_both(|server| {
+    tenure_databases::mysql::on_both(|server| {
         for tables in [EARLIER_TABLES, tenure_mysql::CREATE_TABLES] {
             server.sql("drop table if exists tenure_locks, tenure_queue, tenure_holders");
             server.sql(tables);

@@ -1,12 +1,10 @@
 //! Tests of locks and error messages when the server or the connection fails.
 
-mod common;
-
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{Server, on_both};
 use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
+use tenure_databases::mysql::{Server, on_both};
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -1,13 +1,11 @@
 //! Tests of locks that are stored in a table, on real servers.
 
-mod common;
-
 use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{Server, on_both};
 use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, Config, Error, open_with};
+use tenure_databases::mysql::{Server, on_both};
 use xtask::servers::ServerVersion;
 
 const LONG: Duration = Duration::from_secs(60);

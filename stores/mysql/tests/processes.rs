@@ -1,15 +1,11 @@
 //! Ten processes race for one lock, and ten for a thousand locks, on MariaDB and on MySQL.
 
-mod common;
-#[path = "../../postgres/tests/common/processes.rs"]
-mod processes;
-
 use std::thread;
 use std::time::Duration;
 
-use common::Server;
-use processes::{Race, compete};
 use tenure_blocking::{BlockingLocks, Config, open_with};
+use tenure_databases::mysql::Server;
+use tenure_databases::processes::{Race, compete};
 use xtask::servers::ServerVersion;
 
 #[test]
@@ -49,7 +45,7 @@ fn locks_stay_exclusive_while_connections_are_killed() {
     if compete(connect) {
         return;
     }
-    common::on_both(|server| {
+    tenure_databases::mysql::on_both(|server| {
         let race = Race {
             test: "locks_stay_exclusive_while_connections_are_killed",
             urls: &vec![server.url(); 8],

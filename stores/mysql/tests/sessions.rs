@@ -1,9 +1,5 @@
 //! Tests of session locks, which use `GET_LOCK` and are shared with other programs.
 
-mod common;
-#[path = "../../postgres/tests/common/witness.rs"]
-mod witness;
-
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
@@ -11,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{Server, on_both};
 use tenure_blocking::{Attempt, BlockingLocks, Cause};
+use tenure_databases::mysql::{Server, on_both};
+use tenure_databases::witness::race;
 use xtask::servers::ServerVersion;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -153,7 +150,7 @@ fn rule_s14_racing_clients_never_hold_the_same_lock_at_once() {
     on_both(|server| {
         let clients: Vec<BlockingLocks> = (0..8).map(|_| connect(server)).collect();
         for names in [1, 20] {
-            let granted = witness::race(&clients, names, (1, |request| request), LONG / 30);
+            let granted = race(&clients, names, (1, |request| request), LONG / 30);
             println!("{granted} locks of {names} granted");
         }
     });

@@ -1,13 +1,11 @@
 //! Tests of shared locks and semaphores on real servers.
 
-mod common;
-
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{Server, on_both};
 use tenure_blocking::{BlockingLocks, BlockingRequest, Cause};
+use tenure_databases::mysql::{Server, on_both};
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);

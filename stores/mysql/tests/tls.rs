@@ -1,12 +1,10 @@
 //! TLS to a real server.
 
-mod common;
-
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 
-use common::Server;
 use tenure_blocking::{BlockingLocks, Config, open_with};
+use tenure_databases::mysql::Server;
 use xtask::servers::ServerVersion;
 
 #[test]

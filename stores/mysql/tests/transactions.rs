@@ -1,13 +1,11 @@
 //! Locks that belong to a transaction of the caller.
 
-mod common;
-
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use common::{Server, on_both};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, TxOpts};
+use tenure_databases::mysql::{Server, on_both};
 use tenure_mysql::transaction;
 use tokio::runtime::Runtime;
 

@@ -1,14 +1,12 @@
 //! Tests that the client survives server faults, or reports them with advice on what to do.
 
-mod common;
-
 use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{Database, LONG, Server, connect, wait_until};
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
 use tenure_client::engine::Engine as _;
+use tenure_databases::postgres::{Database, LONG, Server, connect, wait_until};
 
 const LEASE: Duration = Duration::from_secs(6);
 

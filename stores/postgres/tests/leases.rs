@@ -1,13 +1,11 @@
 //! Tests of locks that are stored in a table, on a real server.
 
-mod common;
-
 use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{Database, LONG, Server, wait_until};
 use tenure_blocking::{BlockingLocks, Cause, Config, Error};
+use tenure_databases::postgres::{Database, LONG, Server, wait_until};
 use tenure_tokio::TokioRuntime;
 
 const LEASE: Duration = Duration::from_secs(30);

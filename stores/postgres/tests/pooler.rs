@@ -1,17 +1,15 @@
 //! Tests through PgBouncer in transaction mode. Each statement may use a different session, and notifications do not work.
 
-mod common;
-
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::witness::race;
-use common::{Database, LONG, Server, as_nobody, connect, wait_until};
 use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
+use tenure_databases::postgres::{Database, LONG, Server, connect, pgbouncer, wait_until};
+use tenure_databases::witness::race;
 use tenure_postgres::transaction;
 use tokio_postgres::NoTls;
 
@@ -39,11 +37,11 @@ impl Pooler {
         let settings = settings.replace("port=5432", "port=5432 user=tenure");
         let file = folder.join(format!("{port}.ini"));
         fs::write(&file, change(settings)).unwrap();
-        let process = as_nobody(Command::new("/usr/sbin/pgbouncer"))
+        let process = pgbouncer()
             .arg(&file)
             .stderr(Stdio::null())
             .spawn()
-            .expect("PgBouncer is needed for this test: apt-get install pgbouncer");
+            .unwrap();
         let name = format!("/{}", database.name);
         let socket = folder.join(format!(".s.PGSQL.{port}"));
         let pooler = Pooler {

@@ -1,14 +1,10 @@
 //! Ten processes race for one lock, and ten for a thousand, on one server.
 
-mod common;
-#[path = "common/processes.rs"]
-mod processes;
-
 use std::thread;
 use std::time::Duration;
 
-use common::{Server, connect};
-use processes::{Race, compete};
+use tenure_databases::postgres::{Server, connect};
+use tenure_databases::processes::{Race, compete};
 
 #[test]
 fn rule_s14_locks_stay_exclusive_while_racing_processes_are_killed() {

@@ -1,7 +1,5 @@
 //! Tests of session locks, which use advisory locks and are shared with other programs.
 
-mod common;
-
 use std::env;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{BufRead as _, BufReader};
@@ -12,9 +10,9 @@ use std::task::{Context, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::witness::race;
-use common::{Database, LONG, Server, Session, connect, signal, wait_until};
 use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error};
+use tenure_databases::postgres::{Database, LONG, Server, Session, connect, signal, wait_until};
+use tenure_databases::witness::race;
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::Runtime;
 

@@ -1,13 +1,11 @@
 //! Tests of shared locks and semaphores on a real server.
 
-mod common;
-
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::witness::race;
-use common::{LONG, Server, wait_until};
 use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest, Cause};
+use tenure_databases::postgres::{LONG, Server, wait_until};
+use tenure_databases::witness::race;
 
 /// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);

@@ -1,11 +1,9 @@
 //! Tests of statements that stall on the server, while the client gives up on them and continues.
 
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::{LONG, Server, connect, wait_until};
 use tenure_blocking::LockOptions;
+use tenure_databases::postgres::{LONG, Server, connect, wait_until};
 
 /// A trigger function. Its first call waits until the test releases the advisory lock 1.
 const STALL_ONCE: &str = "create sequence calls; select pg_advisory_lock(1);

@@ -1,15 +1,13 @@
 //! Tests that the server's certificate is fully verified with `require`, `verify-ca` and `verify-full`.
 
-mod common;
-
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
-use common::{Server, connect, new_folder};
 use rcgen::{CertificateParams, KeyPair};
 use tenure_blocking::Error;
+use tenure_databases::postgres::{Server, connect, new_folder};
 
 /// Writes a file that only the user of the server may read.
 fn write(file: &Path, text: &str) {
@@ -79,7 +77,7 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
     );
     let parameters = format!("{trusted}&sslcert={0}&sslkey={0}", stranger.display());
     // The end of the connection can overtake the server's alert.
-    common::wait_until("the client is denied", || {
+    tenure_databases::postgres::wait_until("the client is denied", || {
         matches!(connect_to("localhost", &parameters), Err(Error::Denied(_)))
     });
     drop(server);

@@ -1,9 +1,7 @@
 //! Locks that belong to a transaction of the caller.
 
-mod common;
-
-use common::{Database, Server};
 use tenure_blocking::Attempt;
+use tenure_databases::postgres::{Database, Server};
 use tenure_postgres::{lock_id, transaction};
 use tokio::runtime::Runtime;
 use tokio_postgres::{Client, NoTls};

@@ -1,16 +1,12 @@
 //! Database servers. Scenarios share one server, unless they inject server faults.
 
-#[path = "../../../../../stores/mysql/tests/common/mod.rs"]
-mod mysql;
-#[path = "../../../../../stores/postgres/tests/common/mod.rs"]
-mod postgres;
-
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
+use tenure_databases::{mysql, postgres};
 use tenure_tests::{Failure, ServerVersion};
 
 use super::Database;

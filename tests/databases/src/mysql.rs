@@ -1,8 +1,5 @@
 //! Starts a separate MariaDB or MySQL server for each test.
 
-// Each test file uses only a part of this module.
-#![allow(dead_code, unreachable_pub)]
-
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
@@ -19,7 +16,9 @@ use tenure_blocking::{BlockingLocks, Config, open_with};
 use tokio::runtime::{Builder, Runtime};
 use xtask::servers::{InstalledServer, Manifest, ServerVersion};
 
+/// A server with a folder of its own.
 pub struct Server {
+    /// MariaDB or MySQL.
     pub kind: ServerVersion,
     folder: TempDir,
     process: Mutex<Child>,
@@ -41,10 +40,12 @@ pub fn on_both(test: impl Fn(&Server)) {
 }
 
 impl Server {
+    /// Starts a server that listens only on a Unix socket.
     pub fn start(kind: ServerVersion) -> Server {
         Server::start_with(kind, vec!["--skip-networking".to_owned()])
     }
 
+    /// Starts a server with these options.
     pub fn start_with(kind: ServerVersion, options: Vec<String>) -> Server {
         let template = template(kind);
         let folder = tempfile::Builder::new()
@@ -100,6 +101,7 @@ impl Server {
         }
     }
 
+    /// Opens a session that bypasses Tenure.
     pub fn session(&self) -> Session {
         self.session_in("tenure")
     }
@@ -129,10 +131,12 @@ impl Server {
         format!("mysql://{user}@localhost/{database}?socket={socket}")
     }
 
+    /// Returns a client for the administrator.
     pub fn connect(&self) -> BlockingLocks {
         self.connect_by(&self.url())
     }
 
+    /// Returns a client for this URL.
     pub fn connect_by(&self, url: &str) -> BlockingLocks {
         open_with(&Config::from_url(url).unwrap(), tenure_mysql::open).unwrap()
     }
@@ -165,6 +169,7 @@ impl Session {
         let _ = self.runtime.block_on(self.conn.query_drop(statement));
     }
 
+    /// Executes statements. Returns the last column of the first result.
     pub fn sql(&mut self, statements: &str) -> Vec<String> {
         let rows: Vec<Row> = self
             .runtime
@@ -273,12 +278,18 @@ fn entry(kind: ServerVersion) -> InstalledServer {
 
 /// The folder `usr` of the server.
 fn base(entry: &InstalledServer) -> PathBuf {
-    let program = Path::new(entry.argv.last().unwrap());
+    // A program on the PATH may be a link into its installation.
+    let program = fs::canonicalize(entry.argv.last().unwrap()).unwrap();
     program.ancestors().nth(2).unwrap().to_owned()
 }
 
 fn share(entry: &InstalledServer) -> PathBuf {
-    base(entry).join("share/mysql")
+    // Some distributions name the folder of MariaDB after it.
+    let folder = base(entry).join("share").join(&entry.kind);
+    match folder.exists() {
+        true => folder,
+        false => folder.with_file_name("mysql"),
+    }
 }
 
 fn copy(from: &Path, to: &Path) {

@@ -28,14 +28,16 @@ const SESSION_LEASE: Duration = Duration::from_secs(600);
 /// How long after the end of a race a process may still wait for a lock that it must get.
 const MAX_OVERTIME: Duration = Duration::from_secs(120);
 
-pub(crate) struct Race<'a> {
+/// The settings of a race.
+pub struct Race<'a> {
     /// The name of the calling test. Each child process runs only this test, which must call [`compete`].
-    pub(crate) test: &'static str,
+    pub test: &'static str,
     /// One URL for each process.
-    pub(crate) urls: &'a [String],
-    pub(crate) names: usize,
+    pub urls: &'a [String],
+    /// The number of locks.
+    pub names: usize,
     /// The duration of the race. In its second half, requests are fair.
-    pub(crate) time: Duration,
+    pub time: Duration,
 }
 
 impl Race<'_> {
@@ -44,7 +46,7 @@ impl Race<'_> {
     /// # Panics
     /// If a lock had two holders, or a fence did not increase. Also if a lock of a killed process became free too early, or most of them
     /// too late.
-    pub(crate) fn run(&self) {
+    pub fn run(&self) {
         let folder = tempfile::tempdir().unwrap();
         let witness = folder.path().join("witness");
         File::create(&witness).unwrap();
@@ -85,7 +87,7 @@ impl Race<'_> {
 }
 
 /// If this process is a child of a race, runs its part and returns `true`.
-pub(crate) fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
+pub fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
     let Ok(parameters) = env::var(VARIABLE) else {
         return false;
     };

@@ -16,7 +16,7 @@ struct NameState {
 /// grants.
 ///
 /// Panics if a lock has more than `max_holders` holders, or if its fences do not increase.
-pub(crate) fn race(
+pub fn race(
     clients: &[BlockingLocks],
     names: usize,
     (max_holders, configure): (u32, fn(BlockingRequest) -> BlockingRequest),

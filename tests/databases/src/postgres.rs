@@ -1,12 +1,7 @@
 //! Starts PostgreSQL servers in temporary folders, and opens SQL sessions that bypass Tenure.
 
-// Each test file uses only a part of this module.
-#![allow(dead_code)]
-
-pub(crate) mod witness;
-
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -18,9 +13,10 @@ use std::time::{Duration, Instant};
 use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
+use xtask::servers;
 
 /// The timeout for anything that a test expects to happen.
-pub(crate) const LONG: Duration = Duration::from_secs(30);
+pub const LONG: Duration = Duration::from_secs(30);
 
 /// The user `nobody`: PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65_534;
@@ -30,7 +26,7 @@ const GUARD: &str = r#"trap "" INT TERM; "$@" </dev/null 2>>"$FOLDER/log" & serv
 read -r end; kill -QUIT $server; kill -CONT $server; wait $server; [ "$end" = stay ] || rm -rf "$FOLDER""#;
 
 /// A server with a folder of its own.
-pub(crate) struct Server {
+pub struct Server {
     folder: PathBuf,
     settings: Vec<String>,
     guard: Child,
@@ -38,13 +34,13 @@ pub(crate) struct Server {
 
 impl Server {
     /// The server that the tests of a file share.
-    pub(crate) fn shared() -> &'static Server {
+    pub fn shared() -> &'static Server {
         static SERVER: OnceLock<Server> = OnceLock::new();
         SERVER.get_or_init(|| Server::start(&["log_statement=all", "log_line_prefix=@%d "]))
     }
 
     /// Starts a server with these settings.
-    pub(crate) fn start(settings: &[&str]) -> Server {
+    pub fn start(settings: &[&str]) -> Server {
         let folder = new_folder();
         let copied = as_nobody(Command::new("cp"))
             .arg("-a")
@@ -57,7 +53,7 @@ impl Server {
     }
 
     /// Starts a standby of this server.
-    pub(crate) fn start_standby(&self) -> Server {
+    pub fn start_standby(&self) -> Server {
         let folder = new_folder();
         let copied = as_nobody(program("pg_basebackup"))
             .args(["-U", "tenure", "-R", "-c", "fast", "-h"])
@@ -84,13 +80,13 @@ impl Server {
     }
 
     /// Stops the server immediately, and keeps its data.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         let _ = std::io::Write::write_all(self.guard.stdin.as_mut().unwrap(), b"stay\n");
         self.guard.wait().unwrap();
     }
 
     /// Starts it again on the same data.
-    pub(crate) fn start_again(&mut self) {
+    pub fn start_again(&mut self) {
         self.guard = run(&self.folder, &self.settings);
         self.wait_until_ready();
     }
@@ -108,7 +104,7 @@ impl Server {
     }
 
     /// Creates a database.
-    pub(crate) fn database(&self) -> Database<'_> {
+    pub fn database(&self) -> Database<'_> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("test{}", COUNT.fetch_add(1, Ordering::Relaxed));
         self.session("tenure", "postgres")
@@ -116,18 +112,19 @@ impl Server {
         Database { server: self, name }
     }
 
-    pub(crate) fn folder(&self) -> &Path {
+    /// Returns the folder with the data, the log and the socket.
+    pub fn folder(&self) -> &Path {
         &self.folder
     }
 
     /// Returns the content of the log file.
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         let log = fs::read(self.folder.join("log")).unwrap();
         String::from_utf8_lossy(&log).into_owned()
     }
 
     /// Suspends the main process and all client backends, until the result is dropped.
-    pub(crate) fn freeze(&self) -> Frozen {
+    pub fn freeze(&self) -> Frozen {
         let first = fs::read_to_string(self.folder.join("pid")).unwrap();
         let clients = "select pid from pg_stat_activity where backend_type = 'client backend'";
         let mut processes = self.session("tenure", "postgres").run(clients);
@@ -142,7 +139,8 @@ impl Server {
         Frozen(processes)
     }
 
-    pub(crate) fn session(&self, user: &str, database: &str) -> Session {
+    /// Opens a session that bypasses Tenure.
+    pub fn session(&self, user: &str, database: &str) -> Session {
         let folder = self.folder.display();
         let port = self.port();
         Session::open(&format!(
@@ -167,7 +165,7 @@ impl Drop for Server {
 }
 
 /// Suspended processes, which resume when this value is dropped.
-pub(crate) struct Frozen(Vec<String>);
+pub struct Frozen(Vec<String>);
 
 impl Drop for Frozen {
     fn drop(&mut self) {
@@ -176,40 +174,45 @@ impl Drop for Frozen {
 }
 
 /// Sends a signal to processes. Ignores those that have ended.
-pub(crate) fn signal(which: &str, processes: &[String]) {
+pub fn signal(which: &str, processes: &[String]) {
     let mut kill = Command::new("kill");
     kill.arg(which).args(processes).stderr(Stdio::null());
     kill.status().unwrap();
 }
 
 /// A database of one test.
-pub(crate) struct Database<'a> {
-    pub(crate) server: &'a Server,
-    pub(crate) name: String,
+pub struct Database<'a> {
+    /// The server of the database.
+    pub server: &'a Server,
+    /// The name of the database.
+    pub name: String,
 }
 
 impl Database<'_> {
-    pub(crate) fn url(&self) -> String {
+    /// Returns the URL for the administrator.
+    pub fn url(&self) -> String {
         self.url_of("tenure")
     }
 
-    pub(crate) fn url_of(&self, user: &str) -> String {
+    /// Returns the URL for another user.
+    pub fn url_of(&self, user: &str) -> String {
         let folder = self.server.folder.display().to_string();
         let folder = folder.replace('/', "%2F");
         format!("postgres://{user}@{folder}/{}", self.name)
     }
 
     /// Returns a connected client.
-    pub(crate) fn connect(&self) -> BlockingLocks {
+    pub fn connect(&self) -> BlockingLocks {
         self.connect_with("").unwrap()
     }
 
-    pub(crate) fn connect_with(&self, parameters: &str) -> Result<BlockingLocks, Error> {
+    /// Returns a connected client. `parameters` is the query string of the URL.
+    pub fn connect_with(&self, parameters: &str) -> Result<BlockingLocks, Error> {
         connect(&self.url(), parameters)
     }
 
     /// Ends all other connections to this database.
-    pub(crate) fn cut_connections(&self, except: &Session) {
+    pub fn cut_connections(&self, except: &Session) {
         except.run(
             "select pg_terminate_backend(pid) from pg_stat_activity
             where datname = current_database() and pid <> pg_backend_pid()",
@@ -217,7 +220,7 @@ impl Database<'_> {
     }
 
     /// Counts the statements of this database that contain `text`, from byte `since` of the log.
-    pub(crate) fn statements(&self, since: usize, text: &str) -> usize {
+    pub fn statements(&self, since: usize, text: &str) -> usize {
         let log = self.server.log();
         let start = format!("{} ", self.name);
         let entries = log[since..].split("\n@");
@@ -226,13 +229,13 @@ impl Database<'_> {
     }
 
     /// Opens a session that bypasses Tenure.
-    pub(crate) fn session(&self) -> Session {
+    pub fn session(&self) -> Session {
         self.server.session("tenure", &self.name)
     }
 }
 
 /// Returns a connected client. `parameters` is the query string of the URL.
-pub(crate) fn connect(url: &str, parameters: &str) -> Result<BlockingLocks, Error> {
+pub fn connect(url: &str, parameters: &str) -> Result<BlockingLocks, Error> {
     let config = Config::from_url(&format!("{url}?{parameters}"))?;
     let locks = open_with(&config, tenure_postgres::open)?;
     locks.ready()?;
@@ -240,13 +243,14 @@ pub(crate) fn connect(url: &str, parameters: &str) -> Result<BlockingLocks, Erro
 }
 
 /// A session of another program.
-pub(crate) struct Session {
+pub struct Session {
     runtime: Runtime,
     client: Client,
 }
 
 impl Session {
-    pub(crate) fn open(config: &str) -> Session {
+    /// Connects with settings in libpq's `key=value` form.
+    pub fn open(config: &str) -> Session {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -261,7 +265,7 @@ impl Session {
     }
 
     /// Runs statements and returns the first column of the rows.
-    pub(crate) fn run(&self, sql: &str) -> Vec<String> {
+    pub fn run(&self, sql: &str) -> Vec<String> {
         let rows = self.runtime.block_on(self.client.simple_query(sql));
         let rows = rows.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
         let first = rows.iter().filter_map(|message| match message {
@@ -271,12 +275,14 @@ impl Session {
         first.collect()
     }
 
-    pub(crate) fn number(&self, sql: &str) -> i64 {
+    /// Runs a statement that returns one number.
+    pub fn number(&self, sql: &str) -> i64 {
         self.run(sql)[0].parse().unwrap()
     }
 }
 
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+/// Polls until the condition is true, and panics after [`LONG`].
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let until = Instant::now() + LONG;
     while !condition() {
         assert!(
@@ -289,13 +295,14 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Returns a template data folder for new servers to copy. It is created only once, because `initdb` takes seconds.
 fn new_cluster() -> PathBuf {
-    let initdb = program("initdb");
-    let version = Path::new(initdb.get_program()).iter().rev().nth(2);
-    let version = version.unwrap_or_default().to_string_lossy();
+    // For example "initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)".
+    let version = program("initdb").arg("--version").output().unwrap().stdout;
+    let version = String::from_utf8_lossy(&version);
+    let version = version.split_whitespace().nth(2).unwrap();
     let cluster = std::env::temp_dir().join(format!("tenure-postgres-{version}"));
     if !cluster.exists() {
         let folder = new_folder();
-        let made = as_nobody(initdb)
+        let made = as_nobody(program("initdb"))
             .args(["-U", "tenure", "-A", "trust", "--no-sync", "-D"])
             .arg(folder.join("data"))
             .stdout(Stdio::null())
@@ -314,7 +321,7 @@ fn new_cluster() -> PathBuf {
 }
 
 /// A folder that servers can use.
-pub(crate) fn new_folder() -> PathBuf {
+pub fn new_folder() -> PathBuf {
     let folder = tempfile::Builder::new().prefix("tenure-pg").tempdir();
     let folder = folder.unwrap().keep();
     if is_root() {
@@ -341,10 +348,10 @@ fn run(folder: &Path, settings: &[String]) -> Child {
 }
 
 fn is_root() -> bool {
-    fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0)
+    rustix::process::geteuid().is_root()
 }
 
-pub(crate) fn as_nobody(mut command: Command) -> Command {
+fn as_nobody(mut command: Command) -> Command {
     if is_root() {
         command.uid(NOBODY).gid(NOBODY);
     }
@@ -352,16 +359,16 @@ pub(crate) fn as_nobody(mut command: Command) -> Command {
     command
 }
 
-/// A program of the newest PostgreSQL on this machine.
-pub(crate) fn program(name: &str) -> Command {
-    let mut versions: Vec<PathBuf> = fs::read_dir("/usr/lib/postgresql")
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .collect();
-    versions.sort();
-    let folder = versions
-        .pop()
-        .expect("PostgreSQL is needed for these tests: apt-get install postgresql");
-    Command::new(folder.join("bin").join(name))
+/// Returns the command for a program of PostgreSQL.
+fn program(name: &str) -> Command {
+    let folder = servers::postgres_folder();
+    let folder = folder.expect("PostgreSQL is missing: run `cargo xtask servers sql`");
+    Command::new(folder.join(name))
+}
+
+/// Returns the command that starts PgBouncer.
+pub fn pgbouncer() -> Command {
+    let program = servers::programs("pgbouncer").next();
+    let program = program.expect("PgBouncer is missing: run `cargo xtask servers sql`");
+    as_nobody(Command::new(program))
 }

@@ -1,0 +1,86 @@
+//! Unpacks and builds the released commits, so that tests can compare them with this one.
+//!
+//! The tests of this crate build other programs, which takes minutes. So only `cargo xtask verify` runs them.
+
+use std::env;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// The released commits, the oldest first.
+pub const RELEASES: [&str; 2] = ["22098952", "67530cce"];
+
+/// Returns the root of this repository.
+pub fn repository() -> PathBuf {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
+    folder.ancestors().nth(2).unwrap().to_owned()
+}
+
+/// Returns the folder for everything that these tests build. It is kept, so that the next run builds little.
+pub fn work_folder() -> PathBuf {
+    let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    let folder = repository().join(target).join("compatibility");
+    fs::create_dir_all(&folder).unwrap();
+    folder
+}
+
+/// Returns a folder with the sources of a released commit.
+///
+/// # Panics
+/// If the commit is not in the history, as in a shallow clone.
+pub fn checkout(commit: &str) -> PathBuf {
+    let folder = work_folder().join(commit);
+    let lock = File::create(folder.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+    if !folder.exists() {
+        let new = tempfile::tempdir_in(work_folder()).unwrap();
+        let archive = new.path().join("sources.tar");
+        let archived = Command::new("git")
+            .args(["archive", commit, "--prefix=sources/", "--output"])
+            .arg(&archive)
+            .current_dir(repository())
+            .status();
+        assert!(
+            archived.unwrap().success(),
+            "the release {commit} is not in this clone: run `git fetch --unshallow`"
+        );
+        output(
+            Command::new("tar")
+                .arg("-xf")
+                .arg(archive)
+                .current_dir(&new),
+        );
+        fs::rename(new.path().join("sources"), &folder).unwrap();
+    }
+    folder
+}
+
+/// Returns a `cargo` command. All of them share a target folder, so that each dependency is built once.
+pub fn cargo() -> Command {
+    let mut cargo = Command::new("cargo");
+    // Cargo sets these variables for a test. Build scripts that read them would run again.
+    for (name, _) in env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_MANIFEST_") || text.starts_with("CARGO_PKG_") {
+            cargo.env_remove(&name);
+        }
+    }
+    cargo
+        .env("CARGO_TARGET_DIR", work_folder().join("target"))
+        .env("CARGO_PROFILE_DEV_DEBUG", "0")
+        .env("CARGO_INCREMENTAL", "0");
+    cargo
+}
+
+/// Runs a command, and returns its standard output.
+///
+/// # Panics
+/// If the command fails. The message has all of its output.
+pub fn output(command: &mut Command) -> String {
+    let ended = command.stdin(Stdio::null()).output();
+    let ended = ended.unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let [out, err] = [&ended.stdout, &ended.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    let status = ended.status;
+    assert!(status.success(), "{command:?}: {status}\n{out}\n{err}");
+    out.into_owned()
+}

@@ -1,0 +1,8 @@
+//! Database servers for tests and benchmarks, and races that check their locks independently of Tenure.
+//!
+//! Each server has its own temporary folder, and ends with its test.
+
+pub mod mysql;
+pub mod postgres;
+pub mod processes;
+pub mod witness;
