@@ -1,4 +1,4 @@
-//! The engine: leases in a table. Each command takes one round trip.
+//! The engine: leases in a table. A command is normally one message, which can contain many statements.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};

@@ -1,4 +1,4 @@
-//! The engine: leases in a table. Each command takes one round trip.
+//! The engine: leases in a table. A command normally takes one round trip, but a refused attempt takes more.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
