@@ -7,6 +7,9 @@ use crate::fence::FenceFault;
 use crate::replicas::{Confirmed, ReplicasFault};
 use crate::resp::ProtocolError;
 
+#[doc(hidden)]
+pub use crate::compat::error::*;
+
 /// The error code of a server: the first word of its error reply. This crate ignores the text after the code, because that text differs
 /// between servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -69,6 +69,9 @@ use queue::QueuePosition;
 use rotation::TokenRotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
+#[doc(hidden)]
+pub use crate::compat::leases::*;
+
 /// The most recent holder and the most recent error that a request has seen. Requests of one client for the same lock wait in a local
 /// queue. When the first request leaves that queue, the next request inherits this data.
 #[derive(Clone, Debug, Default)]

@@ -93,6 +93,7 @@ extern crate std;
 
 #[cfg(feature = "alloc")]
 pub mod commands;
+mod compat;
 pub mod config;
 #[cfg(feature = "alloc")]
 pub mod connection;
@@ -118,3 +119,7 @@ pub mod rng;
 #[cfg(feature = "alloc")]
 pub mod store;
 pub mod time;
+
+#[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub use compat::*;

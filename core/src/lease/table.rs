@@ -3,6 +3,9 @@
 //! [`RULES`] lists how each state reacts to each input. If no rule matches, the input is ignored. This can happen to a late or repeated
 //! input. A test uses the rules to generate the state diagram in `docs/architecture.md`.
 
+#[doc(hidden)]
+pub use crate::compat::lease::table::*;
+
 /// The states of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
