@@ -69,6 +69,7 @@
 pub mod __private;
 #[cfg(feature = "blocking")]
 pub mod blocking;
+mod compat;
 #[cfg(feature = "tokio")]
 mod connect;
 #[cfg(any(feature = "blocking", feature = "smol", feature = "tokio"))]
@@ -77,6 +78,8 @@ pub mod runtime;
 #[cfg(feature = "smol")]
 pub mod smol;
 
+#[doc(hidden)]
+pub use compat::*;
 #[cfg(feature = "tokio")]
 pub use connect::{connect, connect_config, connect_lazily, memory, memory_config};
 #[cfg(feature = "tls")]

@@ -68,3 +68,6 @@ pub use engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, 
 pub use server_clock::ServerClock;
 pub use session::{Owner, Session};
 pub use session_locks::SessionLocks;
+
+#[doc(hidden)]
+pub use crate::compat::engine::*;

@@ -20,6 +20,9 @@
 use tenure_core::error::ConfigError;
 use tenure_core::names::{FENCE_SUFFIX, Names};
 
+#[doc(hidden)]
+pub use crate::compat::fence::*;
+
 /// The name of the HTTP header that carries the fence, as decimal digits: `Fence: 1796000000000000`.
 ///
 /// There is no standard HTTP header for fencing tokens. If a service has already seen a higher fence than the one in the header, it should

@@ -42,6 +42,7 @@
 
 mod api;
 mod clock_comparison;
+mod compat;
 mod config;
 mod debug;
 pub mod engine;
@@ -95,3 +96,6 @@ pub use tenure_core::resp::ProtocolError;
 pub use tls::Tls;
 pub use token::OwnerToken;
 pub use url::DatabaseUrl;
+
+#[doc(hidden)]
+pub use compat::*;

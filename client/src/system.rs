@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 use tenure_core::time::Tick;
 
+#[doc(hidden)]
+pub use crate::compat::system::*;
+
 /// How long a runtime tries to connect to one address of a host before it tries the next. This timeout does not apply to the last address.
 pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 

@@ -43,6 +43,7 @@
 //! Times come from the clock of the standard library, plus the time for which the machine was suspended. All runtimes of Tenure do this.
 
 mod client;
+mod compat;
 mod dial;
 mod driver_thread;
 mod lead;
@@ -69,6 +70,9 @@ pub use tenure_client::{
     LockOptions, Lost, Observer, OwnerToken, Reason, Released, Removed, Risk, RunError, StoreInfo,
     Wait, Warning,
 };
+
+#[doc(hidden)]
+pub use compat::*;
 
 /// Connects to the server that `url` names.
 ///

@@ -32,6 +32,7 @@
 
 #![forbid(unsafe_code)]
 
+mod compat;
 mod over;
 mod stream;
 
@@ -50,6 +51,9 @@ use tenure_client::{Config, Error, Locks};
 
 pub use over::{SmolOver, SmolOverStream};
 pub use stream::SmolStream;
+
+#[doc(hidden)]
+pub use compat::*;
 
 /// Connects to the server that `url` names, and spawns the driver on smol's global executor.
 ///

@@ -20,6 +20,7 @@
 //!
 //! On a thread outside the runtime, tokio's clock cannot be paused. In a test with paused time, `is_held` uses the real time there.
 
+mod compat;
 mod over;
 mod stream;
 
@@ -37,6 +38,9 @@ use tokio::time::Instant;
 
 pub use over::{TokioOver, TokioOverStream, connect_over};
 pub use stream::TokioStream;
+
+#[doc(hidden)]
+pub use compat::*;
 
 /// Connects to the server that `url` names, and spawns the driver on the current tokio runtime.
 ///

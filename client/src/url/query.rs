@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::compat;
 use crate::error::Error;
 
 pub(super) const SERVER_PARAMETERS: &str =
@@ -30,7 +31,11 @@ impl<'a> UrlQuery<'a> {
         for (position, pair) in (1..).zip(pairs) {
             let name = pair.split('=').next().unwrap_or_default();
             let value = pair.get(name.len() + 1..);
-            if !allowed_lists.iter().any(|list| is_listed(name, list)) {
+            let current_name = compat::url_parameter(name);
+            if !allowed_lists
+                .iter()
+                .any(|list| is_listed(current_name, list))
+            {
                 let may_show_name =
                     is_short_plain_word(name) && value.is_some() && !text.contains('@');
                 let shown_name = match may_show_name {
@@ -45,7 +50,7 @@ impl<'a> UrlQuery<'a> {
             let Some(value) = value else {
                 return Err(format!("the URL gives `{name}` no value; write {name}=.."));
             };
-            query.add(name, value)?;
+            query.add(current_name, value)?;
         }
         Ok(query)
     }

@@ -1,0 +1,8 @@
+//! The names of release 22098952, deprecated and hidden from the documentation.
+
+use crate::{TokioOverStream, TokioRuntime};
+
+tenure_client::old_names! {
+    type OverStream<S> = TokioOverStream<S>;
+    type TokioBinding = TokioRuntime;
+}
