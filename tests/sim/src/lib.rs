@@ -33,6 +33,7 @@
 
 pub mod checker;
 mod clock;
+mod compat;
 pub mod core_level;
 mod encode;
 mod executor;
@@ -64,3 +65,6 @@ pub use runtime::{SimRuntime, SimStream, SimTimer};
 pub use server::{Executed, ServerMode};
 pub use thread::Threads;
 pub use world::{Counts, Sim, Sleep, World};
+
+#[doc(hidden)]
+pub use compat::*;
