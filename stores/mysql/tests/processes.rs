@@ -46,6 +46,8 @@ fn locks_stay_exclusive_while_connections_are_killed() {
         return;
     }
     tenure_databases::mysql::on_both(|server| {
+        // On a slow machine, no connection would live long enough to set up the tables.
+        server.connect().ready().unwrap();
         let race = Race {
             test: "locks_stay_exclusive_while_connections_are_killed",
             urls: &vec![server.url(); 8],
