@@ -7,7 +7,7 @@ use super::reference::{self, Version};
 use super::tree::Tree;
 
 pub(crate) struct DifferenceClass {
-    /// The name of the class in `docs/architecture.md`.
+    /// The name of the class in the README of this test.
     pub(crate) name: &'static str,
     /// An example for which the two parsers have different results.
     pub(crate) example: (Version, &'static [u8]),

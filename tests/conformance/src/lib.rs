@@ -5,7 +5,7 @@
 //! the store and its faults.
 //!
 //! There is no list of scenarios to skip. A scenario declares its [needs](Need), and runs on each backend that
-//! [meets](backend::Backend::can) them. `docs/runtimes.md` shows the result.
+//! [meets](backend::Backend::can) them. `tests/conformance/README.md` shows the result.
 //!
 //! To add a runtime, see [`runtimes`].
 

@@ -51,7 +51,7 @@ pub trait TestRuntime: Send + Sync + 'static {
 /// A kind of runtime.
 #[derive(Clone, Copy)]
 pub struct RuntimeKind {
-    /// The name, as in `docs/runtimes.md`.
+    /// The name, as in `tests/conformance/README.md`.
     pub name: &'static str,
     /// Starts the runtime, runs a scenario on it, and shuts it down.
     pub run: fn(StartScenario) -> Outcome,
