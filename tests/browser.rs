@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 #[test]
-#[ignore = "needs Chromium: `cargo xtask verify browser`"]
 fn no_order_is_charged_twice() {
     let (shop, url) = start_shop();
     let mut page = Browser::open(&url);

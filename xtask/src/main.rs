@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod apt;
+mod builds;
 mod core_rules;
 mod fetch;
 mod freestanding;
@@ -10,6 +11,7 @@ mod fuzz;
 mod mutants;
 mod oldest_rust;
 mod pages;
+mod platforms;
 mod steps;
 mod test;
 mod thumb;
@@ -27,20 +29,24 @@ const HELP: &str = "\
 Usage: cargo xtask COMMAND
 
 For everybody:
-  test [--on SERVERS]   run every test once, on one server, by default redis-8.6: about 10 minutes, with the build
+  test [--on SERVERS]   run the tests that need no database server, by default on redis-8.6
   verify [PART]... [--on SERVERS]
-                        run the rest, or these parts of it: about 25 minutes
-                          lint       format, clippy, documentation
-                          features   builds with fewer features, with the oldest Rust, and without a standard library
-                          servers    the tests of `test` on the other servers
-                          runtimes   the runtimes that `test` leaves out, on every store; databases get one of them,
-                                     which the commit selects
-                          databases  every runtime on PostgreSQL, MariaDB and MySQL; only if it is named
-                          searches   every interleaving of a few leases
-                          histories  new random histories in the simulated world, and the inputs that fuzzing found
-                          mutants    break safety rules and see that the tests fail; the commit selects a quarter of them
-                          budgets    instructions, allocations and system calls of a lock
-                          browser    the example `11_shop` in Chromium, which is installed if it is missing
+                        run the slow tests and the other checks, or these parts of them
+                          lint           format, clippy, documentation
+                          features       builds with fewer features, with the oldest Rust, and without a standard library
+                          platforms      a type check for macOS and Windows
+                          macro          the compiler messages of `#[locked]`
+                          compatibility  the API, the command, the data and the programs of the releases
+                          packages       a program and the command, installed from the packages and from git
+                          stores         the tests that need PostgreSQL, MariaDB or MySQL
+                          servers        the tests of `test` on the other versions of Redis and Valkey
+                          runtimes       the runtimes that `test` leaves out; the commit selects one for the databases
+                          databases      every runtime on PostgreSQL, MariaDB and MySQL; only if it is named
+                          searches       every interleaving of a few leases
+                          histories      new random histories in the simulated world, and the inputs that fuzzing found
+                          mutants        break safety rules and see that the tests fail; the commit selects a quarter
+                          budgets        instructions, allocations and system calls of a lock
+                          browser        the example `11_shop` in Chromium, which is installed if it is missing
   servers [--on SERVERS]
                         find or fetch the servers
   servers sql           find or fetch MariaDB and MySQL, and find or install PostgreSQL and PgBouncer
@@ -55,6 +61,7 @@ When a step fails or a table is out of date:
   freestanding          run the core in a program without a standard library
   fuzz-replay           run every input that fuzzing found
   oldest-rust           check the library with the oldest Rust that it supports, fetched from Debian
+  platforms             check the library for macOS and Windows
   thumbv7em             build the core for a microcontroller; needs nightly and the source of its library
 
 SERVERS is a list such as redis-8.6,valkey-9.1; there are redis-7.0, redis-8.6, valkey-8.1 and valkey-9.1. They are kept in
@@ -101,6 +108,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["fuzz-replay"] => fuzz::replay(&root),
         ["freestanding"] => freestanding::check(&root),
         ["oldest-rust"] => oldest_rust::check(&root),
+        ["platforms"] => platforms::check(&root),
         ["thumbv7em"] => thumb::check(&root),
         _ => Err(format!("unknown: {}\n\n{HELP}", rest.join(" "))),
     }

@@ -97,6 +97,8 @@ impl Steps {
         }
         let mut child = command
             .args(&words[1..])
+            // Each crate is built once, so the incremental cache would only cost time and gigabytes.
+            .env("CARGO_INCREMENTAL", "0")
             .envs(variables.iter().copied())
             .current_dir(&self.root)
             .stdin(Stdio::null())

@@ -1,4 +1,4 @@
-//! `cargo xtask test`, which runs every test once, and `cargo xtask verify`, which runs all other checks.
+//! `cargo xtask test`, which runs the quick tests, and `cargo xtask verify`, which runs the slow ones and the other checks.
 
 use std::env;
 use std::path::Path;
@@ -7,14 +7,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use xtask::servers::{KINDS_VARIABLE, ServerVersion};
 
+use crate::builds::{ALL, QUICK, STORES};
 use crate::fetch::default_server;
 use crate::steps::Steps;
 
 /// The server on which `cargo xtask test` runs on Debian.
 const NEWEST: ServerVersion = ServerVersion::Redis86;
-
-/// Everything is built with the same features, so that tests, examples and documentation share one build.
-const ALL: &str = "--workspace --all-features";
 
 /// The number of parts into which the mutants are split. `cargo xtask verify` runs one part.
 const MUTANT_PARTS: usize = 4;
@@ -28,29 +26,28 @@ const RUNTIMES: [&str; 5] = [
     "threads",
 ];
 
-/// Runs every test once, on one server.
+/// Runs the tests that need no database server, on one Redis or Valkey.
 pub(crate) fn test(root: &Path, selected: Option<&[ServerVersion]>) -> Result<(), String> {
     let selected = ids(selected.unwrap_or(&[default_server()]));
-    println!("Every test once, on {selected}. This takes about 10 minutes, with the build.");
+    println!("The tests in memory, on SQLite and on {selected}.");
     if !has_nextest() {
         println!(
             "Without cargo-nextest it takes longer: few tests run at once, and one that hangs is not ended."
         );
     }
     let mut steps = Steps::new(root)?;
-    // Both run, so that one run names everything that is missing.
-    let ready = (fetch(&mut steps, &selected) & databases(&mut steps))
-        && steps.run("build", &[], &format!("cargo test {ALL} --no-run"));
+    let ready = fetch(&mut steps, &selected)
+        && steps.run("build", &[], &format!("cargo test {QUICK} --no-run"));
     if ready {
         steps.run(
             "tests",
             &[(KINDS_VARIABLE, &selected)],
-            &tests("", "--all-targets"),
+            &tests(QUICK, "", "--tests"),
         );
         steps.run(
             "documentation tests",
             &[],
-            &format!("cargo test {ALL} --doc"),
+            &format!("cargo test {QUICK} --doc"),
         );
         steps.run("table of outcomes", &[], "cargo xtask outcomes --check");
         steps.run("list of mutants", &[], "cargo xtask mutants --check");
@@ -86,9 +83,14 @@ pub(crate) fn verify(
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts of `cargo xtask verify`, in order.
-const PARTS: [(&str, Part); 10] = [
+const PARTS: [(&str, Part); 15] = [
     ("lint", lint),
     ("features", features),
+    ("platforms", platforms),
+    ("macro", attribute),
+    ("compatibility", compatibility),
+    ("packages", packages),
+    ("stores", stores),
     ("servers", servers),
     ("runtimes", runtimes),
     ("databases", all_on_databases),
@@ -106,6 +108,9 @@ fn lint(steps: &mut Steps, _: Option<&[ServerVersion]>) {
         &[],
         &format!("cargo clippy {ALL} --all-targets -- -D warnings"),
     );
+    // `--all-targets` leaves out the tests with `test = false`.
+    let line = format!("cargo clippy {ALL} --test '*' -- -D warnings");
+    steps.run("clippy on the slow tests", &[], &line);
     let warnings = [("RUSTDOCFLAGS", "-Dwarnings")];
     steps.run(
         "documentation",
@@ -156,6 +161,53 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     steps.run("oldest Rust", &[], "cargo xtask oldest-rust");
 }
 
+fn platforms(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("macOS and Windows", &[], "cargo xtask platforms");
+}
+
+/// Tests the compiler messages and the documentation of `#[locked]`.
+fn attribute(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("messages of the macro", &[], "cargo test -p tenure-macros");
+}
+
+/// Compares this checkout with the released commits.
+fn compatibility(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if fetch(steps, NEWEST.id()) && databases(steps) {
+        let line = "cargo test -p tenure-compatibility --test released";
+        steps.run("released API, command, data and programs", &[], line);
+    }
+}
+
+fn packages(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let line = "cargo test -p tenure-compatibility --test packages";
+    steps.run("installation from packages and git", &[], line);
+}
+
+/// Runs the tests that need a database server.
+fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
+    let selected = ids(selected.unwrap_or(&ServerVersion::ALL));
+    // Both run, so that one run names everything that is missing.
+    if !(fetch(steps, &selected) & databases(steps)) {
+        return;
+    }
+    steps.run("crates of the stores", &[], &tests(STORES, "", "--tests"));
+    let line = format!("cargo test {STORES} --doc");
+    steps.run("documentation of the stores", &[], &line);
+    let targets = "--test commands --test databases --test full_disk --test race";
+    let line = tests(&format!("{QUICK} {targets}"), "", "");
+    steps.run(
+        "tests for all stores",
+        &[(KINDS_VARIABLE, &selected)],
+        &line,
+    );
+    let line = tests(
+        &format!("{QUICK} --test verbs"),
+        "--run-ignored only",
+        "-- --ignored",
+    );
+    steps.run("command on databases", &[], &line);
+}
+
 /// Runs the tests that need a server, on the servers that `cargo xtask test` leaves out.
 fn servers(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     let rest = ServerVersion::ALL
@@ -165,11 +217,11 @@ fn servers(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     if !fetch(steps, &selected) {
         return;
     }
-    let filter = "-E 'package(/^tenure-(tests|event-loops|cli|conformance)$/) and kind(test) and not binary(/^(bad_input|commands|sqlite_processes|bad_servers)$/) and not test(/::(memory|SQLite|file)::/)'";
+    let filter = "-E 'package(/^tenure-(tests|event-loops|cli|conformance)$/) and kind(test) and not binary(/^(bad_input|sqlite_processes|bad_servers)$/) and not test(/::(memory|SQLite|file)::/)'";
     steps.run(
         "tests on other servers",
         &[(KINDS_VARIABLE, &selected)],
-        &tests(filter, "--tests"),
+        &tests(QUICK, filter, "--tests"),
     );
 }
 
@@ -180,6 +232,7 @@ fn runtimes(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
         return;
     }
     let line = tests(
+        QUICK,
         "--test conformance --run-ignored only -E 'not test(/^databases::/)'",
         "--test conformance -- --ignored --skip databases::",
     );
@@ -201,7 +254,7 @@ fn all_on_databases(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 /// Runs the scenarios in one process, so that they share three servers.
 fn on_databases(steps: &mut Steps, runtime: &str) {
     let line = format!(
-        "cargo test {ALL} --test conformance -- --ignored --test-threads 16 databases::{runtime}::"
+        "cargo test {QUICK} --test conformance -- --ignored --test-threads 16 databases::{runtime}::"
     );
     // smol and async-std have one executor for the whole process, and scenarios block its threads while they wait for a store.
     let threads = [("SMOL_THREADS", "16"), ("ASYNC_STD_THREAD_COUNT", "16")];
@@ -210,10 +263,7 @@ fn on_databases(steps: &mut Steps, runtime: &str) {
 
 /// Searches every interleaving of a few leases, up to a limited length.
 fn searches(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let line = tests(
-        "--ignore-default-filter --test 'exhaustive*'",
-        "--test 'exhaustive*'",
-    );
+    let line = tests(&format!("{QUICK} --test 'exhaustive*'"), "", "");
     steps.run("exhaustive searches", &[], &line);
 }
 
@@ -234,7 +284,7 @@ fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 }
 
 fn run_mutants(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    if !fetch(steps, &ids(&ServerVersion::ALL)) {
+    if !(fetch(steps, &ids(&ServerVersion::ALL)) && databases(steps)) {
         return;
     }
     let part = format!("{}/{MUTANT_PARTS}", steps.choice(MUTANT_PARTS) + 1);
@@ -262,13 +312,10 @@ fn browser(steps: &mut Steps, _: Option<&[ServerVersion]>) {
         && steps.run(
             "build",
             &[],
-            &format!("cargo build {ALL} --example 11_shop"),
+            &format!("cargo build {QUICK} --example 11_shop"),
         );
     if ready {
-        let line = tests(
-            "--test browser --run-ignored only",
-            "--test browser -- --ignored",
-        );
+        let line = tests(&format!("{QUICK} --test browser"), "", "");
         steps.run("shop in a browser", &[], &line);
     }
 }
@@ -302,12 +349,12 @@ fn program(name: &str) -> String {
     format!("{target}/release/{name}")
 }
 
-/// Returns the command that runs tests. `nextest` has the arguments for nextest. `cargo` has those for `cargo test`, which is used if
+/// Returns the command that runs tests. `nextest` has further arguments for nextest. `cargo` has those for `cargo test`, which is used if
 /// nextest is not installed.
-fn tests(nextest: &str, cargo: &str) -> String {
+fn tests(selection: &str, nextest: &str, cargo: &str) -> String {
     match has_nextest() {
-        true => format!("cargo nextest run {ALL} {nextest}"),
-        false => format!("cargo test {ALL} {cargo}"),
+        true => format!("cargo nextest run {selection} {nextest}"),
+        false => format!("cargo test {selection} {cargo}"),
     }
 }
 

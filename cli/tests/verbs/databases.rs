@@ -39,6 +39,7 @@ fn schema_command_prints_the_tables_without_connecting() {
 }
 
 #[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
 fn doctor_prints_which_database_privileges_to_grant() {
     let database = postgres::Server::shared().database();
     let administrator = database.session();
@@ -95,6 +96,7 @@ fn run_while_held(url: &str, outer: &[&str], inner: &[&str]) -> i32 {
 }
 
 #[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
 fn run_and_doctor_work_on_every_database() {
     for kind in Database::ALL {
         let database = InDatabase::on_own_server(kind).unwrap();

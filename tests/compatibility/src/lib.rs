@@ -7,6 +7,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use serde_json::Value;
+
 /// The released commits, the oldest first.
 pub const RELEASES: [&str; 2] = ["22098952", "67530cce"];
 
@@ -83,4 +85,60 @@ pub fn output(command: &mut Command) -> String {
     let status = ended.status;
     assert!(status.success(), "{command:?}: {status}\n{out}\n{err}");
     out.into_owned()
+}
+
+/// A package that is published.
+#[derive(Debug)]
+pub struct Package {
+    /// Its name.
+    pub name: String,
+    /// Its version.
+    pub version: String,
+    /// Its folder, relative to the workspace.
+    pub folder: PathBuf,
+    /// Its features, except those for the tests of this project.
+    pub features: Vec<String>,
+    /// Whether it has a library.
+    pub is_library: bool,
+}
+
+/// Returns the packages of a workspace that are published.
+pub fn published(workspace: &Path) -> Vec<Package> {
+    let arguments = ["metadata", "--no-deps", "--format-version=1"];
+    let metadata = output(cargo().args(arguments).current_dir(workspace));
+    let metadata: Value = serde_json::from_str(&metadata).unwrap();
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let package = |package: &Value| {
+        let manifest = PathBuf::from(text(&package["manifest_path"]));
+        let folder = manifest.parent().unwrap();
+        let features = package["features"].as_object().unwrap().keys();
+        Package {
+            name: text(&package["name"]),
+            version: text(&package["version"]),
+            folder: folder
+                .strip_prefix(text(&metadata["workspace_root"]))
+                .unwrap()
+                .into(),
+            features: features
+                .filter(|name| !name.starts_with('_'))
+                .cloned()
+                .collect(),
+            is_library: folder.join("src/lib.rs").exists(),
+        }
+    };
+    let packages = metadata["packages"].as_array().unwrap().iter();
+    packages
+        .filter(|package| package["publish"].is_null())
+        .map(package)
+        .collect()
+}
+
+/// Writes the package of a program, with these lines under `[dependencies]`. Other crates get the versions that this repository uses.
+pub fn new_package(folder: &Path, dependencies: &str, main: &str) {
+    let manifest =
+        "[package]\nname = \"program\"\nedition = \"2024\"\n\n[workspace]\n\n[dependencies]\n";
+    fs::create_dir_all(folder.join("src")).unwrap();
+    fs::write(folder.join("Cargo.toml"), [manifest, dependencies].concat()).unwrap();
+    fs::write(folder.join("src/main.rs"), main).unwrap();
+    fs::copy(repository().join("Cargo.lock"), folder.join("Cargo.lock")).unwrap();
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::edit::Changes;
 use super::{Mutant, Test};
+use crate::builds;
 use crate::workspace::Workspace;
 
 /// A test that takes longer than this is stuck. Without a mutant, the slowest takes less than half a minute.
@@ -156,17 +157,19 @@ impl BuildFolders<'_> {
     /// Builds the program with this test, and returns its path.
     fn build(&self, test: &Test) -> Result<PathBuf, String> {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        cargo.args(["test", "--no-run", "--locked", "--all-features"]);
+        cargo.args(["test", "--no-run", "--locked"]);
         cargo.arg("--message-format=json-render-diagnostics");
-        // With the whole workspace, dependencies have the same features as in `cargo xtask test`, so that its builds can be reused.
+        // With the same packages, dependencies have the same features as in the other commands, so that their builds can be reused.
         match test.target.as_str() {
-            "lib" => cargo.args(["-p", &test.package, "--lib"]),
-            target => cargo.args(["--workspace", "--test", target]),
+            "lib" => cargo.args(["-p", &test.package, "--all-features", "--lib"]),
+            target => cargo
+                .args(builds::containing(&test.package).split(' '))
+                .args(["--test", target]),
         };
         let output = cargo
             .current_dir(&self.tree)
             .env("CARGO_TARGET_DIR", &self.build)
-            .env("CARGO_PROFILE_DEV_DEBUG", "0")
+            .env("CARGO_INCREMENTAL", "1")
             .stdin(Stdio::null())
             .output()
             .map_err(|error| format!("cargo: {error}"))?;

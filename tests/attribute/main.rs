@@ -1,0 +1,7 @@
+//! Tests of `#[locked]`. They belong to this crate, because cargo would build every dependency again for the tests of a macro crate.
+
+mod async_functions;
+mod blocking;
+mod futures;
+mod lifecycle;
+mod names;

@@ -1,0 +1,213 @@
+//! Runs the same scripts with each released command and with this one, and compares what a script can rely on.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use serde_json::Value;
+use tenure_compatibility::{RELEASES, output};
+use tenure_databases::{mysql, postgres};
+use tenure_tests::{Authority, Server, ServerVersion};
+
+use crate::shell::{self, CURRENT};
+
+/// A script, and its exit status.
+type Script = (&'static str, i32);
+
+/// The scripts that work since each of the [`RELEASES`]. A nested command sees the lock of the outer one, so that no script has to wait.
+const SCRIPTS: [&[Script]; RELEASES.len()] = [
+    &[
+        // Exit statuses, with their events.
+        ("tenure run a -n --events-fd 3 -- sh -c 'exit 7' 3>&1", 7),
+        ("tenure run a --lease never -- true", 64),
+        ("tenure run a --store redis+unix://$HOME/none --events-fd 3 -- true 3>&1", 69),
+        ("ulimit -n 8; exec tenure run a -- true", 71),
+        ("touch file; XDG_STATE_HOME=$HOME/file tenure run a --events-fd 3 -- true 3>&1", 73),
+        ("tenure run a --events none/events -- true", 74),
+        ("tenure status a >/dev/full", 74),
+        ("tenure run a -- tenure run a --events-fd 3 -- true 3>&1", 75),
+        ("tenure run a -- env -u TENURE_HELD tenure run a --stale-after 1h --events-fd 3 -- true 3>&1", 75),
+        ("tenure run a -- tenure run a -E 9 -- true", 9),
+        ("tenure run a --events-fd 3 -- sh -c 'tenure release a --force --json; sleep 60' 3>&1", 76),
+        ("tenure run a --on-lost kill --lost-exit-code 9 -- sh -c 'tenure release a --force; sleep 60'", 9),
+        ("tenure run a --store redis://nobody:wrong@$REDIS --events-fd 3 -- true 3>&1", 77),
+        ("tenure run a --events-fd 3 -- / 3>&1", 126),
+        ("tenure run a --events-fd 3 -- ./none 3>&1", 127),
+        ("tenure run a --events-fd 3 -- sh -c 'kill -TERM $PPID; sleep 60' 3>&1 || exit", 143),
+        // Variables.
+        ("tenure run a --fenced --pass-store -- env", 0),
+        ("XDG_STATE_HOME=$HOME/state tenure run a -- test -e state/tenure/locks.db", 0),
+        ("tenure run a -- test -e .local/state/tenure/locks.db", 0),
+        ("TENURE_STORE=sqlite:named.db tenure run a -- test -e named.db", 0),
+        ("echo sqlite:named.db >url; TENURE_STORE_FILE=url tenure run a -- test -e named.db", 0),
+        // JSON, and the values of flags.
+        ("tenure run a --fenced --on-lost ignore --wait forever --events-fd 3 -- tenure status a --json 3>&1", 0),
+        ("tenure run a --on-lost term --wait 1.5s --lease 10m --grace 2h -- tenure list --json", 0),
+        ("tenure run a --at-least 1d -- true; tenure status a --json; tenure status b --json", 0),
+        ("tenure run a --on-lost ignore -- tenure release a --token-env TENURE_TOKEN --json", 76),
+        ("tenure release a --force --json", 0),
+        ("mkfifo out; tenure run a -- sh -c 'tenure watch --json >out & head -n 1 out; kill $!'", 0),
+        ("tenure status endless --store redis://$REDIS --json; tenure status list --store redis://$REDIS --json", 0),
+        ("tenure doctor --json; tenure doctor --store redis://$REDIS --json", 0),
+        ("tenure bench --seconds 250ms --json", 0),
+        ("for when in auto always never; do tenure list --color $when; done", 0),
+        ("for shell in bash zsh fish; do tenure completions $shell >/dev/null; done", 0),
+        // URLs.
+        ("tenure list --store \"valkey://$REDIS?db=1&prefix=p:&client_name=c&connect_limit=5s&reply_limit=1s&reconnect_limit=1m\"", 0),
+        ("tenure list --store redis+unix://$SOCKET; tenure list --store valkey+unix://$SOCKET", 0),
+        ("for scheme in rediss valkeys; do tenure list --store \"$scheme://$TLS/1?ca=$CA&cert=$CERT&key=$KEY&server_name=locks.test\"; done", 0),
+        ("tenure list --store \"sqlite://$HOME/a.db?prefix=p:&label=l&reply_limit=1s\"; tenure list --store 'sqlite:b.db?table=locks'", 0),
+    ],
+    &[
+        ("tenure run a --shared -- tenure run a --shared -- tenure status a --json", 0),
+        ("tenure run a --also b --events-fd 3 -- sh -c 'tenure release b --force; sleep 60' 3>&1", 76),
+        ("tenure lead a --events-fd 3 -- env 3>&1", 0),
+        ("echo sqlite:named.db >store; tenure run a -- test -e named.db", 0),
+        ("tenure doctor --store $POSTGRES --json; tenure doctor --store $MYSQL --json", 0),
+        ("for scheme in postgres postgresql mysql mariadb; do tenure schema --store $scheme:// >/dev/null; done", 0),
+        ("tenure list --store \"redis://$REDIS?connect_timeout=5s&reply_timeout=1s&max_reconnect_delay=1m\"", 0),
+        ("tenure list --store 'sqlite:a.db?reply_timeout=1s'", 0),
+        (
+            "for url in $POSTGRES? $MYSQL'&'; do for mode in lease session; do
+                tenure run a --store \"${url}prefix=p:&label=l&connect_timeout=5s&reply_timeout=5s&max_reconnect_delay=1m&mode=$mode\" -- true
+            done; done",
+            0,
+        ),
+        ("tenure list --store \"$POSTGRES?sslmode=disable&application_name=a&connect_timeout=5&target_session_attrs=read-write\"", 0),
+        // The server has no TLS, so the URL is accepted and the connection fails.
+        ("tenure list --store \"$POSTGRES?sslmode=verify-full&sslrootcert=$CA&sslcert=$CERT&sslkey=$KEY\"", 69),
+    ],
+];
+
+/// The JSON fields whose values are fixed words, which scripts compare.
+const WORDS: [&str; 5] = ["check", "event", "reason", "state", "warnings"];
+
+#[test]
+fn every_released_command_and_flag_exists() {
+    for release in RELEASES {
+        let (released, current) = (flags(release), flags(CURRENT));
+        assert!(released.contains("run --wait VALUE"), "{released:?}");
+        let gone: Vec<_> = released.difference(&current).collect();
+        assert!(gone.is_empty(), "gone since {release}: {gone:?}");
+    }
+}
+
+#[test]
+fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls() {
+    let redis = Server::start(ServerVersion::Redis86, &[]).unwrap();
+    let mut client = redis.client().unwrap();
+    client.set("lock:endless", "other", None).unwrap();
+    client.ok(&["RPUSH", "lock:list", "other"]).unwrap();
+    let authority = Authority::new().unwrap();
+    let certificate = authority.server(&["locks.test"]).unwrap();
+    let tls = Server::setup(ServerVersion::Redis86).tls(&certificate, &authority, "yes");
+    let tls = tls.start().unwrap();
+    let (cert, key) = authority
+        .client()
+        .unwrap()
+        .write(tls.dir(), "client")
+        .unwrap();
+    let postgres = postgres::Server::start(&[]);
+    let mariadb = mysql::Server::start(ServerVersion::MariaDb);
+    let variables = [
+        ("REDIS", redis.addr().to_string()),
+        ("SOCKET", redis.socket_path().display().to_string()),
+        ("TLS", tls.addr().to_string()),
+        ("CA", tls.dir().join("ca.pem").display().to_string()),
+        ("CERT", cert.display().to_string()),
+        ("KEY", key.display().to_string()),
+        ("POSTGRES", postgres.database().url()),
+        ("MYSQL", mariadb.url()),
+    ];
+
+    let mut complaints = Vec::new();
+    for (since, scripts) in SCRIPTS.iter().enumerate() {
+        for (script, status) in *scripts {
+            let mut run = |commit| {
+                let ended = shell::run(script, &[("tenure", commit)], &variables);
+                if ended.status.code() != Some(*status) {
+                    let errors = String::from_utf8_lossy(&ended.stderr);
+                    complaints.push(format!(
+                        "{script}\n  {commit}: {}\n  {errors}",
+                        ended.status
+                    ));
+                }
+                names(&String::from_utf8_lossy(&ended.stdout))
+            };
+            let current = run(CURRENT);
+            let released: BTreeSet<_> = RELEASES[since..].iter().flat_map(|c| run(c)).collect();
+            let gone = released.difference(&current);
+            complaints.extend(gone.map(|name| format!("{script}\n  gone: {name}")));
+        }
+    }
+    assert!(complaints.is_empty(), "{}", complaints.join("\n"));
+}
+
+#[test]
+fn names_are_the_variables_and_the_fields_with_their_types_and_words() {
+    let output = "TENURE_NAME=a\nHOME=/\n{\"event\": \"exit\", \"locks\": [{\"fence\": 1}], \"at\": \"now\"}";
+    let expected = [
+        "TENURE_NAME",
+        "exit.at: string",
+        "exit.event: exit",
+        "exit.locks.fence: number",
+    ];
+    assert_eq!(names(output), expected.map(String::from).into());
+}
+
+/// Returns the subcommands and flags in the help of a command, such as `run --wait VALUE`.
+fn flags(commit: &'static str) -> BTreeSet<String> {
+    let help =
+        |name: Option<&str>| output(Command::new(shell::program(commit)).arg("help").args(name));
+    let overview = help(None);
+    let (_, commands) = overview.split_once("Commands:\n").unwrap();
+    let commands = commands
+        .lines()
+        .map_while(|line| line.split_whitespace().next());
+    let mut flags = BTreeSet::new();
+    for name in commands.map(Some).chain([None]) {
+        let command = name.unwrap_or_default();
+        flags.insert(command.to_owned());
+        // The text that explains a flag is indented further.
+        let is_flag = |line: &&str| line.starts_with("  -") || line.starts_with("      --");
+        for line in help(name).lines().filter(is_flag) {
+            let usage = line.trim_start().split("  ").next().unwrap();
+            let value = if usage.contains('<') { " VALUE" } else { "" };
+            let names = usage.split([' ', ',']).filter(|word| word.starts_with('-'));
+            flags.extend(names.map(|flag| format!("{command} {flag}{value}")));
+        }
+    }
+    flags
+}
+
+/// Returns the variables of Tenure and the JSON fields in the output of a script.
+fn names(output: &str) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for line in output.lines() {
+        if let Ok(value) = serde_json::from_str::<Value>(line) {
+            add_fields(
+                value["event"].as_str().unwrap_or_default(),
+                &value,
+                &mut names,
+            );
+        } else if line.starts_with("TENURE_") {
+            names.extend(line.split('=').next().map(String::from));
+        }
+    }
+    names
+}
+
+fn add_fields(path: &str, value: &Value, names: &mut BTreeSet<String>) {
+    let kind = match value {
+        Value::Object(fields) => {
+            let add = |(name, value)| add_fields(&format!("{path}.{name}"), value, names);
+            return fields.iter().for_each(add);
+        }
+        Value::Array(items) => return items.iter().for_each(|item| add_fields(path, item, names)),
+        Value::String(word) if WORDS.iter().any(|field| path.ends_with(field)) => word,
+        Value::String(_) => "string",
+        Value::Number(_) => "number",
+        Value::Bool(_) => "boolean",
+        Value::Null => "null",
+    };
+    names.insert(format!("{path}: {kind}"));
+}

@@ -1,0 +1,106 @@
+//! Lets each released command write locks, and checks that this command finds all of them and can go on from there.
+
+use serde_json::Value;
+use tenure_compatibility::RELEASES;
+use tenure_databases::{mysql, postgres};
+use tenure_tests::{Server, ServerVersion};
+
+use crate::shell::{self, CURRENT};
+
+/// Writes what format 1 has: the lock of a killed holder with its fence, a minimum hold time, and a waiter in a queue.
+const WRITE_FORMAT_1: &str = r#"
+    exits() { wanted=$1 status=0; shift; "$@" || status=$?; test $status = $wanted; }
+    exits 137 old run held --lease 1h --fenced --label old -- sh -c 'echo $TENURE_TOKEN $TENURE_FENCE >held; kill -9 $PPID'
+    old run cooling --at-least 1h -- true
+    old run held --fair --wait 100s -- touch served &
+    waiter=$!
+    until old run held --max-waiters 1 --wait 50ms --events-fd 3 -q -- true 3>&1 | grep -q '"queue_full":true'; do :; done
+"#;
+
+/// Format 2 adds shared locks.
+const WRITE_FORMAT_2: &str = r#"
+    for label in first second; do
+        exits 137 old run shared --limit 3 --lease 1h --label $label -- sh -c 'kill -9 $PPID'
+    done
+"#;
+
+/// The first two lines of the output show the locks as each command sees them.
+const READ_FORMAT_1: &str = r#"
+    old list --json
+    new list --json
+    exits 75 new run held -- true
+    exits 75 new run cooling -- true
+    new run held --max-waiters 1 --wait 1s --events-fd 3 -- true 3>&1 | grep -q '"queue_full":true'
+    read -r token fence <held
+    echo "$token" | new release held --token-stdin
+    wait $waiter
+    test -e served
+    new run held --fenced -- sh -c "test \$TENURE_FENCE -gt $fence"
+    exits 75 new run held -- env -u TENURE_HELD old run held -- true
+"#;
+
+const READ_FORMAT_2: &str = r#"
+    exits 75 new run shared -- true
+    new run shared --limit 3 -- true
+    exits 75 new run shared --limit 3 -- env -u TENURE_HELD old run shared --limit 3 -- true
+"#;
+
+/// What each of the [`RELEASES`] writes and how it is read, and the names of its locks.
+const FORMATS: [(&[&str], &[&str]); RELEASES.len()] = [
+    (&[WRITE_FORMAT_1, READ_FORMAT_1], &["cooling", "held"]),
+    (
+        &[WRITE_FORMAT_1, WRITE_FORMAT_2, READ_FORMAT_1, READ_FORMAT_2],
+        &["cooling", "held", "shared"],
+    ),
+];
+
+#[test]
+fn released_sqlite_files_open_whole() {
+    (0..RELEASES.len()).for_each(|release| check(release, "sqlite:locks.db".into()));
+}
+
+#[test]
+fn released_redis_keys_open_whole() {
+    for release in 0..RELEASES.len() {
+        let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
+        check(release, server.url());
+    }
+}
+
+#[test]
+fn released_postgres_tables_open_whole() {
+    let server = postgres::Server::start(&[]);
+    (1..RELEASES.len()).for_each(|release| check(release, server.database().url()));
+}
+
+#[test]
+fn released_mysql_tables_open_whole() {
+    (1..RELEASES.len()).for_each(|release| mysql::on_both(|server| check(release, server.url())));
+}
+
+fn check(release: usize, url: String) {
+    let (commit, (scripts, names)) = (RELEASES[release], FORMATS[release]);
+    let programs = [("old", commit), ("new", CURRENT)];
+    let script = format!("set -x\n{}", scripts.concat());
+    let ended = shell::run(&script, &programs, &[("TENURE_STORE", url)]);
+    let trace = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.success(), "{commit}: {trace}");
+
+    let mut lists = serde_json::Deserializer::from_slice(&ended.stdout).into_iter::<Value>();
+    let mut next = || lists.next().unwrap().unwrap()["locks"].take();
+    let (old, new) = (next(), next());
+    assert_eq!(new.as_array().unwrap().len(), names.len(), "{new}");
+    for (index, name) in names.iter().enumerate() {
+        let (old, new) = (&old[index], &new[index]);
+        assert_eq!(new["name"], *name);
+        for (field, value) in old.as_object().unwrap() {
+            match field.as_str() {
+                // At most the time of this test has passed.
+                "lease_left_ms" => {
+                    assert!((3_400_000..=3_600_000).contains(&new[field].as_u64().unwrap()))
+                }
+                _ => assert_eq!(new[field], *value, "{commit}: {field} of {name}"),
+            }
+        }
+    }
+}

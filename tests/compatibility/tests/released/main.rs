@@ -1,0 +1,6 @@
+//! Checks that what was written against a release keeps working: `cargo xtask verify compatibility`.
+
+mod api;
+mod command;
+mod data;
+mod shell;

@@ -1,0 +1,21 @@
+//! The sets of packages and features that are built together. Commands that use the same set share one build.
+
+/// What `cargo xtask test` builds. The packages and features are named one by one, so that a new store does not make it slower.
+pub(crate) const QUICK: &str = "-p tenure -p tenure-core -p tenure-client -p tenure-tokio -p tenure-smol -p tenure-blocking \
+    -p tenure-sqlite -p tenure-cli -p tenure-http -p tenure-sim -p tenure-conformance -p tenure-tests -p tenure-event-loops -p xtask \
+    --features tenure/smol,tenure/blocking,tenure/sqlite,tenure/macros,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics,\
+    tenure-tokio/tls,tenure-smol/tls,tenure-blocking/tls,tenure-sim/cells";
+
+/// The stores that need a database server.
+pub(crate) const STORES: &str = "-p tenure-postgres -p tenure-mysql --all-features";
+
+/// Everything. It is only checked, not built.
+pub(crate) const ALL: &str = "--workspace --all-features";
+
+/// Returns the set that contains this package.
+pub(crate) fn containing(package: &str) -> &'static str {
+    match STORES.split(' ').any(|word| word == package) {
+        true => STORES,
+        false => QUICK,
+    }
+}
