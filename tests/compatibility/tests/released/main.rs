@@ -3,4 +3,5 @@
 mod api;
 mod command;
 mod data;
+mod programs;
 mod shell;
