@@ -173,13 +173,13 @@ fn attribute(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 /// Compares this checkout with the released commits.
 fn compatibility(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if fetch(steps, NEWEST.id()) && databases(steps) {
-        let line = "cargo test -p tenure-compatibility --test released";
+        let line = &format!("cargo test {QUICK} --test released");
         steps.run("released API, command, data and programs", &[], line);
     }
 }
 
 fn packages(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let line = "cargo test -p tenure-compatibility --test packages";
+    let line = &format!("cargo test {QUICK} --test packages");
     steps.run("installation from packages and git", &[], line);
 }
 

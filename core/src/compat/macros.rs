@@ -35,8 +35,7 @@ macro_rules! old_names {
         $crate::old_names! { $($rest)* }
     };
     (use $old:ident = $($new:ident)::+; $($rest:tt)*) => {
-        #[doc(hidden)]
-        pub use $($new)::+ as $old;
+        $crate::old_names! { @item stringify!($($new)::+), pub use $($new)::+ as $old; }
         $crate::old_names! { $($rest)* }
     };
     (variant $old:ident = $new:ident; $($rest:tt)*) => {

@@ -1,21 +1,11 @@
 //! Tests that the server's certificate is fully verified with `require`, `verify-ca` and `verify-full`.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
-use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
 use tenure_blocking::Error;
-use tenure_databases::postgres::{Server, connect, new_folder};
-
-/// Writes a file that only the user of the server may read.
-fn write(file: &Path, text: &str) {
-    fs::write(file, text).unwrap();
-    let folder = fs::metadata(file.parent().unwrap()).unwrap();
-    chown(file, Some(folder.uid()), Some(folder.gid())).unwrap();
-    fs::set_permissions(file, Permissions::from_mode(0o600)).unwrap();
-}
+use tenure_databases::postgres::{Server, connect, new_folder, write_private};
 
 #[test]
 fn rule_s10_server_with_an_invalid_certificate_is_refused() {
@@ -23,8 +13,8 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
     let (certificate, key) = (folder.join("server.pem"), folder.join("server.key"));
     let pair = KeyPair::generate().unwrap();
     let names = CertificateParams::new(["localhost".to_owned()]).unwrap();
-    write(&certificate, &names.self_signed(&pair).unwrap().pem());
-    write(&key, &pair.serialize_pem());
+    write_private(&certificate, &names.self_signed(&pair).unwrap().pem());
+    write_private(&key, &pair.serialize_pem());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     drop(listener);
@@ -71,7 +61,7 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
     names
         .distinguished_name
         .push(rcgen::DnType::CommonName, "stranger");
-    write(
+    write_private(
         &stranger,
         &(names.self_signed(&pair).unwrap().pem() + &pair.serialize_pem()),
     );

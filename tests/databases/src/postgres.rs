@@ -1,7 +1,7 @@
 //! Starts PostgreSQL servers in temporary folders, and opens SQL sessions that bypass Tenure.
 
-use std::fs;
-use std::os::unix::fs::chown;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -328,6 +328,14 @@ pub fn new_folder() -> PathBuf {
         chown(&folder, Some(NOBODY), Some(NOBODY)).unwrap();
     }
     folder
+}
+
+/// Writes a file that only the owner of its folder may read, as PostgreSQL demands for a key.
+pub fn write_private(file: &Path, text: &str) {
+    fs::write(file, text).unwrap();
+    let folder = fs::metadata(file.parent().unwrap()).unwrap();
+    chown(file, Some(folder.uid()), Some(folder.gid())).unwrap();
+    fs::set_permissions(file, Permissions::from_mode(0o600)).unwrap();
 }
 
 fn run(folder: &Path, settings: &[String]) -> Child {

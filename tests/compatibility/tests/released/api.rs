@@ -88,10 +88,7 @@ fn breaking_changes_are_found_and_additions_are_not() {
     let report = after("variant", &[("Closed { One", "Closed { One, Two")]);
     assert!(report.contains("enum_variant_added"), "{report}");
     let report = after("type", &[("-> u64", "-> i64")]);
-    assert!(
-        report.contains("sample::Lock::fence(&self) -> u64"),
-        "{report}"
-    );
+    assert!(report.contains("Lock::fence(&self) -> u64"), "{report}");
     let additions = [
         ("inner", "moved"),
         ("Open { One", "Open { One, Two"),
@@ -158,18 +155,18 @@ fn signatures(description: &Path) -> BTreeSet<String> {
 fn signature(item: &PublicItem) -> String {
     let tokens: Vec<&Token> = item.tokens().collect();
     let is_separator = |at: usize| tokens.get(at).is_some_and(|token| token.text() == "::");
-    // The first path is that of the item itself, except in an `impl`.
-    let mut keeps_modules = !tokens.iter().take(3).any(|token| token.text() == "impl");
-    let (mut text, mut at) = (String::new(), 0);
-    while let Some(token) = tokens.get(at) {
-        let is_module = matches!(token, Token::Identifier(_)) && is_separator(at + 1);
-        if is_module && !keeps_modules {
-            at += 2;
-            continue;
-        }
-        text += token.text();
-        keeps_modules &= !text.contains("::") || is_separator(at) || is_separator(at + 1);
-        at += 1;
-    }
-    text.replace("const fn", "fn")
+    let is_module = |at: usize| matches!(tokens[at], Token::Identifier(_)) && is_separator(at + 1);
+    // The first path is that of the item, and its modules count. But a member of a type is listed under just one path of that type.
+    let start = (0..tokens.len()).find(|at| is_module(*at)).unwrap_or(0);
+    let end = (start..).step_by(2).find(|at| !is_module(*at)).unwrap_or(0);
+    let is_impl = tokens[..start].iter().any(|token| token.text() == "impl");
+    let is_generic = tokens.get(end + 1).is_some_and(|token| token.text() == "<")
+        && matches!(tokens[end], Token::Type(_));
+    let is_member = is_impl || is_generic || is_separator(end + 1);
+    let is_dropped =
+        |at: usize| (is_member || at >= end) && (is_module(at) || at > 0 && is_module(at - 1));
+    let kept = (0..tokens.len()).filter(|at| !is_dropped(*at));
+    kept.map(|at| tokens[at].text())
+        .collect::<String>()
+        .replace("const fn", "fn")
 }

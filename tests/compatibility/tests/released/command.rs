@@ -6,6 +6,7 @@ use std::process::Command;
 use serde_json::Value;
 use tenure_compatibility::{RELEASES, output};
 use tenure_databases::{mysql, postgres};
+use tenure_tests::server::free_port;
 use tenure_tests::{Authority, Server, ServerVersion};
 
 use crate::shell::{self, CURRENT};
@@ -20,7 +21,6 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
         ("tenure run a -n --events-fd 3 -- sh -c 'exit 7' 3>&1", 7),
         ("tenure run a --lease never -- true", 64),
         ("tenure run a --store redis+unix://$HOME/none --events-fd 3 -- true 3>&1", 69),
-        ("ulimit -n 8; exec tenure run a -- true", 71),
         ("touch file; XDG_STATE_HOME=$HOME/file tenure run a --events-fd 3 -- true 3>&1", 73),
         ("tenure run a --events none/events -- true", 74),
         ("tenure status a >/dev/full", 74),
@@ -58,6 +58,7 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
         ("tenure list --store \"sqlite://$HOME/a.db?prefix=p:&label=l&reply_limit=1s\"; tenure list --store 'sqlite:b.db?table=locks'", 0),
     ],
     &[
+        ("ulimit -n 8; exec tenure run a -- true", 71),
         ("tenure run a --shared -- tenure run a --shared -- tenure status a --json", 0),
         ("tenure run a --also b --events-fd 3 -- sh -c 'tenure release b --force; sleep 60' 3>&1", 76),
         ("tenure lead a --events-fd 3 -- env 3>&1", 0),
@@ -73,8 +74,7 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
             0,
         ),
         ("tenure list --store \"$POSTGRES?sslmode=disable&application_name=a&connect_timeout=5&target_session_attrs=read-write\"", 0),
-        // The server has no TLS, so the URL is accepted and the connection fails.
-        ("tenure list --store \"$POSTGRES?sslmode=verify-full&sslrootcert=$CA&sslcert=$CERT&sslkey=$KEY\"", 69),
+        ("tenure list --store \"$POSTGRES_TLS?sslmode=verify-full&sslrootcert=$CA&sslcert=$CERT&sslkey=$KEY\"", 0),
     ],
 ];
 
@@ -98,7 +98,7 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
     client.set("lock:endless", "other", None).unwrap();
     client.ok(&["RPUSH", "lock:list", "other"]).unwrap();
     let authority = Authority::new().unwrap();
-    let certificate = authority.server(&["locks.test"]).unwrap();
+    let certificate = authority.server(&["locks.test", "127.0.0.1"]).unwrap();
     let tls = Server::setup(ServerVersion::Redis86).tls(&certificate, &authority, "yes");
     let tls = tls.start().unwrap();
     let (cert, key) = authority
@@ -107,6 +107,15 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
         .write(tls.dir(), "client")
         .unwrap();
     let postgres = postgres::Server::start(&[]);
+    let (pem, port) = (postgres.folder().join("server.pem"), free_port().unwrap());
+    postgres::write_private(&pem, &(certificate.certificate + &certificate.key));
+    let _postgres_with_tls = postgres::Server::start(&[
+        "ssl=on",
+        &format!("ssl_cert_file={}", pem.display()),
+        &format!("ssl_key_file={}", pem.display()),
+        "listen_addresses=127.0.0.1",
+        &format!("port={port}"),
+    ]);
     let mariadb = mysql::Server::start(ServerVersion::MariaDb);
     let variables = [
         ("REDIS", redis.addr().to_string()),
@@ -116,6 +125,10 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
         ("CERT", cert.display().to_string()),
         ("KEY", key.display().to_string()),
         ("POSTGRES", postgres.database().url()),
+        (
+            "POSTGRES_TLS",
+            format!("postgres://tenure@127.0.0.1:{port}/postgres"),
+        ),
         ("MYSQL", mariadb.url()),
     ];
 
@@ -160,9 +173,9 @@ fn flags(commit: &'static str) -> BTreeSet<String> {
         |name: Option<&str>| output(Command::new(shell::program(commit)).arg("help").args(name));
     let overview = help(None);
     let (_, commands) = overview.split_once("Commands:\n").unwrap();
-    let commands = commands
-        .lines()
-        .map_while(|line| line.split_whitespace().next());
+    // A long description continues on lines that are indented further.
+    let lines = commands.lines().filter(|line| !line.starts_with("   "));
+    let commands = lines.map_while(|line| line.split_whitespace().next());
     let mut flags = BTreeSet::new();
     for name in commands.map(Some).chain([None]) {
         let command = name.unwrap_or_default();

@@ -36,13 +36,13 @@ const READ_FORMAT_1: &str = r#"
     wait $waiter
     test -e served
     new run held --fenced -- sh -c "test \$TENURE_FENCE -gt $fence"
-    exits 75 new run held -- env -u TENURE_HELD old run held -- true
+    exits 75 new run held --pass-store -- env -u TENURE_HELD old run held -- true
 "#;
 
 const READ_FORMAT_2: &str = r#"
     exits 75 new run shared -- true
     new run shared --limit 3 -- true
-    exits 75 new run shared --limit 3 -- env -u TENURE_HELD old run shared --limit 3 -- true
+    exits 75 new run shared --limit 3 --pass-store -- env -u TENURE_HELD old run shared --limit 3 -- true
 "#;
 
 /// What each of the [`RELEASES`] writes and how it is read, and the names of its locks.
