@@ -118,7 +118,7 @@ fn check_command(outside: &Path, source: &[&str]) {
     output(install.args(source).current_dir(outside));
     let tenure = outside.join("bin/tenure");
     let mut run = Command::new(&tenure);
-    run.args(["run", "demo", "--"]).arg(&tenure);
+    run.args(["run", "demo", "--pass-store", "--"]).arg(&tenure);
     run.args(["status", "demo", "--json"]);
     let status = output(
         run.env("TENURE_STORE", "sqlite:locks.db")
