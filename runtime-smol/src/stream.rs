@@ -97,9 +97,11 @@ impl Stream for SmolStream {
     }
 
     fn abort(self) {
-        // A Unix socket delivers bytes at once, so there are none left to discard.
-        if let SmolSocket::Tcp(stream) = &self.0 {
-            system::reset_connection(stream.get_ref());
+        match &self.0 {
+            SmolSocket::Tcp(stream) => system::reset_connection(stream.get_ref()),
+            // A Unix socket delivers bytes at once, so there are none left to discard.
+            #[cfg(unix)]
+            SmolSocket::Unix(_) => {}
         }
     }
 }

@@ -102,9 +102,11 @@ impl Stream for TokioStream {
     }
 
     fn abort(self) {
-        // A Unix socket delivers bytes at once, so there are none left to discard.
-        if let TokioSocket::Tcp(stream) = &self.0 {
-            system::reset_connection(stream);
+        match &self.0 {
+            TokioSocket::Tcp(stream) => system::reset_connection(stream),
+            // A Unix socket delivers bytes at once, so there are none left to discard.
+            #[cfg(unix)]
+            TokioSocket::Unix(_) => {}
         }
     }
 }
