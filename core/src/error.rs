@@ -155,6 +155,8 @@ pub enum StoreFault {
     Unusable,
     /// The store does not support the requested operation, but can still be used for other operations.
     Unsupported,
+    /// The settings do not fit the store. For example, the database does not exist, or the server's certificate is not trusted.
+    WrongSettings,
 }
 
 /// Why a server is not safe for locks.
@@ -168,6 +170,8 @@ pub enum UnsuitableServer {
     EvictionUnknown,
     /// The server is a node of a cluster, and refuses keys that belong to other nodes. Clusters are not supported yet.
     Cluster,
+    /// The server is a Sentinel, which stores no keys.
+    Sentinel,
 }
 
 impl ConnectionFault {
@@ -242,7 +246,7 @@ impl Failure {
 impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ServerError::ReadOnly => "the server is a read-only replica; connect to the primary",
+            ServerError::ReadOnly => "the server is a replica (READONLY); connect to the primary",
             ServerError::Loading => "the server is loading its data",
             ServerError::Busy => "the server is busy running a script",
             ServerError::MasterDown => "the server is a replica that cannot reach its primary",
@@ -276,7 +280,7 @@ impl fmt::Display for ConnectionFault {
             ConnectionFault::ConnectFailed => "cannot connect; check the address, and that the server is running",
             ConnectionFault::TlsRefused => "cannot connect with TLS; check the certificates",
             ConnectionFault::ConnectTimedOut => {
-                "cannot connect within the connect timeout; check the address, the port and the firewall"
+                "cannot connect within the connect timeout; check the address, the port and the firewall, and whether the port uses TLS (rediss://) or not (redis://)"
             }
             ConnectionFault::Closed => "the connection was closed before the server replied",
             ConnectionFault::ReplyOverdue => {
@@ -300,6 +304,9 @@ impl fmt::Display for ConnectionFault {
             ConnectionFault::UnsuitableServer(UnsuitableServer::Cluster) => {
                 "the server is a node of a cluster, which is not supported yet; use a standalone server"
             }
+            ConnectionFault::UnsuitableServer(UnsuitableServer::Sentinel) => {
+                "the server is a Sentinel, which is not supported yet; connect to the primary itself"
+            }
             ConnectionFault::UnsuitableServer(UnsuitableServer::EvictionUnknown) => {
                 "this user has no permission to check whether the server deletes locks when its memory is full; allow the command INFO"
             }
@@ -315,6 +322,7 @@ impl fmt::Display for StoreFault {
             StoreFault::Io => "I/O error",
             StoreFault::Denied => "the user has no permission to use the store",
             StoreFault::Unusable => "the store cannot be used",
+            StoreFault::WrongSettings => "the settings do not fit the store",
             StoreFault::Unsupported => "the store does not support this operation",
         })
     }

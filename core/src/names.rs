@@ -41,7 +41,7 @@ pub use token::{ParsedToken, Token, TokenKind};
 pub use crate::compat::names::*;
 
 /// The maximum length of an error message from a server, in bytes. Longer messages are truncated.
-const MAX_ERROR_MESSAGE_LEN: usize = 200;
+const MAX_ERROR_MESSAGE_LEN: usize = 400;
 
 /// Converts lock names to keys, and stores the label that the client puts into its tokens.
 #[derive(Clone, Debug)]

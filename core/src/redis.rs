@@ -123,6 +123,8 @@ pub struct RedisClient {
     state: ConnectionState,
     events: ConnectionEvents,
     must_disconnect: bool,
+    /// Whether the server said in the last handshake that it is a replica.
+    is_on_replica: bool,
     /// The number of failed connections since the last successful write to a lock.
     failed_connection_count: u32,
     /// A fault and its error message. The client first processes the remaining replies, and then ends the connection with this fault.
@@ -151,6 +153,7 @@ impl RedisClient {
             state: ConnectionState::Down(Tick::ZERO),
             events: ConnectionEvents::default(),
             must_disconnect: false,
+            is_on_replica: false,
             failed_connection_count: 0,
             pending_fault: None,
             client_tracking_retry: ClientTrackingRetry::No,
@@ -252,9 +255,15 @@ impl RedisClient {
 
     /// Tells the client that the server has closed the connection, or that reading or writing has failed.
     pub fn handle_disconnected(&mut self, now: Tick) {
-        if !matches!(self.state, ConnectionState::Down(_)) {
-            self.handle_fault(now, ConnectionFault::Closed, &[]);
-        }
+        let advice: &[u8] = match self.state {
+            ConnectionState::Down(_) => return,
+            // A port for TLS closes the connection when it receives a command in plain text.
+            ConnectionState::Opening(_) => {
+                b"if this port uses TLS, the URL must begin with rediss://"
+            }
+            ConnectionState::Up => b"",
+        };
+        self.handle_fault(now, ConnectionFault::Closed, advice);
     }
 
     /// Returns the buffer for incoming bytes. The driver fills it from the transport.
@@ -327,6 +336,10 @@ impl RedisClient {
                 self.state = ConnectionState::Opening(now + self.connect_timeout(now));
                 return Output::Connect;
             }
+            ConnectionState::Up if self.is_on_replica && self.leases.has_queued_ops() => {
+                self.leave_replica(now);
+                return Output::Disconnect;
+            }
             ConnectionState::Up => {
                 // Fill the transmit buffer only up to the limit. Further operations stay in their queue, where they are easier to cancel.
                 while self.wants_to_send() && self.connection.unsent_len() < MAX_UNSENT_BYTES {
@@ -350,6 +363,10 @@ impl RedisClient {
             match self.connection.poll() {
                 Err(fault) => return Err(fault),
                 Ok(None) => return Ok(()),
+                // With `replica-read-only no`, a replica would grant locks that its primary does not know.
+                Ok(Some(Incoming::Ready(info))) if info.is_replica && !leases.is_empty() => {
+                    return Err(ConnectionFault::Handshake(ServerError::ReadOnly));
+                }
                 Ok(Some(Incoming::Ready(info)))
                     if self.config.refuse_server_that_may_evict_keys =>
                 {
@@ -504,6 +521,7 @@ impl RedisClient {
 
     fn handle_connection_ready(&mut self, now: Tick, info: ServerInfo) {
         self.state = ConnectionState::Up;
+        self.is_on_replica = info.is_replica;
         self.capabilities = Capabilities::of(&info);
         self.events.report(ConnectionEvent::Up(info));
         if self.config.notifications && info.protocol >= 3 {
@@ -517,6 +535,13 @@ impl RedisClient {
         }
         self.leases.handle_connection_up(now);
         self.queries.handle_connection_up();
+    }
+
+    /// Ends a connection to a replica, which may only answer queries. The next handshake shows whether the server is still a replica.
+    #[cold]
+    fn leave_replica(&mut self, now: Tick) {
+        self.handle_fault(now, ConnectionFault::BecameReplica, &[]);
+        self.must_disconnect = false;
     }
 
     /// Ends the connection, or the attempt to connect, because of a fault. Reports the server's error message if there is one, and

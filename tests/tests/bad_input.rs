@@ -329,7 +329,7 @@ fn invalid_urls_are_refused_before_connecting() -> Outcome {
         (format!("redis://:hunter2@{at}/1?db=2"), "two databases"),
         (
             format!("redis://:hunter2@{at}/?hunter2=1"),
-            "allowed are db",
+            "allowed are prefix",
         ),
         ("redis+unix://:hunter2@".into(), "no socket path"),
         ("redis+unix://run/socket".into(), "no host"),

@@ -13,6 +13,8 @@ pub struct ServerInfo {
     pub server_kind: ServerKind,
     /// The major and the minor version, if the server reported them.
     pub version: Option<(u16, u16)>,
+    /// Whether the server reported that it is a replica.
+    pub is_replica: bool,
 }
 
 /// The kind of server.
@@ -31,13 +33,13 @@ pub enum ServerKind {
 /// Reads the reply to `HELLO`. In RESP3, the reply is a map. In RESP2, it is an array in which keys and values alternate.
 ///
 /// # Errors
-/// Fails if the server is a node of a cluster, because clusters are not supported.
+/// Fails if the server is a node of a cluster or a Sentinel, because these are not supported.
 pub(super) fn server_info(reply: &Value<'_>) -> Result<ServerInfo, ConnectionFault> {
     let mut info = ServerInfo {
         protocol: 3,
         ..ServerInfo::default()
     };
-    let mut is_cluster = false;
+    let mut mode = None;
     let (Value::Map(fields) | Value::Array(fields)) = *reply else {
         return Ok(info);
     };
@@ -51,15 +53,19 @@ pub(super) fn server_info(reply: &Value<'_>) -> Result<ServerInfo, ConnectionFau
                 };
             }
             Some(b"version") => info.version = value.as_bytes().and_then(parse_version),
-            Some(b"mode") => is_cluster = value.as_bytes() == Some(b"cluster"),
+            Some(b"mode") => mode = value.as_bytes(),
+            Some(b"role") => {
+                info.is_replica = matches!(value.as_bytes(), Some(b"replica" | b"slave"))
+            }
             Some(b"proto") => info.protocol = if value.as_int() == Some(2) { 2 } else { 3 },
             _ => {}
         }
     }
-    match is_cluster {
-        true => Err(ConnectionFault::UnsuitableServer(UnsuitableServer::Cluster)),
-        false => Ok(info),
-    }
+    Err(ConnectionFault::UnsuitableServer(match mode {
+        Some(b"cluster") => UnsuitableServer::Cluster,
+        Some(b"sentinel") => UnsuitableServer::Sentinel,
+        _ => return Ok(info),
+    }))
 }
 
 /// Parses the version of a server: `8.6.3` is `(8, 6)`.
