@@ -1,5 +1,6 @@
 //! `tenure doctor`: checks whether a store is suitable for locks, and recommends fixes.
 
+mod connection;
 mod facts;
 mod probes;
 mod server;
@@ -62,10 +63,15 @@ enum CheckStatus {
 
 pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
     let store = SelectedStore::find(&args.store)?;
-    let (checks, is_connected) = match CheckedStore::connect(&store) {
-        Ok(store) => (store.run_checks(), true),
-        Err(error) => (vec![check_from_connection_error(&error)], false),
+    let (mut checks, connection_status) = match CheckedStore::connect(&store) {
+        Ok(store) => (store.run_checks(), None),
+        Err(error) => (
+            vec![check_from_connection_error(&error)],
+            Some(ExitError::from(error).status),
+        ),
     };
+    // The connection is always the first check.
+    checks.insert(1, Check::ok("locks", store.config().describe()));
     if args.json {
         let checks_json: Vec<Value> = checks.iter().map(Check::json).collect();
         print_json(&checks_json.into())?;
@@ -74,13 +80,13 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
         let lines: String = checks.iter().map(|check| check.text(colored)).collect();
         print(&lines)?;
     }
-    Ok(
-        match checks.iter().any(|check| check.status == CheckStatus::Fail) {
-            _ if !is_connected => exit::UNAVAILABLE,
-            true => FAILED_CHECK_EXIT_STATUS,
-            false => exit::SUCCESS,
-        },
-    )
+    let has_failed = checks.iter().any(|check| check.status == CheckStatus::Fail);
+    Ok(match connection_status {
+        Some(exit::USAGE) => exit::USAGE,
+        Some(_) => exit::UNAVAILABLE,
+        None if has_failed => FAILED_CHECK_EXIT_STATUS,
+        None => exit::SUCCESS,
+    })
 }
 
 /// The exit status if a check fails.

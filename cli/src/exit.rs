@@ -5,10 +5,10 @@ use std::fmt;
 use rustix::process::{Resource, Rlimit, Signal, getpid, kill_current_process_group, setrlimit};
 use signal_hook::consts::SIGKILL;
 use signal_hook::low_level::emulate_default_handler;
-use tenure::{Error, Reason};
+use tenure::{ConnectionFault, Error, Failure, Reason, ServerError, StoreFault};
 
 pub(crate) const SUCCESS: u8 = 0;
-/// A bad option, URL, duration or name.
+/// A bad option, URL, duration or name, or a URL that does not fit its server.
 pub(crate) const USAGE: u8 = 64;
 /// The store cannot be reached, does not accept requests at the moment, or cannot be used for locks.
 pub(crate) const UNAVAILABLE: u8 = 69;
@@ -127,8 +127,7 @@ impl From<Error> for ExitError {
         let (status, reason) = match &error {
             Error::TimedOut { .. } => (REFUSED, "refused"),
             Error::Denied(_) => (ACCESS_DENIED, "denied"),
-            // `Config` and `Input` mean that an option or the URL is invalid. Any other `Reason` means that the server is misconfigured.
-            Error::Misconfigured(Reason::Config(_) | Reason::Input(_)) => (USAGE, "usage"),
+            Error::Misconfigured(reason) if is_wrong_setting(reason) => (USAGE, "usage"),
             Error::Misconfigured(_)
             | Error::Unavailable(_)
             | Error::Protocol(_)
@@ -137,6 +136,26 @@ impl From<Error> for ExitError {
             _ => (BUG, "bug"),
         };
         ExitError::new(status, reason, error.to_string())
+    }
+}
+
+/// Returns whether an option or the URL has to change. Otherwise, something on the server has to.
+fn is_wrong_setting(reason: &Reason) -> bool {
+    use ConnectionFault::{Handshake, Store, TlsRefused};
+
+    match reason {
+        // The handshake with Redis fails in this way if the database does not exist.
+        Reason::Failure {
+            failure: Failure::Connection(Handshake(ServerError::Other)),
+            text,
+        } => text.as_ref().is_some_and(|text| text.contains("DB index")),
+        Reason::Failure { failure, .. } => {
+            matches!(
+                failure,
+                Failure::Connection(TlsRefused | Store(StoreFault::WrongSettings))
+            )
+        }
+        _ => true,
     }
 }
 

@@ -129,6 +129,7 @@ fn run_with_lock(
     let store = SelectedStore::find(&args.store)?;
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
+        messages.print_verbose(&format!("locks: {}", store.config().describe()));
     }
     loop {
         let result = run_once(args, messages, event_log, &store, (&sender, &inbox))?;

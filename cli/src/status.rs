@@ -32,17 +32,26 @@ pub(crate) struct StatusArgs {
 }
 
 pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
-    let locks = SelectedStore::find(&args.store)?.connect()?;
+    let store = SelectedStore::find(&args.store)?;
+    let locks = store.connect()?;
     let name = args.name.as_bytes();
     let inspection = locks.inspect(name)?;
     let status = LockStatus {
         name,
         inspection: inspection.as_ref(),
     };
+    #[cfg(feature = "postgres")]
+    let id = tenure::postgres::session_lock_id(store.config(), name);
+    #[cfg(not(feature = "postgres"))]
+    let id: Option<i64> = None;
     if args.json {
-        print_json(&Value::Object(status.json()))?;
+        let mut fields = status.json();
+        // A string, because many programs read JSON numbers with only 53 bits.
+        fields.extend(id.map(|id| ("id".to_owned(), id.to_string().into())));
+        print_json(&Value::Object(fields))?;
     } else {
-        print(&format!("{}{}", status.details(), advice(&status)))?;
+        let id = id.map(|id| format!("Id:      {id}\n")).unwrap_or_default();
+        print(&format!("{}{id}{}", status.details(), advice(&status)))?;
     }
     Ok(exit::SUCCESS)
 }

@@ -73,7 +73,7 @@ impl SelectedStore {
 
     fn new(url: String, source: StoreSource) -> Result<SelectedStore, ExitError> {
         let config = match Config::from_url(&url) {
-            Ok(config) if is_in_memory(&config) => Err(ExitError::usage(
+            Ok(config) if config.store_kind() == "memory" => Err(ExitError::usage(
                 "`memory:` cannot lock a command, because each run has its own memory; use sqlite:PATH for processes on one machine",
             )),
             result => result.map_err(ExitError::from),
@@ -113,11 +113,6 @@ impl SelectedStore {
         &self.config
     }
 
-    pub(crate) fn is_tls(&self) -> bool {
-        let scheme = self.url.split_once("://").map_or("", |(scheme, _)| scheme);
-        matches!(scheme, "rediss" | "valkeys")
-    }
-
     /// Returns the URL, including its password. Pass this URL only to a command that is allowed to use the store.
     pub(crate) fn url(&self) -> &str {
         &self.url
@@ -125,9 +120,10 @@ impl SelectedStore {
 
     /// Describes where the store is and which setting has selected it. The description contains no user name and no password.
     pub(crate) fn description(&self) -> String {
-        let server = match self.url.get(..6) {
-            Some(scheme) if scheme.eq_ignore_ascii_case("valkey") => "valkey",
-            _ => "redis",
+        let scheme = self.url.split(':').next().unwrap_or_default();
+        let server = match scheme.to_ascii_lowercase().contains("valkey") {
+            true => "valkey",
+            false => "redis",
         };
         let location = if let Some(path) = self.config.file() {
             let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -137,19 +133,13 @@ impl SelectedStore {
             )
         } else if let Some(url) = self.config.database() {
             format!("the database {url}")
+        } else if let Some(endpoint) = self.config.endpoint() {
+            format!("{server} at {endpoint}")
         } else {
-            let endpoint = self.config.endpoint();
-            format!(
-                "{server} at {}",
-                endpoint.map(ToString::to_string).unwrap_or_default()
-            )
+            self.config.describe()
         };
         format!("{location} ({})", self.source)
     }
-}
-
-fn is_in_memory(config: &Config) -> bool {
-    config.endpoint().is_none() && config.file().is_none() && config.database().is_none()
 }
 
 /// Fails if `tenure` has too few file descriptors left to open the store and start its child processes. Without this check, `tenure` could

@@ -14,7 +14,9 @@ use crate::options::LockOptions;
 use crate::runtime::Endpoint;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
-use crate::url::{DatabaseUrl, StoreLocation, Url};
+use crate::url::settings::MAX_TIMEOUT;
+use crate::url::tls_mode::TlsMode;
+use crate::url::{DatabaseUrl, StoreLocation, Url, schemes};
 
 /// The settings of a client: where the server is, and the defaults for all locks.
 ///
@@ -35,7 +37,7 @@ use crate::url::{DatabaseUrl, StoreLocation, Url};
 #[derive(Clone, Debug)]
 #[must_use = "settings do nothing without a client"]
 pub struct Config {
-    location: StoreLocation,
+    pub(crate) location: StoreLocation,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<Tls>,
     prefix: String,
@@ -65,47 +67,83 @@ impl Config {
     /// | `mysql://..`, `mariadb://..` | a MySQL or MariaDB database. Needs the crate `tenure-mysql` |
     /// | `memory:` | the memory of this process, for tests |
     ///
+    /// Connection strings work as providers and frameworks issue them: with `jdbc:` or `postgresql+psycopg://`, in quotes, in the form
+    /// `host=.. dbname=..` of libpq, and in the forms of .NET after `postgres:`, `mysql:` or `redis:`. White space around them does not
+    /// count. For PostgreSQL, this function also reads variables such as `PGPASSWORD`. In the repository, `docs/urls.md` has all rules.
+    ///
     /// Add parameters after a `?`, separated by `&`, each of them at most once:
     ///
-    /// | parameter | example | meaning |
-    /// |---|---|---|
-    /// | `db` | `2` | the number of the database, for the URL of a Unix socket |
-    /// | `prefix` | `billing:lock:` | [`prefix`](Config::prefix) |
-    /// | `client_name` | `billing` | [`client_name`](Config::client_name) |
-    /// | `connect_timeout` | `250ms`, `5s`, `1m` | [`connect_timeout`](Config::connect_timeout) |
-    /// | `reply_timeout` | `250ms`, `5s`, `1m` | [`reply_timeout`](Config::reply_timeout) |
-    /// | `max_reconnect_delay` | `250ms`, `5s`, `1m` | [`max_reconnect_delay`](Config::max_reconnect_delay) |
-    /// | `ca` | `/etc/redis/ca.pem` | `Tls::ca`: the certificate authorities to trust, instead of those of the system |
-    /// | `cert`, `key` | `/etc/redis/me.pem` | `Tls::certificate`: the client certificate and its key, if the server requires one |
-    /// | `server_name` | `redis.internal` | `Tls::server_name`: the name in the server's certificate, if it differs from the host |
+    /// | parameter | example | meaning | stores |
+    /// |---|---|---|---|
+    /// | `prefix` | `billing:lock:` | [`prefix`](Config::prefix) | all |
+    /// | `plain_keys` | `true` | [`plain_keys`](Config::plain_keys) | all |
+    /// | `label` | `worker-7` | [`label`](Config::label) | all |
+    /// | `reply_timeout` | `250ms`, `5s`, `1m` | [`reply_timeout`](Config::reply_timeout) | all |
+    /// | `connect_timeout` | `250ms`, `5s`, `15` | [`connect_timeout`](Config::connect_timeout) | servers |
+    /// | `max_reconnect_delay` | `250ms`, `5s`, `1m` | [`max_reconnect_delay`](Config::max_reconnect_delay) | servers |
+    /// | `tls` | `verify-full`, `verify-chain`, `encrypt-only` | encrypts, and says what is checked | servers |
+    /// | `ca` | `/etc/db/ca.pem` | the certificate authorities to trust, instead of those of the system | servers |
+    /// | `cert`, `key` | `/etc/db/me.pem` | the client certificate and its key, if the server requires one | servers |
+    /// | `server_name` | `db.internal` | the name in the server's certificate, if it differs from the host | servers |
+    /// | `db` | `2` | the number of the database, for the URL of a Unix socket | Redis, Valkey |
+    /// | `client_name` | `billing` | [`client_name`](Config::client_name) | Redis, Valkey |
+    /// | `mode` | `session` | locks belong to a database session, and their names have no prefix unless you set one | databases |
+    /// | `schema` | `jobs` | the schema of the tables | PostgreSQL |
+    /// | `numeric_ids` | `true` | a session lock whose name is a number has that number as its id | PostgreSQL |
+    /// | `table` | `__distributed_locks` | [`share_table`](Config::share_table) | files |
     ///
-    /// Which parameters are allowed depends on the store:
-    ///
-    /// - For a Redis or Valkey server: all parameters in the table above.
-    /// - For a file: `prefix`, `reply_timeout`, `label` (see [`label`](Config::label)) and `table` (see
-    ///   [`share_table`](Config::share_table)).
-    /// - For a database: `prefix`, `label`, the timeouts and `mode`. Tenure passes all other parameters to the database driver. With
-    ///   `mode=session`, a lock belongs to a database session and is not stored in a table. The names of session locks have no prefix
-    ///   unless you set one.
-    ///
-    /// Percent-encode special characters in the user, the password, the path and the values of parameters. None of the parameters in the
-    /// table turns off the verification of certificates.
+    /// Percent-encode special characters in the user, the password, the path and the values of parameters.
     ///
     /// # Errors
-    /// Returns [`Error::Misconfigured`] if the URL is invalid, if a parameter is repeated or not allowed, or if the scheme needs a Cargo
-    /// feature that is not enabled. The message says what is allowed, and never contains the password.
+    /// Returns [`Error::Misconfigured`] if the URL is invalid or longer than 16 KiB, if a parameter is repeated or not allowed, or if the
+    /// scheme needs a Cargo feature that is not enabled. The message says what is allowed, and never contains the password.
     pub fn from_url(url: &str) -> Result<Config, Error> {
-        let url = Url::parse(url)?;
-        let (mut config, query) = (Config::new(url.location), url.query);
-        let connection = &mut config.redis.connection;
-        (connection.user, connection.password) =
-            (url.connection_config.user, url.connection_config.password);
-        connection.database = url.connection_config.database;
-        #[cfg(feature = "tls")]
-        if url.tls {
-            config.tls = Some(Tls::from_url(&query)?);
+        let url = Url::parse(url, &|name| std::env::var(name).ok())?;
+        Config::of(url).map_err(Error::invalid_input)
+    }
+
+    /// Returns the settings of a client for a store that another crate provides, to pass to [`open_with`](crate::engine::open_with).
+    ///
+    /// Observers see the store under the name `kind`. Tenure reads `prefix`, `plain_keys`, `label` and the timeouts from the parameters of
+    /// the URL. [`database`](Config::database) returns the rest of the URL.
+    ///
+    /// ```
+    /// use tenure_client::Config;
+    ///
+    /// let config = Config::for_store("consul", "consul://token@kv1/jobs?prefix=app:&dc=north")?;
+    /// assert_eq!(config.store_kind(), "consul");
+    /// assert_eq!(config.database().unwrap().as_str(), "consul://token@kv1/jobs?dc=north");
+    /// assert_eq!(config.describe(), "consul://kv1/jobs, prefix \"app:\", mode lease");
+    /// # Ok::<(), tenure_client::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::Misconfigured`] if one of Tenure's parameters is invalid, or if `kind` is the name of a store of Tenure.
+    pub fn for_store(kind: &'static str, url: &str) -> Result<Config, Error> {
+        if schemes::is_known(kind) {
+            return Err(Error::invalid_input(format!(
+                "`{kind}` is the name of a store of Tenure; choose another name, or use Config::from_url"
+            )));
         }
-        if let Some(table) = query.text("table")? {
+        Config::of(Url::parse_for(kind, url)?).map_err(Error::invalid_input)
+    }
+
+    fn of(Url { location, settings }: Url) -> Result<Config, String> {
+        let mut config = Config::new(location);
+        if config.endpoint().is_some() {
+            let connection = &mut config.redis.connection;
+            connection.user = settings.get("user").map(Into::into);
+            connection.password = settings.get("password").map(Into::into);
+            connection.database = settings
+                .get("db")
+                .and_then(|db| db.parse().ok())
+                .unwrap_or(0);
+            #[cfg(feature = "tls")]
+            if TlsMode::of(&settings) != TlsMode::Off {
+                config.tls = Some(Tls::of(&settings));
+            }
+        }
+        if let Some(table) = settings.get("table") {
             config = config.share_table(table);
         }
         if matches!(config.database(), Some(url) if url.has_session_locks()) {
@@ -114,13 +152,14 @@ impl Config {
             config.prefix.clear();
             config.plain_keys = true;
         }
-        config.prefix = query.text("prefix")?.unwrap_or(config.prefix);
-        if let Some(name) = query.text("client_name")? {
+        config.prefix = settings.get("prefix").map_or(config.prefix, Into::into);
+        config.plain_keys = settings.flag("plain_keys")?.unwrap_or(config.plain_keys);
+        if let Some(name) = settings.get("client_name") {
             config = config.client_name(name);
         }
-        config.label = query.text("label")?;
+        config.label = settings.get("label").map(Into::into);
         for (name, timeout) in timeouts(&mut config.redis) {
-            *timeout = query.duration(name)?.unwrap_or(*timeout);
+            *timeout = settings.duration(name)?.unwrap_or(*timeout);
         }
         Ok(config)
     }
@@ -346,14 +385,59 @@ impl Config {
         }
     }
 
-    /// Returns the kind of store, as it is reported to observers.
-    pub(crate) fn store_name(&self) -> &'static str {
-        match self.location {
-            StoreLocation::Memory => "memory",
-            StoreLocation::Server(_) => "redis",
-            StoreLocation::File { .. } => "sqlite",
-            StoreLocation::Database(ref url) => url.kind(),
+    /// Returns the kind of store, as observers see it: `redis` (also for Valkey), `postgres`, `mysql` (also for MariaDB), `sqlite`,
+    /// `memory`, or the name that was given to [`for_store`](Config::for_store).
+    pub fn store_kind(&self) -> &'static str {
+        self.location.kind()
+    }
+
+    /// Returns how the connection is protected, as a value of the URL parameter `tls`: `verify-full`, `verify-chain`, `encrypt-only`,
+    /// `prefer` or `off`.
+    pub fn tls_mode(&self) -> &'static str {
+        let mode = self
+            .database()
+            .map_or(TlsMode::Off, |url| TlsMode::of(&url.settings));
+        #[cfg(feature = "tls")]
+        let mode = self.tls.as_ref().map_or(mode, |tls| tls.mode);
+        mode.name()
+    }
+
+    /// Describes which locks these settings select: the server, the database, the schema, the prefix and the mode. Two clients exclude each
+    /// other only if they agree on all of these. The text is meant for people, and contains no user and no password.
+    pub fn describe(&self) -> String {
+        let mut text = match &self.location {
+            StoreLocation::Memory => "memory".to_owned(),
+            StoreLocation::Server(endpoint) => {
+                let endpoint = endpoint.to_string();
+                format!(
+                    "{}, database {}",
+                    endpoint.escape_debug(),
+                    self.redis.connection.database
+                )
+            }
+            StoreLocation::File { path, table } => {
+                let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+                let table = table.as_ref().map(|table| format!(", table {table:?}"));
+                format!("file {path:?}{}", table.unwrap_or_default())
+            }
+            StoreLocation::Database(url) => url.describe(),
+        };
+        text += &format!(", prefix {:?}", self.prefix);
+        if self.plain_keys {
+            text += ", plain keys";
         }
+        match self.database().is_some_and(DatabaseUrl::has_session_locks) {
+            true => text + ", mode session",
+            false => text + ", mode lease",
+        }
+    }
+
+    /// Returns the key under which the store knows a lock. For the stores of this project.
+    #[doc(hidden)]
+    pub fn key(&self, name: &[u8]) -> Result<Vec<u8>, Error> {
+        let mut key = Vec::new();
+        self.names()?.write_key(name, &mut key)?;
+        Ok(key)
     }
 
     pub(crate) fn names(&self) -> Result<Names, Error> {
@@ -397,8 +481,6 @@ fn timeouts(redis: &mut RedisConfig) -> [(&'static str, &mut Duration); 3] {
 
 /// The shortest value that a timeout can have.
 const MIN_TIMEOUT: Duration = Duration::from_millis(1);
-/// The longest value that a timeout can have.
-const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns `host:pid`, shortened to the maximum length of a label.
 fn host_label() -> String {
@@ -446,10 +528,10 @@ mod tests {
     fn url_parameter_errors_explain_the_problem_without_showing_values() {
         for (text, expected_text) in [
             ("db=1&hunter2=2", "parameter 2"),
-            ("hunter2", "allowed are db, prefix"),
+            ("hunter2", "allowed are prefix, label"),
             ("secret", "parameter 1 of"),
             ("hunter2hunter2hunter2hunter2hunter=1", "parameter 1 of"),
-            ("DB=1", "parameter `DB`"),
+            ("DBS=1", "parameter `DBS`"),
             ("insecure=true", "is not known"),
             ("db=1&db=1", "`db` twice"),
             ("prefix=hunter2&prefix=hunter2", "`prefix` twice"),
@@ -460,12 +542,11 @@ mod tests {
             ("ca=", "`ca` no value"),
             ("cert=hunter2", "only one of cert and key"),
             ("key=hunter2", "only one of cert and key"),
-            ("connect_timeout=5", "ms, s or m"),
+            ("reply_timeout=5", "ms, s or m"),
             ("connect_timeout=hunter2", "ms, s or m"),
             ("connect_timeout=-5s", "ms, s or m"),
             ("connect_timeout=1.5s", "ms, s or m"),
             ("connect_timeout=5h", "ms, s or m"),
-            ("connect_timeout=5%73", "ms, s or m"),
             ("connect_timeout=99999999999s", "ms, s or m"),
         ] {
             let error = Config::from_url(&format!("rediss://h?{text}")).unwrap_err();

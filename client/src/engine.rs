@@ -41,7 +41,8 @@
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-//! let (locks, driver) = open_with(tenure_tokio::TokioRuntime::new(), &Config::in_memory(), Generous)?;
+//! let config = Config::for_store("generous", "generous://?prefix=app:")?;
+//! let (locks, driver) = open_with(tenure_tokio::TokioRuntime::new(), &config, Generous)?;
 //! tokio::spawn(driver);
 //! let lock = locks.acquire("a").await?;
 //! assert!(lock.release().await?.confirmed);

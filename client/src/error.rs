@@ -190,7 +190,7 @@ impl std::error::Error for Error {
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use ConnectionFault::{ConnectFailed, Store, TlsRefused};
+        use ConnectionFault::{Closed, ConnectFailed, Store, TlsRefused};
 
         match self {
             Reason::Config(error) => error.fmt(f),
@@ -200,8 +200,10 @@ impl fmt::Display for Reason {
                 (Failure::Connection(ConnectFailed | TlsRefused), Some(text)) => {
                     write!(f, "cannot connect to {text}")
                 }
-                // Do not write "the server says" before the text, because the store may be a local file.
-                (Failure::Connection(Store(_)), Some(text)) => write!(f, "{failure} ({text})"),
+                // Do not write "the server says" before the text, because the store may be a local file, or the text may be advice.
+                (Failure::Connection(Store(_) | Closed), Some(text)) => {
+                    write!(f, "{failure} ({text})")
+                }
                 (Failure::Server(ServerError::Other), Some(text)) => write!(f, "{failure}: {text}"),
                 (_, Some(text)) => write!(f, "{failure} (the server says: {text})"),
             },

@@ -44,6 +44,7 @@ mod api;
 mod clock_comparison;
 mod compat;
 mod config;
+mod connect;
 mod debug;
 pub mod engine;
 mod error;

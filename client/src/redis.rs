@@ -17,7 +17,6 @@ use tenure_core::time::Tick;
 use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::error::{Error, PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
-use crate::memory::memory_with;
 use crate::open::open;
 use crate::runtime::{Endpoint, Runtime, Stream};
 use crate::shared_state::create_shared_state;
@@ -27,28 +26,12 @@ use crate::shared_state::machine::{Machine, MachineEvent, ReceiveResult};
 /// The maximum number of reads before the client checks its deadlines.
 const MAX_READS_PER_ROUND: usize = 16;
 
-/// Connects to the Redis or Valkey server that `config` specifies. If `config` specifies no server, creates a store in memory. The caller
-/// must run the returned driver.
-///
-/// Nothing is sent before the driver is polled. Most programs use the `connect` function of a runtime crate, which spawns the driver.
-///
-/// # Errors
-/// Returns [`Error::Misconfigured`] if the prefix, the label, the client name, a timeout or a default option is invalid, or if a file for
-/// TLS cannot be used.
-pub fn connect_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Driver), Error> {
-    let other_store = match (config.file(), config.database()) {
-        (Some(_), _) => Some(("a file", "sqlite")),
-        (_, Some(url)) => Some(("a database", url.kind())),
-        _ => None,
-    };
-    if let Some((what, feature)) = other_store {
-        return Err(Error::invalid_input(format!(
-            "these settings name {what}: add the feature `{feature}` of the crate tenure and use its connect, or open it with tenure-{feature}"
-        )));
-    }
-    let Some(endpoint) = config.endpoint().cloned() else {
-        return memory_with(runtime, config);
-    };
+/// Creates a client of the Redis or Valkey server at `endpoint`.
+pub(crate) fn connect<R: Runtime>(
+    runtime: R,
+    config: &Config,
+    endpoint: Endpoint,
+) -> Result<(Locks, Driver), Error> {
     #[cfg(feature = "tls")]
     if let Some(tls) = &config.tls {
         let connector = Arc::new(crate::tls::Connector::new(tls, &endpoint)?);

@@ -32,9 +32,9 @@ use std::task::{Context, Poll};
 
 pub use tenure_core::time::Tick;
 
+pub use crate::connect::connect_with;
 pub use crate::memory::memory_with;
 pub use crate::process::OwnerProcess;
-pub use crate::redis::connect_with;
 pub use crate::shared_state::blocking_reader::{BlockingReader, SocketReadPermit};
 pub use crate::shared_state::driver::Driver;
 

@@ -67,7 +67,7 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
         owner_process: OwnerProcess::current(),
         job_runner: machine.job_runner(),
         observers: config.observers.clone(),
-        store_name: config.store_name(),
+        store_name: config.store_kind(),
         state: Mutex::new(ClientState::new(machine, Arc::clone(&runtime), is_observed)),
         runtime,
     }))

@@ -2,6 +2,7 @@
 
 mod explain;
 mod stream;
+mod verifier;
 
 use std::fs;
 use std::io;
@@ -14,15 +15,19 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use crate::engine::StoreError;
 use crate::error::Error;
 use crate::runtime::{Endpoint, Stream};
-use crate::url::query::UrlQuery;
+use crate::url::DatabaseUrl;
+use crate::url::settings::Settings;
+use crate::url::tls_mode::TlsMode;
 use stream::TlsStream;
+use verifier::Verifier;
 
 /// The settings for TLS: which certificates to trust, and which client certificate to present. Pass these settings to
 /// [`Config::tls`](crate::Config::tls), or use the parameters of a `rediss://` or `valkeys://` URL.
 ///
-/// The client always verifies the server's certificate: its chain, its validity period and its name. The client supports TLS 1.2 and 1.3.
+/// By default, the client verifies the server's certificate: its chain, its validity period and its name. It supports TLS 1.2 and 1.3.
 ///
 /// The client reads the certificate and key files when it is created, to report errors immediately. It reads them again for every new
 /// connection, so you can renew a certificate without a restart.
@@ -44,6 +49,7 @@ pub struct Tls {
     ca: Option<PathBuf>,
     certificate: Option<(PathBuf, PathBuf)>,
     server_name: Option<String>,
+    pub(crate) mode: TlsMode,
 }
 
 impl Tls {
@@ -55,18 +61,14 @@ impl Tls {
         Tls::default()
     }
 
-    pub(crate) fn from_url(query: &UrlQuery<'_>) -> Result<Tls, Error> {
-        let (cert, key) = (query.path("cert")?, query.path("key")?);
-        if cert.is_some() != key.is_some() {
-            return Err(Error::invalid_input(
-                "the URL has only one of cert and key: a client certificate needs both files",
-            ));
+    pub(crate) fn of(settings: &Settings) -> Tls {
+        let path = |name| settings.get(name).map(PathBuf::from);
+        Tls {
+            ca: path("ca"),
+            certificate: path("cert").zip(path("key")),
+            server_name: settings.get("server_name").map(Into::into),
+            mode: TlsMode::of(settings),
         }
-        Ok(Tls {
-            ca: query.path("ca")?,
-            certificate: cert.zip(key),
-            server_name: query.text("server_name")?,
-        })
     }
 
     /// Trusts only the certificate authorities in this PEM file, usually those of your organization. To trust a self-signed server
@@ -88,6 +90,78 @@ impl Tls {
         self.server_name = Some(name.into());
         self
     }
+
+    /// Checks that a trusted authority has signed the server's certificate, but not the name in it. Every server with a certificate from
+    /// that authority can then pose as yours, so use this together with [`ca`](Tls::ca).
+    pub fn verify_chain_only(mut self) -> Tls {
+        self.mode = TlsMode::VerifyChain;
+        self
+    }
+
+    /// Encrypts the connection, but accepts every certificate. This protects against listeners, but not against a false server.
+    pub fn encrypt_only(mut self) -> Tls {
+        self.mode = TlsMode::EncryptOnly;
+        self
+    }
+
+    /// Reads the files that the URL of a database names, and returns the settings for rustls. For the stores of this project.
+    #[doc(hidden)]
+    pub fn config_for_database(url: &DatabaseUrl) -> Result<ClientConfig, String> {
+        let tls = Tls::of(&url.settings);
+        tls.config(&tls.system_roots()?)
+    }
+
+    /// Explains an error of rustls on a connection to the database at `host`. For the stores of this project.
+    #[doc(hidden)]
+    pub fn explain_for_database(error: &rustls::Error, host: &str) -> StoreError {
+        explain::store_error(error, ServerName::try_from(host).ok().as_ref())
+    }
+
+    /// Returns the system's root certificates, or none if they are not needed.
+    fn system_roots(&self) -> Result<Arc<RootCertStore>, &'static str> {
+        let mut roots = RootCertStore::empty();
+        if self.ca.is_none() && self.mode >= TlsMode::VerifyChain {
+            // Skip certificates that cannot be parsed, because the other certificates are still usable.
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            if roots.is_empty() {
+                return Err(
+                    "this system has no trusted certificate authorities; install ca-certificates, or set ca",
+                );
+            }
+        }
+        Ok(Arc::new(roots))
+    }
+
+    fn config(&self, system_roots: &Arc<RootCertStore>) -> Result<ClientConfig, String> {
+        #[allow(
+            deprecated,
+            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
+        )]
+        let provider = ring::default_provider();
+        let (roots, trusted) = match &self.ca {
+            None => (Arc::clone(system_roots), Vec::new()),
+            Some(file) => read_root_certificates(file)?,
+        };
+        let verifier = Verifier {
+            mode: self.mode,
+            roots,
+            trusted,
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match &self.certificate {
+            None => builder.with_no_client_auth(),
+            Some((chain, key)) => builder
+                .with_client_auth_cert(read_certificates(chain)?, read_private_key(key)?)
+                .map_err(|error| explain::invalid_client_certificate(chain, key, &error))?,
+        };
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
 }
 
 /// Opens TLS connections to one server.
@@ -107,10 +181,7 @@ impl Connector {
     pub(crate) fn new(tls: &Tls, endpoint: &Endpoint) -> Result<Connector, Error> {
         let connector = Connector {
             name: server_name(tls, endpoint).map_err(Error::invalid_input)?,
-            system_root_certificates: Arc::new(match tls.ca {
-                None => system_roots().map_err(Error::invalid_input)?,
-                Some(_) => RootCertStore::empty(),
-            }),
+            system_root_certificates: tls.system_roots().map_err(Error::invalid_input)?,
             tls: tls.clone(),
         };
         connector.config().map_err(Error::invalid_input)?;
@@ -133,27 +204,7 @@ impl Connector {
     }
 
     fn config(&self) -> Result<ClientConfig, String> {
-        let roots = match &self.tls.ca {
-            None => Arc::clone(&self.system_root_certificates),
-            Some(file) => Arc::new(read_root_certificates(file)?),
-        };
-        #[allow(
-            deprecated,
-            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
-        )]
-        let provider = ring::default_provider();
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots);
-        let mut config = match &self.tls.certificate {
-            None => builder.with_no_client_auth(),
-            Some((chain, key)) => builder
-                .with_client_auth_cert(read_certificates(chain)?, read_private_key(key)?)
-                .map_err(|error| explain::invalid_client_certificate(chain, key, &error))?,
-        };
-        config.resumption = Resumption::disabled();
-        Ok(config)
+        self.tls.config(&self.system_root_certificates)
     }
 }
 
@@ -170,26 +221,18 @@ fn server_name(tls: &Tls, endpoint: &Endpoint) -> Result<ServerName<'static>, &'
     name.ok_or("the server name for TLS is not a valid host name or IP address; set server_name")
 }
 
-fn system_roots() -> Result<RootCertStore, &'static str> {
-    let certificates = rustls_native_certs::load_native_certs();
-    let mut roots = RootCertStore::empty();
-    // Skip certificates that cannot be parsed, because the other certificates are still usable.
-    roots.add_parsable_certificates(certificates.certs);
-    match roots.is_empty() {
-        false => Ok(roots),
-        true => Err(
-            "this system has no trusted certificate authorities; install ca-certificates, or set ca",
-        ),
+/// Returns the certificates of a file: as authorities, and as they are.
+fn read_root_certificates(
+    file: &Path,
+) -> Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>), String> {
+    let (mut roots, certificates) = (RootCertStore::empty(), read_certificates(file)?);
+    match roots.add_parsable_certificates(certificates.iter().cloned()) {
+        (0, _) => Err(format!(
+            "{} has a bad certificate, and no other",
+            file.display()
+        )),
+        _ => Ok((Arc::new(roots), certificates)),
     }
-}
-
-fn read_root_certificates(file: &Path) -> Result<RootCertStore, String> {
-    let mut roots = RootCertStore::empty();
-    for certificate in read_certificates(file)? {
-        let add_result = roots.add(certificate);
-        add_result.map_err(|error| format!("{} has a bad certificate: {error}", file.display()))?;
-    }
-    Ok(roots)
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -37,6 +37,7 @@ pub struct Setup {
     keep_data: bool,
     port: Option<u16>,
     tls: bool,
+    is_sentinel: bool,
     files: Vec<(String, String)>,
 }
 
@@ -74,6 +75,7 @@ impl Server {
             keep_data: false,
             port: None,
             tls: false,
+            is_sentinel: false,
             files: Vec::new(),
         }
     }
@@ -241,6 +243,9 @@ impl Server {
         };
         let append = if self.setup.keep_data { "yes" } else { "no" };
         let mut arguments: Vec<String> = prefix.to_vec();
+        if self.setup.is_sentinel {
+            arguments.extend(["sentinel.conf", "--sentinel"].map(str::to_owned));
+        }
         arguments.extend(
             [
                 (port, self.port.to_string()),
@@ -324,6 +329,13 @@ impl Setup {
     pub fn file(mut self, name: &str, text: &str) -> Self {
         self.files.push((name.to_owned(), text.to_owned()));
         self
+    }
+
+    /// Starts a Sentinel that watches no server.
+    #[must_use]
+    pub fn sentinel(mut self) -> Self {
+        self.is_sentinel = true;
+        self.file("sentinel.conf", "")
     }
 
     /// Makes the TCP port accept only TLS. The server presents `certificate` and trusts `authority`.

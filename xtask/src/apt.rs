@@ -231,7 +231,8 @@ const fn package(kind: ServerVersion) -> &'static str {
     match kind {
         ServerVersion::Redis70 | ServerVersion::Redis86 => "redis-tools",
         ServerVersion::Valkey81 | ServerVersion::Valkey91 => "valkey-tools",
-        ServerVersion::MariaDb => "mariadb-server-core",
+        // Beside the server, this package has the plugin for logins with ed25519.
+        ServerVersion::MariaDb => "mariadb-server",
         ServerVersion::MySql => "mysql-server-core",
     }
 }

@@ -101,7 +101,13 @@ fn ensure(
     let mut found: BTreeMap<ServerVersion, InstalledServer> = BTreeMap::new();
     let mut missing: Vec<ServerVersion> = Vec::new();
     for kind in ServerVersion::ALL.into_iter().chain(ServerVersion::SQL) {
-        let cached = || InstalledServer::probe(kind, &known.find(kind)?.argv);
+        // A download of MariaDB without the plugin for ed25519 is replaced.
+        let plugins = folder.join(kind.id()).join("usr/lib/mysql/plugin");
+        let lacks_plugin = kind == ServerVersion::MariaDb
+            && folder.join(kind.id()).exists()
+            && !plugins.join("auth_ed25519.so").exists();
+        let cached =
+            || InstalledServer::probe(kind, &known.find(kind).filter(|_| !lacks_plugin)?.argv);
         let entry = match ServerVersion::SQL.contains(&kind) && !wanted.contains(&kind) {
             true => known.find(kind).cloned(),
             false => on_path(kind).or_else(cached),

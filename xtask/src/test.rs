@@ -193,7 +193,7 @@ fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     steps.run("crates of the stores", &[], &tests(STORES, "", "--tests"));
     let line = format!("cargo test {STORES} --doc");
     steps.run("documentation of the stores", &[], &line);
-    let targets = "--test commands --test databases --test full_disk --test race";
+    let targets = "--test commands --test databases --test full_disk --test race --test urls";
     let line = tests(&format!("{QUICK} {targets}"), "", "");
     steps.run(
         "tests for all stores",

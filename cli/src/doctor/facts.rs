@@ -13,6 +13,8 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// `tenure doctor` warns if the free disk space is below this limit. The SQLite file is small, but its journal can temporarily grow.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
+/// Before this patch of 6.2, scripts ignore `min-replicas-to-write`.
+const MIN_REDIS_PATCH: u16 = 7;
 
 /// Checks what a Redis or Valkey server reports about itself. `request_and_reply_times` says when `info` was requested and when it arrived.
 pub(super) fn check_server(
@@ -71,15 +73,14 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
             "grant this user delete on tenure_locks, tenure_holders and tenure_queue",
         ));
     }
-    if let Some(schemas) = info.fact("other_schemas") {
-        checks.push(Check::warn(
+    checks.extend(info.fact("schema").map(|schema| match info.fact("other_schemas") {
+        Some(others) => Check::warn(
             "schema",
-            format!(
-                "clients that use the tables in another schema do not see these locks: {schemas}"
-            ),
-            "give all clients that share locks the same search_path",
-        ));
-    }
+            format!("{schema}; clients that use the tables in another schema do not see these locks: {others}"),
+            "give all clients that share locks the same schema=NAME",
+        ),
+        None => Check::ok("schema", schema),
+    }));
     if info.fact("notifications") == Some("no") {
         checks.push(Check::warn(
             "notifications",
@@ -164,10 +165,21 @@ fn check_version(info: &StoreInfo, server: &ServerInfo) -> Check {
         .map(str::to_owned)
         .or(short_version)
         .unwrap_or_default();
+    let patch = version
+        .split('.')
+        .nth(2)
+        .and_then(|patch| patch.parse::<u16>().ok());
     let text = format!("{} {version}", software_name(server.server_kind));
     match (server.server_kind, server.version) {
         (ServerKind::Redis, Some(version)) if version < MIN_REDIS_VERSION => {
-            Check::fail("version", text, "use Redis 6.2 or newer, or Valkey")
+            Check::fail("version", text, "use Redis 6.2.7 or newer, or Valkey")
+        }
+        (ServerKind::Redis, Some(MIN_REDIS_VERSION))
+            if patch.is_some_and(|patch| patch < MIN_REDIS_PATCH) =>
+        {
+            let fix =
+                "use Redis 6.2.7 or newer: in this version, scripts ignore min-replicas-to-write";
+            Check::warn("version", text, fix)
         }
         _ => Check::ok("version", text.trim_end().to_owned()),
     }

@@ -106,7 +106,8 @@ impl<'a> Probe<'a> {
     /// Checks that a lock can be renewed and released.
     fn check_renew_and_release(&self, lock: BlockingLock) -> Vec<Check> {
         let permissions = self.required_acl_permissions();
-        let renew_check = match lock.renew_now() {
+        // The first renewal sends its script with `EVAL`, and later ones use `EVALSHA`.
+        let renew_check = match lock.renew_now().and_then(|()| lock.renew_now()) {
             Ok(()) => Check::ok("renew", "allowed"),
             Err(error) => Check::fail("renew", message(&error), advice_for(&error, permissions)),
         };
@@ -179,7 +180,7 @@ impl<'a> Probe<'a> {
                 .is_some_and(|version| version >= minimum)
         };
         match self.server.server_kind {
-            ServerKind::Redis if has_version((8, 4)) => "+set +delex",
+            ServerKind::Redis if has_version((8, 4)) => "+set +delex +eval +evalsha +get +pexpire",
             ServerKind::Valkey if has_version((9, 0)) => "+set +delifeq",
             ServerKind::Valkey if has_version((8, 1)) => "+set +eval +evalsha +get +del",
             _ => "+set +eval +evalsha +get +pexpire +del",

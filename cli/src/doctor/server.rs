@@ -4,11 +4,10 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use tenure::blocking::{BlockingLocks, connect_config};
-use tenure::runtime::Endpoint;
 use tenure::{Config, Error, Event, Observer, ServerInfo, ServerKind};
 
 use super::probes::Probe;
-use super::{Check, facts};
+use super::{Check, connection, facts};
 use crate::store::SelectedStore;
 
 /// A store that `tenure doctor` checks, and the connection to the store.
@@ -17,7 +16,6 @@ pub(super) struct CheckedStore {
     locks: BlockingLocks,
     reports: Arc<ConnectionObserver>,
     connect_time: Duration,
-    is_tls: bool,
 }
 
 /// Collects the client's connection events. They are delivered asynchronously, so an event can arrive shortly after `connect` has returned.
@@ -50,7 +48,6 @@ impl CheckedStore {
             locks,
             reports,
             connect_time: started_at.elapsed(),
-            is_tls: store.is_tls(),
         })
     }
 
@@ -62,21 +59,23 @@ impl CheckedStore {
             None => ServerInfo::default(),
         };
         let mut checks = vec![self.check_connection()];
-        checks.extend(self.check_encryption());
         let query_start = SystemTime::now();
-        match self.locks.store_info() {
+        let store_info = self.locks.store_info();
+        checks.extend(connection::check_encryption(
+            &self.config,
+            store_info.as_ref().ok(),
+        ));
+        checks.extend(store_info.iter().flat_map(connection::check_hosts));
+        match store_info {
             Err(error) => checks.push(Check::fail(
                 "server",
                 error.to_string(),
                 "run tenure doctor again",
             )),
-            Ok(store_info) if self.config.file().is_some() => {
+            Ok(store_info) if self.config.store_kind() == "sqlite" => {
                 checks.extend(facts::check_sqlite_file(&store_info));
             }
-            Ok(store_info) if self.config.database().is_some() => {
-                checks.extend(facts::check_database(&store_info));
-            }
-            Ok(store_info) => {
+            Ok(store_info) if self.config.store_kind() == "redis" => {
                 let request_and_reply_times = (query_start, SystemTime::now());
                 checks.extend(facts::check_server(
                     &store_info,
@@ -84,6 +83,7 @@ impl CheckedStore {
                     request_and_reply_times,
                 ));
             }
+            Ok(store_info) => checks.extend(facts::check_database(&store_info)),
         }
         let probe = Probe::new(&self.locks, server);
         checks.extend(probe.measure_round_trips());
@@ -105,27 +105,6 @@ impl CheckedStore {
         let protocol = self.reports.server().protocol;
         Check::ok("reach", format!("{endpoint} in {ms} ms, RESP{protocol}"))
     }
-
-    /// Checks that the connection is encrypted if the server is on another machine. Returns `None` for files and databases.
-    fn check_encryption(&self) -> Option<Check> {
-        Some(match self.config.endpoint()? {
-            _ if self.is_tls => Check::ok("tls", "the certificate is trusted"),
-            Endpoint::Tcp { host, .. } if is_loopback(host) => {
-                Check::ok("tls", "not needed on this machine")
-            }
-            Endpoint::Tcp { .. } => Check::warn(
-                "tls",
-                "passwords and owner tokens are sent unencrypted",
-                "enable TLS on the server, and use a rediss:// URL",
-            ),
-            _ => Check::ok("tls", "not needed for a Unix socket"),
-        })
-    }
-}
-
-fn is_loopback(host: &str) -> bool {
-    let address = host.parse::<std::net::IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 impl ConnectionObserver {

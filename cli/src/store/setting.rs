@@ -86,14 +86,23 @@ fn non_empty_variable(name: &str) -> Result<Option<OsString>, ExitError> {
 /// Reads the URL from a file. Ignores blank lines and comments.
 fn read_url(path: &Path) -> Result<String, ExitError> {
     let readable_path = escape_unprintable(path.as_os_str().as_encoded_bytes());
-    let text = fs::read_to_string(path).map_err(|error| {
+    let bytes = fs::read(path).map_err(|error| {
         ExitError::usage(format!(
             "{readable_path} contains the URL of the store, but cannot be read: {error}; allow this user to read it, or use --store URL"
         ))
     })?;
-    let lines = text.lines().map(str::trim);
+    let text = decode(&bytes);
+    let lines = text
+        .trim_start_matches('\u{feff}')
+        .split(['\n', '\r'])
+        .map(str::trim);
     let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     match (lines.next(), lines.next()) {
+        (Some(url), None) if url.contains(char::REPLACEMENT_CHARACTER) => {
+            Err(ExitError::usage(format!(
+                "the URL in {readable_path} is not valid UTF-8; save the file as UTF-8, or percent-encode the URL"
+            )))
+        }
         (Some(url), None) => Ok(url.to_owned()),
         (None, _) => Err(ExitError::usage(format!(
             "{readable_path} contains no URL; write the URL of the store into the file, or remove the file"
@@ -102,6 +111,18 @@ fn read_url(path: &Path) -> Result<String, ExitError> {
             "{readable_path} has more than one line; keep only the URL of the store, and comments that start with #"
         ))),
     }
+}
+
+/// Decodes UTF-8, or UTF-16 after a byte order mark, as Windows tools write it. Invalid bytes are replaced, because they do no harm in a
+/// comment.
+fn decode(bytes: &[u8]) -> String {
+    let unit = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8_lossy(bytes).into_owned(),
+    };
+    let (pairs, _) = bytes.as_chunks();
+    String::from_utf16_lossy(&pairs.iter().copied().map(unit).collect::<Vec<_>>())
 }
 
 impl fmt::Display for StoreSource {

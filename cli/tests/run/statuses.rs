@@ -376,7 +376,8 @@ fn verbose_option_prints_which_store_is_used() {
     let message = stderr(&run.output());
     let file = markers.path_string("state/tenure/locks.db");
     let store = format!("tenure: using the file {file} (default)");
-    assert_eq!(message, format!("{store}\ntenure: acquired `a`\n"));
+    let locks = format!(r#"tenure: locks: file "{file}", prefix "lock:", mode lease"#);
+    assert_eq!(message, format!("{store}\n{locks}\ntenure: acquired `a`\n"));
 }
 
 #[test]

@@ -257,11 +257,11 @@ fn doctor_checks_the_tls_certificate() {
     let url = format!("{}?ca={}", server.url(), ca_file.display());
     let (status, value) = json_output(&mut tenure_on(&url, &["doctor"]));
     assert_eq!(status, 0);
-    assert_eq!(value[1]["check"], "tls");
-    assert_eq!(value[1]["detail"], "the certificate is trusted");
+    assert_eq!(value[2]["check"], "tls");
+    assert_eq!(value[2]["detail"], "the certificate is trusted");
     // Without the option `ca`, the certificate is not trusted.
     let (status, value) = json_output(&mut tenure_on(&server.url(), &["doctor"]));
-    assert_eq!((status, value.as_array().unwrap().len()), (69, 1));
+    assert_eq!((status, value.as_array().unwrap().len()), (64, 2));
     assert_eq!(value[0]["status"], "fail");
 }
 

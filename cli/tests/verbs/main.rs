@@ -6,6 +6,7 @@ mod doctor;
 mod harness;
 mod help_texts;
 mod installed_files;
+mod selected_locks;
 mod snapshots;
 mod status_and_release;
 mod watch_command;

@@ -45,7 +45,7 @@ pub fn open_with<R: Runtime, E: Engine>(
     #[cfg(feature = "tls")]
     if config.tls.is_some() && config.database().is_some() {
         return Err(Error::invalid_input(
-            "Config::tls works only with Redis and Valkey; add sslmode=require (PostgreSQL) or require_ssl=true (MySQL) to the URL",
+            "Config::tls works only with Redis and Valkey; for a database, add tls=verify-full to the URL",
         ));
     }
     let settings = config.redis_config()?;

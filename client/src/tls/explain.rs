@@ -1,4 +1,4 @@
-//! Error messages for TLS. Only the first 200 characters of a message reach the caller.
+//! Error messages for TLS. Only the start of a long message reaches the caller.
 
 use std::io;
 use std::path::Path;
@@ -6,7 +6,54 @@ use std::path::Path;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
+use tenure_core::error::StoreFault;
+
+use crate::engine::StoreError;
 use crate::error::{PERMANENT_TLS_ERROR_PREFIX, TEMPORARY_TLS_ERROR_PREFIX};
+
+/// Two errors of the certificate parser, which rustls passes on without a type.
+pub(super) const IS_AUTHORITY: &str = "CaUsedAsEndEntity";
+pub(super) const OLD_VERSION: &str = "UnsupportedCertVersion";
+
+/// The alerts with which a server rejects the certificate of the client.
+const REJECTIONS: [AlertDescription; 8] = [
+    AlertDescription::BadCertificate,
+    AlertDescription::CertificateExpired,
+    AlertDescription::CertificateRevoked,
+    AlertDescription::CertificateUnknown,
+    AlertDescription::UnsupportedCertificate,
+    AlertDescription::UnknownCA,
+    AlertDescription::DecryptError,
+    AlertDescription::AccessDenied,
+];
+
+/// Returns whether this is the error [`IS_AUTHORITY`] or [`OLD_VERSION`].
+pub(super) fn has_cause(error: &Error, cause: &str) -> bool {
+    matches!(error, Error::InvalidCertificate(CertificateError::Other(other)) if other.to_string() == cause)
+}
+
+/// Explains a rustls error as a database does: with the advice first.
+pub(super) fn store_error(error: &Error, name: Option<&ServerName<'_>>) -> StoreError {
+    let text = explain_error(error, name).to_string();
+    let Some(text) = text.strip_prefix(PERMANENT_TLS_ERROR_PREFIX) else {
+        return StoreError::new(
+            StoreFault::Io,
+            format!("check that the server is running; {text}"),
+        );
+    };
+    let fault = match error {
+        Error::AlertReceived(alert)
+            if *alert == AlertDescription::CertificateRequired || REJECTIONS.contains(alert) =>
+        {
+            StoreFault::Denied
+        }
+        _ => StoreFault::WrongSettings,
+    };
+    let (problem, advice) = text
+        .split_once("; ")
+        .unwrap_or((text, "check the certificate of the server"));
+    StoreError::new(fault, format!("{advice}; {problem}"))
+}
 
 /// Creates an error for a problem that can go away even if the settings stay the same.
 pub(super) fn temporary_error(why: impl AsRef<str>) -> io::Error {
@@ -24,14 +71,7 @@ pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io:
             AlertDescription::CertificateRequired => {
                 "the server requires a client certificate; set cert and key"
             }
-            AlertDescription::BadCertificate
-            | AlertDescription::CertificateExpired
-            | AlertDescription::CertificateRevoked
-            | AlertDescription::CertificateUnknown
-            | AlertDescription::UnsupportedCertificate
-            | AlertDescription::UnknownCA
-            | AlertDescription::DecryptError
-            | AlertDescription::AccessDenied => &format!(
+            alert if REJECTIONS.contains(alert) => &format!(
                 "the server rejected the client certificate ({alert:?}); check that it is valid, and that the server trusts its authority"
             ),
             // With TLS 1.2, a missing client certificate can also cause this alert.
@@ -62,7 +102,7 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
     let what = match error {
         // `BadSignature` usually means that the certificate authority was recreated with the same name but a new key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is not signed by a trusted authority; set ca to the certificate of its authority"
+            "is not signed by a trusted authority; set ca to the certificate of its authority (in psql: sslrootcert), or add tls=encrypt-only to skip the check"
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "has expired; renew it on the server, or correct the clock of this machine"
@@ -72,18 +112,31 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
         }
         CertificateError::NotValidForName => return wrong_name(SET_SERVER_NAME),
         CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
-            return wrong_name("it contains no name at all");
+            return wrong_name(
+                "it contains no name at all, so add tls=verify-chain to check only its authority",
+            );
         }
         CertificateError::NotValidForNameContext { presented, .. } => {
             let names = presented.iter().map(|shown| extract_quoted_name(shown));
             let names: Vec<&str> = names.take(3).collect();
-            return wrong_name(&format!("{SET_SERVER_NAME}: {}", names.join(", ")));
+            return wrong_name(&format!(
+                "{SET_SERVER_NAME}: {}, or add tls=verify-chain to check only its authority",
+                names.join(", ")
+            ));
         }
         CertificateError::Revoked => "has been revoked",
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "is not a server certificate"
         }
-        CertificateError::Other(OtherError(other)) => &format!("cannot be used: {other}"),
+        CertificateError::Other(OtherError(other)) => match &*other.to_string() {
+            IS_AUTHORITY => {
+                "is self-signed as an authority (CA:TRUE); set ca to it (in psql: sslrootcert; not possible on MySQL), or add tls=encrypt-only to skip the check"
+            }
+            OLD_VERSION => {
+                "has X.509 version 1, which cannot be checked; give the server one of version 3, or add tls=encrypt-only to skip the check"
+            }
+            other => &format!("cannot be used: {other}"),
+        },
         other => &format!("cannot be used: {other}"),
     };
     format!("the certificate of {name} {what}")
@@ -100,6 +153,9 @@ pub(super) fn invalid_client_certificate(chain: &Path, key: &Path, error: &Error
     match error {
         Error::InconsistentKeys(_) => {
             format!("the key in {key} does not belong to the first certificate in {chain}")
+        }
+        error if has_cause(error, OLD_VERSION) => {
+            format!("{chain} has X.509 version 1, but a client certificate needs version 3")
         }
         error => format!("{chain} and {key} cannot be used: {error}"),
     }

@@ -8,12 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Opts, Row};
+use mysql_async::{Conn, Row};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time;
 
+use crate::address::Address;
 use crate::error;
 
 /// The first statement of a message that is a single transaction.
@@ -47,6 +48,8 @@ pub(crate) struct MySqlConnection {
     session: SessionState,
     used_at: Instant,
     blocked_at: Option<Instant>,
+    /// `tls`, `none` or `socket`.
+    pub(crate) encryption: &'static str,
 }
 
 enum SessionState {
@@ -58,7 +61,10 @@ enum SessionState {
 
 impl MySqlConnection {
     /// Connects within `timeout`.
-    pub(crate) fn open(server: &Opts, timeout: Duration) -> Result<MySqlConnection, StoreError> {
+    pub(crate) fn open(
+        server: &mut Address,
+        timeout: Duration,
+    ) -> Result<MySqlConnection, StoreError> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -66,10 +72,9 @@ impl MySqlConnection {
                 let text = format!("allow this process to open more files; {error}");
                 StoreError::new(StoreFault::Io, text)
             })?;
-        let connect = async { time::timeout(timeout, Conn::new(server.clone())).await };
-        let session = match drive(&runtime, connect) {
-            Ok(Ok(conn)) => Ok(SessionState::Idle(conn)),
-            Ok(Err(error)) => Err(error::of(&error)),
+        let connect = async { time::timeout(timeout, server.log_in()).await };
+        let login = match drive(&runtime, connect) {
+            Ok(login) => login,
             Err(_) => Err(error::connect_timed_out(timeout)),
         };
         let mut connection = MySqlConnection {
@@ -77,11 +82,13 @@ impl MySqlConnection {
             session: SessionState::Closed,
             used_at: Instant::now(),
             blocked_at: None,
+            encryption: "none",
         };
-        connection.session = session.map_err(|error| StoreError {
+        let (conn, encryption) = login.map_err(|error| StoreError {
             maybe_executed: false,
             ..error
         })?;
+        (connection.session, connection.encryption) = (SessionState::Idle(conn), encryption);
         Ok(connection)
     }
 
@@ -243,8 +250,8 @@ mod tests {
     #[test]
     fn error_in_any_statement_is_reported_and_rolls_back_the_transaction() {
         on_both(|server| {
-            let url = crate::server(&server.url()).unwrap();
-            let mut connection = MySqlConnection::open(&url, TIMEOUT).unwrap();
+            let mut url = crate::Address::parse(&server.url());
+            let mut connection = MySqlConnection::open(&mut url, TIMEOUT).unwrap();
             let mut query = |sql: &str| connection.query(TIMEOUT, sql.to_owned());
             query("create table kept (id int primary key)").unwrap();
             for wrong in ["select 1; select nothing", "do 1; select nothing; select 1"] {
@@ -260,8 +267,8 @@ mod tests {
     #[test]
     fn idle_time_is_limited_only_during_a_transaction() {
         on_both(|server| {
-            let url = crate::server(&server.url()).unwrap();
-            let mut connection = MySqlConnection::open(&url, TIMEOUT).unwrap();
+            let mut url = crate::Address::parse(&server.url());
+            let mut connection = MySqlConnection::open(&mut url, TIMEOUT).unwrap();
             for statement in ["select 1", "select nothing"] {
                 let _ = connection.query(TIMEOUT, format!("{BEGIN}{statement};commit"));
                 let rows = connection.query(TIMEOUT, "select @@wait_timeout".to_owned());

@@ -17,13 +17,19 @@ pub(crate) fn of(error: &Error) -> StoreError {
     // The connection has ended, or could not be opened.
     let text = error.to_string();
     let (fault, advice) = match error {
-        Error::Driver(DriverError::NoClientSslFlagFromServer) => {
-            (StoreFault::Unusable, "enable TLS on the server")
-        }
-        // The driver does not distinguish this error in another way.
-        Error::Io(_) if text.contains("certificate") => (
-            StoreFault::Unusable,
-            "check the certificate of the server and `ca` in the URL",
+        Error::Driver(DriverError::NoClientSslFlagFromServer) => (
+            StoreFault::WrongSettings,
+            "enable TLS on the server, or do not ask for it in the URL",
+        ),
+        Error::Driver(
+            DriverError::UnknownAuthPlugin { .. } | DriverError::MysqlOldPasswordDisabled,
+        ) => (
+            StoreFault::Denied,
+            "let this user log in with caching_sha2_password, mysql_native_password, ed25519 or parsec",
+        ),
+        Error::Driver(DriverError::CleartextPluginDisabled) => (
+            StoreFault::Denied,
+            "add enable_cleartext_plugin=true and tls=verify-full to the URL: the server wants the password itself",
         ),
         _ => (
             StoreFault::Io,
@@ -47,7 +53,15 @@ fn of_server(error: &ServerError) -> StoreError {
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
         1044 | 1045 | 1698 => (
             StoreFault::Denied,
-            "check the user, the password and the database in the URL",
+            "check the user, the password and the database in the URL, and whether the user needs TLS or a client certificate",
+        ),
+        1130 => (
+            StoreFault::Denied,
+            "create an account of this user for this host",
+        ),
+        1665 => (
+            StoreFault::Unusable,
+            "set binlog_format to ROW or MIXED on the server",
         ),
         3118 | 3955 | 4151 => (StoreFault::Denied, "unlock the account of this user"),
         1820 | 1862 => (
@@ -59,9 +73,12 @@ fn of_server(error: &ServerError) -> StoreError {
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders, tenure_queue and tenure_transactions, and create if they are missing",
         ),
-        3159 => (StoreFault::Unusable, "add `require_ssl=true` to the URL"),
+        3159 => (
+            StoreFault::WrongSettings,
+            "add tls=verify-full or tls=encrypt-only to the URL",
+        ),
         1046 | 1049 => (
-            StoreFault::Unusable,
+            StoreFault::WrongSettings,
             "check the name of the database in the URL",
         ),
         // The client connects again at once, and then creates the tables.
@@ -78,11 +95,15 @@ fn of_server(error: &ServerError) -> StoreError {
         // These errors concern one connection, such as too many connections, a shutdown or a killed connection. Another connection may
         // work.
         1040 | 1203 | 1226 => (StoreFault::Io, "raise max_connections"),
-        1047 | 1129 => (StoreFault::Io, "check that the server is running"),
+        1047 => (StoreFault::Io, "check that the server is running"),
+        1129 => (
+            StoreFault::Io,
+            "flush the host cache of the server; if it has no TLS, add tls=off to the URL",
+        ),
         code if ends_session(code) => (StoreFault::Io, "check that the server is running"),
         _ => (
             StoreFault::Unusable,
-            "check that Tenure supports this server: it rejected a statement",
+            "remove the cause that the server names, or use MySQL 8.0 or MariaDB 10.6 or newer",
         ),
     };
     let text = format!(
@@ -114,11 +135,6 @@ const INTERRUPTED: u16 = 1317;
 
 const LOCKED: &str = "end the transaction that holds the row of this lock";
 const READ_ONLY: &str = "connect to the primary: this server is read-only";
-
-/// Returns whether a server setting is on. Servers use two formats for this.
-pub(crate) fn is_set(value: Option<String>) -> bool {
-    value.is_some_and(|value| value != "0" && value != "OFF")
-}
 
 /// Returns the error for a read-only server. An administrator may write there anyway, but other clients would not see these locks.
 pub(crate) fn read_only() -> StoreError {

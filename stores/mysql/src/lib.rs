@@ -70,6 +70,7 @@
 
 #![forbid(unsafe_code)]
 
+mod address;
 mod connection;
 mod error;
 mod fair;
@@ -77,35 +78,28 @@ mod session;
 mod shared;
 mod store;
 mod table;
+#[cfg(feature = "tls")]
+mod tls;
 pub mod transaction;
 mod watch;
 
-use std::path::{Path, PathBuf};
-
-use mysql_async::{Opts, OptsBuilder, UrlError};
 use tenure_client::engine::{Engine, SessionLocks, open_with};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
-use url::{Url, form_urlencoded};
 
+use address::Address;
 use session::MySqlSession;
 pub use session::lock_name;
 use store::MySql;
 pub use table::CREATE_TABLES;
 
-/// The size of the largest message, in bytes. Servers accept 16 MiB by default.
-const MAX_MESSAGE: usize = 16 << 20;
-
 /// Creates locks that are stored in the database that `config` names. The caller must run the returned driver.
 ///
-/// The URL is `mysql://user:password@host:port/database`, or the same with `mariadb://`. It may have these parameters:
+/// The URL is `mysql://user:password@host:port/database`, or the same with `mariadb://`. [`Config::from_url`] lists the parameters
+/// and the other forms. `socket=/path/to/socket` connects to a Unix socket.
 ///
-/// | parameter | meaning |
-/// |---|---|
-/// | `require_ssl=true` | connects over TLS; needs the feature `tls` |
-/// | `ca=/path/to/ca.pem` | connects over TLS, and trusts only the certificate authorities in this file |
-/// | `server_name=db.internal` | connects over TLS, and expects a certificate for this name instead of the host |
-/// | `socket=/path/to/socket` | connects to this Unix socket |
+/// With the feature `tls`, the client encrypts the connection if the server offers it. It checks the server's certificate only if the URL
+/// asks for that, for example with `tls=verify-full`. If the process has no default crypto provider for rustls, this function installs ring.
 ///
 /// The client connects when the driver is first polled. [`Locks::ready`] returns the result.
 ///
@@ -135,64 +129,11 @@ pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
 }
 
 /// Returns the database that the settings name.
-fn address(config: &Config) -> Result<Opts, Error> {
-    let misconfigured = |text: String| Error::Misconfigured(Reason::Input(text.into()));
+fn address(config: &Config) -> Result<Address, Error> {
     let url = config.database().filter(|url| url.kind() == "mysql");
     let Some(url) = url else {
         let text = "these settings name no MySQL or MariaDB database: use a URL such as mysql://host/database";
-        return Err(misconfigured(text.to_owned()));
+        return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    let server = server(url.as_str())
-        .map_err(|error| misconfigured(format!("the URL of the database is wrong: {error}")))?;
-    if server.ssl_opts().is_some() && !cfg!(feature = "tls") {
-        let text = "build tenure-mysql with the feature `tls`, which this URL needs";
-        return Err(misconfigured(text.to_owned()));
-    }
-    Ok(server)
-}
-
-/// Parses a URL. The database driver does not support `mariadb://`, `ca` and `server_name`, so this function handles them.
-fn server(url: &str) -> Result<Opts, UrlError> {
-    let mut url = Url::parse(url)?;
-    if url.scheme() == "mariadb" {
-        let _ = url.set_scheme("mysql");
-    }
-    let query = url.query().unwrap_or_default().to_owned();
-    let is_ours = |parameter: &&str| {
-        ["ca=", "server_name="]
-            .iter()
-            .any(|ours| parameter.starts_with(ours))
-    };
-    let parameters = query.split('&').filter(|parameter| !parameter.is_empty());
-    let (ours, mut others): (Vec<&str>, Vec<&str>) = parameters.partition(is_ours);
-    if !ours.is_empty() {
-        others.push("require_ssl=true");
-    }
-    url.set_query(Some(&others.join("&")));
-    let server = Opts::from_url(url.as_str())?;
-    let mut tls = server.ssl_opts().cloned().unwrap_or_default();
-    for (name, value) in form_urlencoded::parse(ours.join("&").as_bytes()) {
-        let value = value.into_owned();
-        tls = match &*name {
-            "ca" if !Path::new(&value).is_file() => {
-                return Err(UrlError::InvalidParamValue {
-                    param: name.into(),
-                    value,
-                });
-            }
-            "ca" => tls
-                .with_root_certs(vec![PathBuf::from(value).into()])
-                .with_disable_built_in_roots(true),
-            _ => tls.with_danger_tls_hostname_override(Some(value)),
-        };
-    }
-    let tls = server.ssl_opts().map(|_| tls);
-    // Set both limits, because the driver would otherwise query them. Without `prefer_socket(false)`, it would connect a second time if the
-    // server has a Unix socket.
-    let server = OptsBuilder::from_opts(server)
-        .max_allowed_packet(Some(MAX_MESSAGE))
-        .wait_timeout(Some(u32::MAX as usize))
-        .prefer_socket(false)
-        .ssl_opts(tls);
-    Ok(server.into())
+    Address::of(url)
 }

@@ -4,23 +4,22 @@ use std::hash::{Hash, Hasher};
 use std::str;
 use std::time::{Duration, Instant};
 
-use mysql_async::{Opts, Row};
+use mysql_async::Row;
 use sha2::{Digest as _, Sha256};
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, Owner, Session, StoreError};
 use tenure_client::system::Clock;
 use tenure_core::time::Tick;
 
+use crate::address::Address;
 use crate::connection::MySqlConnection;
 use crate::error;
-use crate::table::{Hex, number, value};
+use crate::table::{Hex, IS_READ_ONLY, number, value};
 
 /// The longest name that the server accepts, in UTF-16 units.
 const MAX_NAME_LENGTH: usize = 64;
 /// How long the server keeps an idle session without locks, in seconds. Windows does not allow a higher value.
 const IDLE_TIMEOUT: u128 = 2_147_483;
-
-const GREETING: &str = "select connection_id(), cast(@@global.read_only as char), version()";
 
 /// Returns the name that a lock has for `GET_LOCK` and similar functions. Usually this is the name itself.
 ///
@@ -80,7 +79,7 @@ impl Hash for SessionLockName {
 
 /// A database session and its user-level locks.
 pub(crate) struct MySqlSession {
-    server: Opts,
+    server: Address,
     /// The connection, or the reason why there is none.
     connection: Result<MySqlConnection, StoreError>,
     /// Whether the server ignores the case of a name. MySQL does, MariaDB does not.
@@ -90,7 +89,7 @@ pub(crate) struct MySqlSession {
 }
 
 impl MySqlSession {
-    pub(crate) fn new(server: Opts) -> MySqlSession {
+    pub(crate) fn new(server: Address) -> MySqlSession {
         MySqlSession {
             server,
             connection: Err(error::closed()),
@@ -117,14 +116,14 @@ impl MySqlSession {
         });
         let columns: String = columns.collect();
         let sql = format!(
-            "set session wait_timeout = {idle_timeout}; select connection_id(){columns}, cast(@@global.read_only as char)"
+            "set session wait_timeout = {idle_timeout}; select connection_id(){columns}, {IS_READ_ONLY}"
         );
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
         let mut row = connection
             .query(timeout, sql)?
             .pop()
             .ok_or_else(error::closed)?;
-        if error::is_set(value(&mut row, 1 + names.len())) {
+        if number(&mut row, 1 + names.len()) != 0 {
             // Another server may be the primary now. Its clients do not see the locks of this session.
             self.close();
             return Err(error::read_only());
@@ -141,17 +140,20 @@ impl Session for MySqlSession {
 
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let until = Instant::now() + timeout;
-        let mut connection = MySqlConnection::open(&self.server, timeout)?;
+        let mut connection = MySqlConnection::open(&mut self.server, timeout)?;
         let announced = connection.id();
         let left = until.saturating_duration_since(Instant::now());
-        let mut greeting = connection.query(left, GREETING.to_owned())?;
+        let mut greeting = connection.query(
+            left,
+            format!("select connection_id(), {IS_READ_ONLY}, version()"),
+        )?;
         let greeting = greeting.first_mut().ok_or_else(error::closed)?;
         // The greeting of the server contains only the lower 32 bits of the id.
         if announced != Some(number(greeting, 0) as u32) {
             let text = "connect to the database server itself: session locks do not work through a proxy such as ProxySQL. Or use leases, without mode=session";
             return Err(StoreError::new(StoreFault::Unusable, text));
         }
-        if error::is_set(value(greeting, 1)) {
+        if number(greeting, 1) != 0 {
             return Err(error::read_only());
         }
         let version: Option<String> = value(greeting, 2);
@@ -220,10 +222,13 @@ impl Session for MySqlSession {
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
-        let mut rows = connection.query(timeout, GREETING.to_owned())?;
-        let version: Option<String> = rows.first_mut().and_then(|row| value(row, 2));
+        let mut rows = connection.query(timeout, "select version()".to_owned())?;
+        let version: Option<String> = rows.first_mut().and_then(|row| value(row, 0));
         let version = version.unwrap_or_default().into_bytes();
-        Ok(vec![("version".into(), version.into())])
+        Ok(vec![
+            ("version".into(), version.into()),
+            ("encryption".into(), connection.encryption.into()),
+        ])
     }
 
     fn now(&self) -> Tick {
@@ -241,7 +246,7 @@ mod tests {
     fn lock_of_a_silent_session_is_free_after_its_idle_timeout() {
         on_both(|server| {
             let (lease, timeout) = (Duration::from_millis(1_500), Duration::from_secs(60));
-            let mut session = MySqlSession::new(crate::server(&server.url()).unwrap());
+            let mut session = MySqlSession::new(Address::parse(&server.url()));
             session.open(timeout).unwrap();
             session.set_idle_timeout(Some(lease));
             let locked_at = Instant::now();

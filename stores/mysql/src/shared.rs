@@ -357,9 +357,9 @@ mod tests {
     };
 
     fn with_table(server: &Server, test: impl Fn(&mut MySqlTable<'_>)) {
-        let url = crate::server(&server.url()).unwrap();
+        let mut url = crate::Address::parse(&server.url());
         let mut table = MySqlTable {
-            connection: &mut MySqlConnection::open(&url, TIMEOUT).unwrap(),
+            connection: &mut MySqlConnection::open(&mut url, TIMEOUT).unwrap(),
             clock: &ServerClock::default(),
             timeout: TIMEOUT,
         };

@@ -5,7 +5,6 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mysql_async::Opts;
 use tenure_client::StoreFault;
 use tenure_client::engine::{
     Bytes, Command, Engine, KeyInfo, PollingSettings, Reply, ServerClock, StoreError,
@@ -13,6 +12,7 @@ use tenure_client::engine::{
 use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
+use crate::address::Address;
 use crate::connection::{MAX_ROW_WAIT, MySqlConnection};
 use crate::error;
 use crate::fair::{self, MySqlAttemptOutcome};
@@ -36,7 +36,7 @@ const SHORT_ROW_WAIT: Duration = Duration::from_millis(20);
 
 /// The store in a MySQL or MariaDB database.
 pub(crate) struct MySql {
-    server: Opts,
+    server: Address,
     /// The connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
     connection: Result<MySqlConnection, StoreError>,
     clock: ServerClock,
@@ -46,7 +46,7 @@ pub(crate) struct MySql {
 }
 
 impl MySql {
-    pub(crate) fn new(server: Opts) -> MySql {
+    pub(crate) fn new(server: Address) -> MySql {
         // Start with a random value. So if 10,000 processes send one command each, about one of them deletes old rows.
         let random = RandomState::new().hash_one(());
         MySql {
@@ -300,7 +300,7 @@ impl Engine for MySql {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let started_at = Instant::now();
         self.connection = Err(error::closed());
-        self.connection = MySqlConnection::open(&self.server, timeout);
+        self.connection = MySqlConnection::open(&mut self.server, timeout);
         let left = timeout.saturating_sub(started_at.elapsed());
         let prepared = self.table(left)?.prepare();
         if let Err(error) = &prepared {

@@ -29,11 +29,11 @@ create table if not exists tenure_locks (
   name varbinary(1400) not null, slot int not null default 0, token varbinary(400) not null default '',
   until_us bigint not null default 0, fence bigint not null default 0,
   note varbinary(800) not null default '', note_until_us bigint not null default 0,
-  primary key (name)) engine=innodb;
+  primary key (name)) engine=innodb row_format=dynamic;
 create table if not exists tenure_queue (
   name varbinary(1400) not null, token varbinary(400) not null,
   came_us bigint not null, alive_us bigint not null, lease_us bigint not null, most int unsigned not null default 1,
-  primary key (name, token)) engine=innodb;
+  primary key (name, token)) engine=innodb row_format=dynamic;
 set @upgrade = (select if(count(*), 'do 0', 'alter table tenure_queue add column most int unsigned not null default 1')
   from information_schema.columns where table_schema = database() and table_name = 'tenure_queue' and column_name = 'most');
 prepare tenure_upgrade from @upgrade;
@@ -42,15 +42,25 @@ deallocate prepare tenure_upgrade;
 create table if not exists tenure_holders (
   name varbinary(1400) not null, token varbinary(400) not null,
   until_us bigint not null, most int unsigned not null,
-  primary key (name, token), key (name, until_us)) engine=innodb;
+  primary key (name, token), key (name, until_us)) engine=innodb row_format=dynamic;
 create table if not exists tenure_transactions (slot smallint unsigned not null, primary key (slot)) engine=innodb;
 insert ignore into tenure_transactions
-  with recursive n as (select 0 i union all select i + 1 from n where i < 127) select a.i * 128 + b.i from n a join n b
-  left join tenure_transactions t on t.slot = a.i * 128 + b.i where t.slot is null;";
+  select s.slot from (select a.i + b.i * 4 + c.i * 16 + d.i * 64 + e.i * 256 + f.i * 1024 + g.i * 4096 as slot
+    from (select 0 i union select 1 union select 2 union select 3) a
+    join (select 0 i union select 1 union select 2 union select 3) b
+    join (select 0 i union select 1 union select 2 union select 3) c
+    join (select 0 i union select 1 union select 2 union select 3) d
+    join (select 0 i union select 1 union select 2 union select 3) e
+    join (select 0 i union select 1 union select 2 union select 3) f
+    join (select 0 i union select 1 union select 2 union select 3) g) s
+  left join tenure_transactions t on t.slot = s.slot where t.slot is null;";
 
 /// The server's clock at the start of the statement. `sysdate` would read the clock for each use, so that the same lease could appear both
 /// valid and expired.
 pub(crate) const NOW: &str = "timestampdiff(microsecond,'1970-01-01',utc_timestamp(6))";
+
+/// Whether the server is a replica. An Aurora reader sets only the second variable. Servers show the values as numbers or as words.
+pub(crate) const IS_READ_ONLY: &str = "(cast(@@global.read_only as char) not in ('0', 'OFF') or cast(@@global.innodb_read_only as char) not in ('0', 'OFF'))";
 
 /// By how much a fencing token may be ahead of the clock: a day, in microseconds.
 pub(crate) const DAY_US: u64 = 86_400_000_000;
@@ -149,10 +159,10 @@ impl MySqlTable<'_> {
     /// Applies the settings, and checks the server and the existing tables. Returns whether all tables exist.
     fn set_up_session(&mut self) -> Result<bool, StoreError> {
         let mut rows = self.query(format!(
-            "{SETTINGS}select cast(@@global.read_only as char), {NOW}, count(*), count(nullif(engine, 'InnoDB')) {FROM_TABLES}"
+            "{SETTINGS}select {IS_READ_ONLY}, {NOW}, count(*), count(nullif(engine, 'InnoDB')) {FROM_TABLES}"
         ))?;
         let row = rows.first_mut().ok_or_else(error::closed)?;
-        if error::is_set(value(row, 0)) {
+        if number(row, 0) != 0 {
             return Err(error::read_only());
         }
         self.clock.handle_reply(number(row, 1));
@@ -338,7 +348,10 @@ impl MySqlTable<'_> {
         let named = facts.iter().zip(values);
         Ok(named
             .filter_map(|(fact, value)| Some((fact.as_bytes().into(), value?)))
-            .chain([("may_delete".into(), may_delete.into())])
+            .chain([
+                ("may_delete".into(), may_delete.into()),
+                ("encryption".into(), self.connection.encryption.into()),
+            ])
             .collect())
     }
 
@@ -483,9 +496,9 @@ mod tests {
     #[test]
     fn sweep_deletes_rows_that_are_no_longer_needed() {
         on_both(|server| {
-            let url = crate::server(&server.url()).unwrap();
+            let mut url = crate::Address::parse(&server.url());
             let mut table = MySqlTable {
-                connection: &mut MySqlConnection::open(&url, TIMEOUT).unwrap(),
+                connection: &mut MySqlConnection::open(&mut url, TIMEOUT).unwrap(),
                 clock: &ServerClock::default(),
                 timeout: TIMEOUT,
             };
@@ -512,9 +525,9 @@ mod tests {
     #[test]
     fn failed_renewal_of_a_frozen_client_does_not_keep_its_rows_locked() {
         on_both(|server| {
-            let url = crate::server(&server.url()).unwrap();
+            let mut url = crate::Address::parse(&server.url());
             let mut table = MySqlTable {
-                connection: &mut MySqlConnection::open(&url, TIMEOUT).unwrap(),
+                connection: &mut MySqlConnection::open(&mut url, TIMEOUT).unwrap(),
                 clock: &ServerClock::default(),
                 timeout: TIMEOUT,
             };

@@ -44,8 +44,9 @@ fn server_certificate_is_checked() {
             .unwrap();
         let error = connect("localhost", "require_ssl=true").ready();
         let error = error.unwrap_err().to_string();
-        assert!(error.contains("check the certificate"), "{error}");
-        assert!(connect("localhost", "").ready().is_err());
+        assert!(error.contains("not signed by a trusted"), "{error}");
+        connect("localhost", "").ready().unwrap();
+        assert!(connect("localhost", "tls=off").ready().is_err());
         assert!(connect("127.0.0.1", &ca).ready().is_err());
         connect("127.0.0.1", &format!("{ca}&server_name=localhost"))
             .ready()

@@ -1,28 +1,23 @@
 //! The connection to the server. It has a thread of its own, so that the store works with every runtime, and without one.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tenure_client::engine::{Bytes, StoreError};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time;
-#[cfg(feature = "tls")]
-use tokio_postgres::config::SslMode;
-use tokio_postgres::config::{LoadBalanceHosts, TargetSessionAttrs};
-use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Row, SimpleQueryMessage, Socket};
+use tokio_postgres::{Client, Error, Row, SimpleQueryMessage};
 
+use crate::address::Address;
 use crate::error;
-use crate::pooler;
+use crate::login::{Listener, Login};
 use crate::prepared::Prepared;
-use crate::url::Address;
-use crate::waiting_requests::Awaited;
+use crate::primary::{self, Survey};
 
 /// How often a statement is repeated if the server has rolled it back because of another one.
 const TRIES: u32 = 20;
@@ -38,10 +33,8 @@ pub(crate) type Param = (Box<dyn ToSql + Sync + Send>, Type);
 /// A connection to the server, which is one session there.
 pub(crate) struct PostgresConnection {
     runtime: OwnRuntime,
-    client: Arc<Client>,
-    notifications: Receiver<Result<Bytes, StoreError>>,
-    /// The id of the server process for this client, as the server announced it when the client connected.
-    process: Option<i32>,
+    login: Login,
+    survey: Survey,
     /// Whether the server notifies this client of releases.
     pub(crate) is_subscribed: AtomicBool,
     /// Whether a command has recently timed out on a locked row.
@@ -52,13 +45,6 @@ pub(crate) struct PostgresConnection {
 
 /// The runtime and thread of a connection. `None` only while it is dropped.
 struct OwnRuntime(Option<Runtime>);
-
-/// Receives notifications, and the end of the connection.
-#[derive(Clone)]
-pub(crate) struct Listener {
-    pub(crate) awaited: Arc<Awaited>,
-    pub(crate) change_notifier: ChangeNotifier,
-}
 
 impl PostgresConnection {
     /// Connects within `timeout`.
@@ -76,37 +62,13 @@ impl PostgresConnection {
                 let text = format!("raise the limit for threads; {error}");
                 StoreError::new(StoreFault::Io, text)
             })?;
+        let connected = primary::connect(&runtime, address, &listener, timeout);
         let runtime = OwnRuntime(Some(runtime));
-        let (sender, notifications) = mpsc::channel();
-        let mut server = address.server.clone();
-        let host_count = server.get_hosts().len().max(server.get_hostaddrs().len());
-        if host_count > 1 {
-            // An unreachable host must not use up the time for the other hosts.
-            let configured = server.get_connect_timeout().copied().unwrap_or(timeout);
-            server.connect_timeout(configured.min(timeout / host_count as u32));
-        }
-        let listener = (listener, sender);
-        let connected = match server.get_ssl_mode() {
-            #[cfg(feature = "tls")]
-            SslMode::Require => {
-                let tls = crate::tls::connector(&address.tls)?;
-                runtime.run(timeout, connect(server, tls, listener))
-            }
-            _ => runtime.run(timeout, connect(server, NoTls, listener)),
-        };
-        if connected.is_err()
-            && address.server.get_target_session_attrs() == TargetSessionAttrs::ReadWrite
-        {
-            // A frozen host accepts the connection but never replies. The driver cannot skip it, so try the hosts in random order from now
-            // on.
-            address.server.load_balance_hosts(LoadBalanceHosts::Random);
-        }
-        let (client, process) = connected?.map_err(|error| error::of(&error))?;
+        let (login, survey) = connected?;
         Ok(PostgresConnection {
             runtime,
-            client: Arc::new(client),
-            notifications,
-            process,
+            login,
+            survey,
             is_subscribed: AtomicBool::new(false),
             was_blocked: false,
             prepared: None,
@@ -116,12 +78,18 @@ impl PostgresConnection {
     /// Returns whether the connection goes through a pooler. `serving` is the process that has executed the last statement. With a pooler,
     /// it differs from the announced one.
     pub(crate) fn is_pooled(&self, serving: i32) -> bool {
-        self.process != Some(serving)
+        self.login.process != Some(serving)
+    }
+
+    /// Returns how the connection is protected, and what each host answered when it was opened.
+    pub(crate) fn facts(&self) -> Vec<(Bytes, Bytes)> {
+        let encryption = ("encryption".into(), self.login.encryption.into());
+        self.survey.iter().cloned().chain([encryption]).collect()
     }
 
     /// Returns whether statements can be sent.
     pub(crate) fn is_open(&self) -> bool {
-        !self.client.is_closed()
+        !self.login.client.is_closed()
     }
 
     /// Returns how many milliseconds a statement may wait for a row that another transaction has locked.
@@ -143,7 +111,7 @@ impl PostgresConnection {
         let types = params.iter().map(|(_, kind)| kind.clone());
         let session = self.runtime.0.as_ref().zip(self.prepared.as_ref());
         let statement = session.and_then(|(runtime, prepared)| {
-            prepared.statement((runtime, &self.client), sql, types)
+            prepared.statement((runtime, &self.login.client), sql, types)
         });
         let shared = Arc::new((statement, params));
         self.run(timeout, |client| {
@@ -180,14 +148,14 @@ impl PostgresConnection {
     /// Sends a statement without waiting for its result.
     pub(crate) fn start(&self, sql: &'static str) {
         if let Some(runtime) = &self.runtime.0 {
-            let client = Arc::clone(&self.client);
+            let client = Arc::clone(&self.login.client);
             runtime.spawn(async move { client.batch_execute(sql).await });
         }
     }
 
     /// Returns the key of the next notification. `None` if there is none.
     pub(crate) fn next_change(&self) -> Result<Option<Bytes>, StoreError> {
-        self.notifications.try_recv().ok().transpose()
+        self.login.notifications.try_recv().ok().transpose()
     }
 
     /// Executes a statement, and repeats it if the server has rolled it back because of another one.
@@ -212,7 +180,7 @@ impl PostgresConnection {
             let left = until.saturating_duration_since(Instant::now());
             match self
                 .runtime
-                .run(left, statement(Arc::clone(&self.client)))?
+                .run(left, statement(Arc::clone(&self.login.client)))?
             {
                 Err(error) if error::is_undone(&error) && tries < TRIES => tries += 1,
                 done => return done.map_err(|error| error::of(&error)),
@@ -249,48 +217,4 @@ impl Drop for OwnRuntime {
             runtime.shutdown_background();
         }
     }
-}
-
-/// Connects. Returns the client, and the process id that the server has announced.
-async fn connect<T>(
-    server: Config,
-    tls: T,
-    listener: (Listener, Sender<Result<Bytes, StoreError>>),
-) -> Result<(Client, Option<i32>), Error>
-where
-    T: MakeTlsConnect<Socket, Stream: Send + 'static>,
-    T::TlsConnect: TlsConnect<Socket, Future: Send> + Send,
-{
-    let (client, connection) = server.connect(tls).await?;
-    tokio::spawn(drive(connection, listener));
-    let process = pooler::announced_process(&client).await;
-    Ok((client, process))
-}
-
-/// Sends and receives until the connection ends.
-async fn drive<S, T>(
-    mut connection: tokio_postgres::Connection<S, T>,
-    (listener, notifications): (Listener, Sender<Result<Bytes, StoreError>>),
-) where
-    S: AsyncRead + AsyncWrite + Unpin,
-    T: AsyncRead + AsyncWrite + Unpin,
-{
-    let report = |what| {
-        let _ = notifications.send(what);
-        listener.change_notifier.notify();
-    };
-    let error = loop {
-        match poll_fn(|cx| connection.poll_message(cx)).await {
-            Some(Ok(AsyncMessage::Notification(notification))) => {
-                let key = listener.awaited.concerned(notification.payload());
-                key.into_iter().for_each(|key| report(Ok(key)));
-            }
-            Some(Ok(_)) => {}
-            Some(Err(error)) => break error::of(&error),
-            None => break error::closed(),
-        }
-    };
-    // Close the connection first, so that `Client::is_closed` returns `true` when the client is notified.
-    drop(connection);
-    report(Err(error));
 }

@@ -9,6 +9,9 @@ use tenure_client::engine::StoreError;
 use tokio_postgres::Error;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
+/// The text of the driver for a failed TLS handshake.
+pub(crate) const HANDSHAKE: &str = "error performing TLS handshake";
+
 /// Converts an error of the database driver. The message begins with what to do, because its end may be cut off.
 pub(crate) fn of(error: &Error) -> StoreError {
     if let Some(error) = error.as_db_error() {
@@ -18,35 +21,27 @@ pub(crate) fn of(error: &Error) -> StoreError {
     let cause = cause.unwrap_or_default();
     let text = error.to_string();
     // The driver does not distinguish its errors in another way.
+    if cause.ends_with("database does not allow writes") {
+        return read_only();
+    }
     let (fault, advice) = match &*text {
-        "invalid configuration" if cause.contains("password") => {
-            (StoreFault::Denied, "add the password to the URL")
-        }
-        "invalid configuration" => (StoreFault::Unusable, "check the parameters of the URL"),
+        "invalid configuration" if cause.contains("password") => (
+            StoreFault::Denied,
+            "add the password to the URL, to PGPASSWORD, or to ~/.pgpass with mode 600",
+        ),
+        "invalid configuration" => (StoreFault::WrongSettings, "check the parameters of the URL"),
         "authentication error" => (
             StoreFault::Denied,
             "configure password authentication (SCRAM or MD5) for this user",
         ),
-        _ if cause.contains("CaUsedAsEndEntity") => (
-            StoreFault::Unusable,
-            "give the server a certificate with basicConstraints=CA:FALSE",
-        ),
-        // With TLS 1.3, the server rejects the certificate of the client only after the handshake.
-        _ if cause.contains("fatal alert")
-            && (cause.contains("UnknownCA") || cause.contains("Certificate")) =>
-        {
-            (
-                StoreFault::Denied,
-                "check that the server accepts the certificate in `sslcert`",
-            )
-        }
         // The connection ended before the certificates were checked.
-        "error performing TLS handshake" if is_interrupted(error) => {
-            (StoreFault::Io, "check that the server is running")
-        }
-        "error performing TLS handshake" => (
-            StoreFault::Unusable,
-            "check `sslmode` in the URL and the certificate of the server",
+        HANDSHAKE if is_interrupted(error) => (
+            StoreFault::Io,
+            "check that the server is running, and at least PostgreSQL 17 for sslnegotiation=direct",
+        ),
+        HANDSHAKE => (
+            StoreFault::WrongSettings,
+            "turn on TLS on the server, or remove `sslmode` and `tls` from the URL",
         ),
         "error connecting to server" => (
             StoreFault::Io,
@@ -82,6 +77,13 @@ pub(crate) fn no_answer(timeout: Duration) -> StoreError {
     }
 }
 
+/// Returns the error for a host that has not let the client log in in time.
+pub(crate) fn no_login() -> StoreError {
+    let text =
+        "check the host, the port and the firewall, or raise connect_timeout; no reply in time";
+    StoreError::new(StoreFault::Io, text)
+}
+
 /// Returns the error for a connection that has ended. The last statement may have been executed.
 pub(crate) fn closed() -> StoreError {
     StoreError {
@@ -100,6 +102,9 @@ pub(crate) fn read_only() -> StoreError {
 
 const READ_ONLY: &str = "connect to the primary: this server is read-only";
 
+const NEEDS_TLS: &str =
+    "add sslmode=require or tls=encrypt-only to the URL, or allow this client in pg_hba.conf";
+
 fn of_server(error: &DbError) -> StoreError {
     let code = error.code();
     let is = |one: &SqlState| code == one;
@@ -110,7 +115,12 @@ fn of_server(error: &DbError) -> StoreError {
         {
             "28000"
         }
-        ("08P01", text) if text.starts_with("no such database") => "3D000",
+        ("08P01", text)
+            if text.starts_with("no such database")
+                || text.starts_with("database ") && text.ends_with("does not exist") =>
+        {
+            "3D000"
+        }
         (code, _) => code,
     };
     let (fault, advice) = match meaning.as_bytes() {
@@ -123,6 +133,17 @@ fn of_server(error: &DbError) -> StoreError {
             "raise statement_timeout, or check why the server is slow",
         ),
         _ if is(&SqlState::READ_ONLY_SQL_TRANSACTION) => (StoreFault::Io, READ_ONLY),
+        b"42501" if error.message().contains("for database") => (
+            StoreFault::Denied,
+            "grant this user connect on the database",
+        ),
+        b"TN001" => (
+            StoreFault::WrongSettings,
+            "add schema=NAME to the URL: that of the existing locks to share them, or another one for separate locks",
+        ),
+        b"08P01" if error.message().starts_with("SSL required") => {
+            (StoreFault::WrongSettings, NEEDS_TLS)
+        }
         _ if is(&SqlState::INSUFFICIENT_PRIVILEGE) => (
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue",
@@ -134,11 +155,11 @@ fn of_server(error: &DbError) -> StoreError {
             "rename the existing table tenure_locks, which Tenure did not create",
         ),
         _ if is(&SqlState::INVALID_SCHEMA_NAME) => (
-            StoreFault::Unusable,
-            "set search_path to a schema that exists",
+            StoreFault::WrongSettings,
+            "set schema or search_path to a schema that exists, and grant this user usage on it",
         ),
         _ if error.message().starts_with("unsupported startup parameter") => (
-            StoreFault::Unusable,
+            StoreFault::WrongSettings,
             "remove this parameter from the URL: the pooler does not support it",
         ),
         _ if is(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) => {
@@ -151,15 +172,15 @@ fn of_server(error: &DbError) -> StoreError {
             (StoreFault::Io, "raise max_connections, or use a pooler")
         }
         [b'2', b'8', ..] if error.message().ends_with("no encryption") => {
-            (StoreFault::Denied, "add sslmode=require to the URL")
+            (StoreFault::Denied, NEEDS_TLS)
         }
         [b'2', b'8', ..] => (
             StoreFault::Denied,
             "check the user and the password in the URL, and pg_hba.conf on the server",
         ),
         [b'3', b'D', ..] => (
-            StoreFault::Unusable,
-            "check the name of the database in the URL",
+            StoreFault::WrongSettings,
+            "check the name of the database in the URL (PGDATABASE counts only if the URL names no host)",
         ),
         // These errors concern one connection or a temporary state. A later connection may work.
         [b'5', b'3' | b'7' | b'8', ..] | [b'0', b'8', ..] | [b'4', b'0', ..] => {
@@ -167,7 +188,7 @@ fn of_server(error: &DbError) -> StoreError {
         }
         _ => (
             StoreFault::Unusable,
-            "use PostgreSQL 12 or newer: this server rejected a statement",
+            "check that this is PostgreSQL itself, and that nobody has changed the tables of Tenure",
         ),
     };
     let message = error.message();

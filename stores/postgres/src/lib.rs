@@ -23,10 +23,11 @@
 //!
 //! # Server
 //!
-//! The server must be PostgreSQL 12 or later, and a primary server. Standby servers are refused. For a cluster, name all its servers and
-//! add `target_session_attrs=read-write`: `postgres://app@a,b/app?target_session_attrs=read-write`.
+//! The server must be PostgreSQL 12 or later, and a primary server. Standby servers are refused. For a cluster, name all its servers:
+//! `postgres://app@a,b/app`. The client asks all of them at once, and uses the writable one with the highest timeline.
 //!
 //! The tables `tenure_locks`, `tenure_holders` and `tenure_queue` are created in the first schema of the search path if they are missing.
+//! If another schema has them, the client refuses to create a second set, unless the URL names a schema with `schema=NAME`.
 //! If the user of your program may not create tables, execute [`CREATE_TABLES`], and grant `select`, `insert`, `update` and `delete` on
 //! them. A row of `tenure_locks` stays for a day after the last use of its lock, because it contains the last fencing token.
 //!
@@ -52,7 +53,7 @@
 //!
 //! With `mode=session` in the URL, the store uses the advisory locks of PostgreSQL, which belong to one connection. [`lock_id`] returns
 //! their numbers. They exclude the .NET library DistributedLock and all other programs that use `pg_advisory_lock` with the same numbers.
-//! They do not exclude leases. They need no table and no privilege.
+//! They do not exclude leases. They need no table and no privilege. With `numeric_ids=true`, a name such as `12345` is its own number.
 //!
 //! When the connection ends, all its locks are lost, and [`lost`](tenure_client::Held::lost) is ready at once. Another client may already
 //! have acquired them by then. If a process freezes, the server ends its connection when the longest lease is over.
@@ -63,24 +64,24 @@
 //!
 //! # Encryption
 //!
-//! `sslmode=require` encrypts the connection, and checks the server's certificate: its signature, its dates and its name. Other programs do
-//! this only for `verify-full`, which has the same effect here. Encryption needs the feature `tls`. Without `sslmode`, nothing is
-//! encrypted.
-//!
-//! | parameter | meaning |
-//! |---|---|
-//! | `sslrootcert` | a PEM file with the certificate authorities to trust; default: those of the system |
-//! | `sslcert`, `sslkey` | PEM files with the certificate of this client and its private key |
+//! With the feature `tls`, the client encrypts the connection if the server offers it, as psql does. It checks the server's certificate only
+//! if the URL asks for that, with `tls=verify-full` or `sslmode=require`. In psql, `require` checks nothing; here, that is
+//! `tls=encrypt-only`.
 
 #![forbid(unsafe_code)]
 
+mod address;
 mod batch;
 mod connection;
 mod error;
 mod fair;
+mod login;
 mod message;
+mod password_file;
 mod pooler;
 mod prepared;
+mod primary;
+mod schema;
 mod session;
 mod shared;
 mod store;
@@ -88,24 +89,23 @@ mod table;
 #[cfg(feature = "tls")]
 mod tls;
 pub mod transaction;
-mod url;
 mod waiting_requests;
 
 use tenure_client::engine::{Engine, SessionLocks, open_with};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 
+use address::Address;
 use session::PostgresSession;
 use store::Postgres;
-use url::Address;
 
 pub use session::lock_id;
 pub use table::CREATE_TABLES;
 
 /// Creates locks that are stored in the database that `config` names. The caller must run the returned driver.
 ///
-/// The URL has the usual form, `postgres://user:password@host:port/database?parameter=value`. Its parameters are those of
-/// [`tokio_postgres::Config`], and those for encryption.
+/// The URL has the usual form, `postgres://user:password@host:port/database?parameter=value`. [`Config::from_url`] lists the
+/// parameters and the other forms.
 ///
 /// The client connects when the driver is first polled. [`Locks::ready`] returns the result.
 ///
@@ -125,6 +125,23 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
     }
 }
 
+/// Returns the id of the advisory lock that a client with these settings uses for a name. `None` unless the settings name session locks
+/// on PostgreSQL, and the name is valid.
+///
+/// ```
+/// # use tenure_client::Config;
+/// let config = Config::from_url("postgres://db/shop?mode=session&numeric_ids=true")?;
+/// assert_eq!(tenure_postgres::session_lock_id(&config, "12345"), Some(12345));
+/// assert_eq!(tenure_postgres::session_lock_id(&config, "import"), Some(tenure_postgres::lock_id("import")));
+/// # Ok::<(), tenure_client::Error>(())
+/// ```
+pub fn session_lock_id(config: &Config, name: impl AsRef<[u8]>) -> Option<i64> {
+    let url = config
+        .database()
+        .filter(|url| url.kind() == "postgres" && url.has_session_locks())?;
+    Some(session::id_of_key(url, &config.key(name.as_ref()).ok()?))
+}
+
 /// Creates the store itself, for tests that compare stores.
 ///
 /// # Errors
@@ -141,5 +158,5 @@ fn address(config: &Config) -> Result<Address, Error> {
         let text = "these settings name no PostgreSQL database: use a URL such as postgres://host/database";
         return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    Address::parse(url.as_str())
+    Address::of(url)
 }

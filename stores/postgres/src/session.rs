@@ -5,16 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
-use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ChangeNotifier, Owner, Session, StoreError};
 use tenure_client::system::Clock;
+use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::time::Tick;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::connection::{Listener, Param, PostgresConnection};
+use crate::address::Address;
+use crate::connection::{Param, PostgresConnection};
 use crate::error;
-use crate::url::Address;
+use crate::login::Listener;
 
 /// The first version that has `idle_session_timeout`.
 const MIN_VERSION: i32 = 140_000;
@@ -63,6 +64,17 @@ pub fn lock_id(name: impl AsRef<[u8]>) -> i64 {
     i64::from_le_bytes(std::array::from_fn(|at| digest[at]))
 }
 
+/// Returns the id of the session lock with this key. With `numeric_ids`, a key that is a number is its own id.
+pub(crate) fn id_of_key(url: &DatabaseUrl, key: &[u8]) -> i64 {
+    let number = || {
+        url.setting("numeric_ids")?;
+        // `07` and `+7` are other names than `7`, so they must not share its id.
+        let id: i64 = std::str::from_utf8(key).ok()?.parse().ok()?;
+        (id.to_string().as_bytes() == key).then_some(id)
+    };
+    number().unwrap_or_else(|| lock_id(key))
+}
+
 /// A database session and its advisory locks.
 pub(crate) struct PostgresSession {
     address: Address,
@@ -74,11 +86,7 @@ pub(crate) struct PostgresSession {
 }
 
 impl PostgresSession {
-    pub(crate) fn new(mut address: Address) -> PostgresSession {
-        if address.server.get_application_name().is_none() {
-            // This name is shown to clients that inspect a lock.
-            address.server.application_name("tenure");
-        }
+    pub(crate) fn new(address: Address) -> PostgresSession {
         PostgresSession {
             address,
             connection: Err(error::closed()),
@@ -152,7 +160,7 @@ impl Session for PostgresSession {
     }
 
     fn name(&self, key: &[u8]) -> i64 {
-        lock_id(key)
+        id_of_key(&self.address.url, key)
     }
 
     fn set_idle_timeout(&mut self, timeout: Option<Duration>) {
@@ -191,7 +199,7 @@ impl Session for PostgresSession {
             let version: &str = row.get(0);
             ("server_version".into(), version.as_bytes().into())
         };
-        Ok(rows.iter().map(fact).collect())
+        Ok(rows.iter().map(fact).chain(connection.facts()).collect())
     }
 
     fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {

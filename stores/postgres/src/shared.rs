@@ -30,7 +30,7 @@ pub(crate) const REMOVE_OVER: &str = concat!(
 macro_rules! admit {
     () => {
         "admitted as materialized (select w.token, w.lease_us, w.most from present, (
-        select w.*, min(w.most) over o lowest, count(*) filter (where h.token is null) over o - (h.token is null)::int before
+        select w.*, min(w.most) over o lowest, count(*) filter (where h.token is null) over o - (h.token is null)::int as before
         from (select * from waiting order by came_us, token limit 100) w left join tenure_holders h on h.key = KEY and h.token = w.token
         window o as (order by w.came_us, w.token)) w
       where present.number + w.before < least(present.most, w.lowest)),

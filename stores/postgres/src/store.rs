@@ -12,14 +12,16 @@ use tenure_client::engine::{
 use tenure_core::fence;
 use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
+use crate::address::Address;
 use crate::batch;
-use crate::connection::{Listener, PostgresConnection};
+use crate::connection::PostgresConnection;
 use crate::error;
 use crate::fair::{self, PostgresAttemptOutcome};
+use crate::login::Listener;
 use crate::message;
+use crate::schema;
 use crate::shared;
 use crate::table::{PostgresKeyRow, PostgresTable};
-use crate::url::Address;
 
 /// The largest number of commands in one round trip.
 const BATCH: usize = 1_000;
@@ -95,12 +97,22 @@ impl Postgres {
             clock: &self.clock,
             timeout: until.saturating_duration_since(Instant::now()),
         };
-        let greeting = table.greet()?;
+        let mut greeting = table.greet()?;
         if greeting.is_read_only {
             return Err(error::read_only());
         }
-        table.create(&greeting)?;
         self.is_pooled = connection.is_pooled(greeting.process);
+        let path = self.address.search_path();
+        if let Some(path) = path.filter(|_| self.is_pooled) {
+            schema::check_behind_pooler(&table, path)?;
+        } else if let Some(path) = self.address.url.setting("search_path") {
+            schema::select(&table, path)?;
+            greeting = table.greet()?;
+        }
+        if !greeting.has_tables {
+            // `$user` is another schema for each user.
+            schema::create_tables(&table, path.is_some_and(|path| !path.contains("$user")))?;
+        }
         if !self.is_pooled {
             table.listen()?;
             connection.prepared = Some(Arc::default());
@@ -395,6 +407,7 @@ impl Engine for Postgres {
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let mut facts = self.query(timeout, |table| table.facts())?;
+        facts.extend(self.table(timeout)?.connection.facts());
         let notifies: &[u8] = if self.is_pooled { b"no" } else { b"yes" };
         facts.push(("notifications".into(), notifies.into()));
         Ok(facts)

@@ -40,15 +40,6 @@ do $$ begin
   end if;
 end $$;";
 
-/// Lets only one client create the tables at a time, because `create table if not exists` fails if it runs twice at once. With
-/// `read committed`, the second client sees what the first one has created.
-const ONE_AT_A_TIME: &str = "set transaction isolation level read committed; select pg_advisory_xact_lock(7885632091244113779);";
-
-/// Selects the schema that already has `tenure_locks`. Otherwise, an upgrade could create a second table in another schema.
-const USE_EXISTING_SCHEMA: &str =
-    "select set_config('search_path', relnamespace::regnamespace::text, true)
-    from pg_class where oid = to_regclass('tenure_locks');";
-
 /// The oldest supported version. It is the first that has `as materialized`.
 const MIN_VERSION: i32 = 120_000;
 
@@ -238,6 +229,7 @@ const FREED: &str = concat!(
 /// Selects settings that matter for locks, and the size of the table.
 const FACTS: &str = "select name, setting from pg_settings where name in ('server_version', 'synchronous_commit', 'fsync',
       'full_page_writes', 'synchronous_standby_names', 'statement_timeout', 'max_connections')
+    union all select 'schema', relnamespace::regnamespace::text from pg_class where oid = 'tenure_locks'::regclass
     union all select 'table_bytes', pg_total_relation_size('tenure_locks')::text
     union all select 'other_schemas', string_agg(relnamespace::regnamespace::text, ', ') from pg_class
       where relname = 'tenure_locks' and oid <> 'tenure_locks'::regclass having count(*) > 0
@@ -305,7 +297,7 @@ pub(crate) struct Greeting {
     /// The id of the server process that serves the client.
     pub(crate) process: i32,
     pub(crate) is_read_only: bool,
-    has_tables: bool,
+    pub(crate) has_tables: bool,
 }
 
 /// The result of an attempt to acquire a lock.
@@ -337,23 +329,6 @@ impl PostgresTable<'_> {
             has_tables: row.get(0),
             process: row.get(1),
             is_read_only: row.get(2),
-        })
-    }
-
-    /// Creates the tables if they are missing.
-    pub(crate) fn create(&self, greeting: &Greeting) -> Result<(), StoreError> {
-        if greeting.has_tables {
-            return Ok(());
-        }
-        let create = format!("{ONE_AT_A_TIME}{USE_EXISTING_SCHEMA}{CREATE_TABLES}");
-        let created = self.connection.message(self.timeout, create);
-        created.map(drop).map_err(|error| match error.fault {
-            StoreFault::Denied => {
-                let advice = "create the tables as another user, with the SQL from `tenure schema` or tenure_postgres::CREATE_TABLES";
-                let (_, words) = error.text.split_once("; ").unwrap_or(("", &error.text));
-                StoreError::new(StoreFault::Denied, format!("{advice}; {words}"))
-            }
-            _ => error,
         })
     }
 

@@ -35,7 +35,14 @@ const TRY_LOCK: &str = "select pg_try_advisory_xact_lock($1)";
 /// # Errors
 /// The error of the statement, such as a deadlock or a timeout. Then the transaction can only be rolled back.
 pub async fn lock(transaction: &Transaction<'_>, name: impl AsRef<[u8]>) -> Result<(), Error> {
-    let id = lock_id(name);
+    lock_by_id(transaction, lock_id(name)).await
+}
+
+/// Like [`lock`], for the id that another program passes to `pg_advisory_lock` or a similar function.
+///
+/// # Errors
+/// See [`lock`].
+pub async fn lock_by_id(transaction: &Transaction<'_>, id: i64) -> Result<(), Error> {
     transaction.query_typed(LOCK, &[(&id, Type::INT8)]).await?;
     Ok(())
 }
@@ -48,7 +55,14 @@ pub async fn try_lock(
     transaction: &Transaction<'_>,
     name: impl AsRef<[u8]>,
 ) -> Result<bool, Error> {
-    let id = lock_id(name);
+    try_lock_by_id(transaction, lock_id(name)).await
+}
+
+/// Like [`try_lock`], for the id that another program passes to `pg_advisory_lock` or a similar function.
+///
+/// # Errors
+/// The error of the statement.
+pub async fn try_lock_by_id(transaction: &Transaction<'_>, id: i64) -> Result<bool, Error> {
     let rows = transaction
         .query_typed(TRY_LOCK, &[(&id, Type::INT8)])
         .await?;
@@ -82,8 +96,19 @@ pub mod sqlx {
         transaction: &mut Transaction<'_, Postgres>,
         name: impl AsRef<[u8]>,
     ) -> Result<(), Error> {
+        lock_by_id(transaction, lock_id(name)).await
+    }
+
+    /// Locks an id until the transaction ends: see [`lock_by_id`](super::lock_by_id).
+    ///
+    /// # Errors
+    /// See [`lock`].
+    pub async fn lock_by_id(
+        transaction: &mut Transaction<'_, Postgres>,
+        id: i64,
+    ) -> Result<(), Error> {
         // Do not use a named statement, because a pooler may not know the name.
-        let locked = query(LOCK).bind(lock_id(name)).persistent(false);
+        let locked = query(LOCK).bind(id).persistent(false);
         locked.execute(&mut **transaction).await.map(drop)
     }
 
@@ -95,7 +120,18 @@ pub mod sqlx {
         transaction: &mut Transaction<'_, Postgres>,
         name: impl AsRef<[u8]>,
     ) -> Result<bool, Error> {
-        let locked = query_scalar(TRY_LOCK).bind(lock_id(name)).persistent(false);
+        try_lock_by_id(transaction, lock_id(name)).await
+    }
+
+    /// Locks an id like [`lock_by_id`], but does not wait. Returns whether the id is locked now.
+    ///
+    /// # Errors
+    /// The error of the statement.
+    pub async fn try_lock_by_id(
+        transaction: &mut Transaction<'_, Postgres>,
+        id: i64,
+    ) -> Result<bool, Error> {
+        let locked = query_scalar(TRY_LOCK).bind(id).persistent(false);
         locked.fetch_one(&mut **transaction).await
     }
 }

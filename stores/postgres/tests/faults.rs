@@ -1,6 +1,5 @@
 //! Tests that the client survives server faults, or reports them with advice on what to do.
 
-use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -308,17 +307,6 @@ fn locks_work_with_the_serializable_isolation_level() {
     });
 }
 
-#[test]
-fn client_skips_a_host_that_never_replies() {
-    let database = Server::shared().database();
-    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
-    let first_host = format!("@{},", frozen.local_addr().unwrap());
-    let url = database.url().replace('@', &first_host);
-    let url = format!("{url}?target_session_attrs=read-write&connect_timeout=1s&{FAST_RECONNECT}");
-    let locks = open_with(&Config::from_url(&url).unwrap(), tenure_postgres::open).unwrap();
-    assert!(spawn_waiter(&locks, "a").join().unwrap().unwrap());
-}
-
 /// Connects a client whose waiters depend on notifications.
 fn connect_without_polling(database: &Database<'_>) -> BlockingLocks {
     let config = Config::from_url(&database.url()).unwrap();
@@ -392,50 +380,6 @@ fn waiter_subscribes_to_releases_again_after_a_reconnect() {
 }
 
 #[test]
-fn store_info_names_other_schemas_with_locks() {
-    let database = Server::shared().database();
-    let locks = database.connect();
-    assert_eq!(locks.store_info().unwrap().fact("other_schemas"), None);
-    database
-        .session()
-        .run("create schema bob; create table bob.tenure_locks ()");
-    assert_eq!(
-        locks.store_info().unwrap().fact("other_schemas"),
-        Some("bob")
-    );
-}
-
-#[test]
-fn search_path_in_the_url_selects_the_schema() {
-    let database = Server::shared().database();
-    let _held = database.connect().acquire("a").unwrap();
-    let own_schema = "create role alice superuser login; create schema authorization alice;
-        alter role alice set search_path = alice";
-    database.session().run(own_schema);
-    let sees_lock = |parameters| {
-        let locks = connect(&database.url_of("alice"), parameters).unwrap();
-        locks.inspect("a").unwrap().is_some()
-    };
-    assert!(!sees_lock(""));
-    assert!(sees_lock("options=-csearch_path%3Dpublic"));
-}
-
-#[test]
-fn upgrade_adds_tables_to_the_schema_that_has_the_locks() {
-    let database = Server::shared().database();
-    database
-        .connect()
-        .lock("a")
-        .lease(10 * LONG)
-        .acquire()
-        .unwrap()
-        .abandon();
-    let session = database.session();
-    session.run("drop table tenure_holders; create schema authorization current_user");
-    assert!(database.connect().inspect("a").unwrap().is_some());
-}
-
-#[test]
 fn tls_settings_outside_the_url_are_refused() {
     let config = Config::from_url("postgres://me@127.0.0.1:1/there").unwrap();
     let error = open_with(
@@ -443,5 +387,5 @@ fn tls_settings_outside_the_url_are_refused() {
         tenure_postgres::open,
     )
     .unwrap_err();
-    assert_error(&error, false, "add sslmode=require");
+    assert_error(&error, false, "add tls=verify-full");
 }

@@ -1,4 +1,4 @@
-//! Tests that the server's certificate is fully verified with `require`, `verify-ca` and `verify-full`.
+//! Tests that the server's certificate is verified with `require`, `verify-ca` and `verify-full`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -44,12 +44,14 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
             locks.store_info().unwrap().fact("notifications"),
             Some("yes")
         );
-        // A wrong host name and an unknown authority are both refused.
-        for (host, parameters) in [
-            ("127.0.0.1", parameters.as_str()),
-            ("localhost", &format!("sslmode={mode}")),
-        ] {
-            let error = connect_to(host, parameters).unwrap_err();
+        // An unknown authority is refused. So is a wrong host name, except with `verify-ca`.
+        let wrong_name = connect_to("127.0.0.1", &parameters).err();
+        assert_eq!(wrong_name.is_none(), mode == "verify-ca");
+        for error in
+            wrong_name
+                .into_iter()
+                .chain([connect_to("localhost", &format!("sslmode={mode}")).unwrap_err()])
+        {
             assert!(matches!(error, Error::Misconfigured(_)), "{error}");
             assert!(error.to_string().contains("certificate"), "{error}");
         }

@@ -85,3 +85,30 @@ fn sqlx_transactions_use_the_same_locks() {
         assert!(!transaction::try_lock(&third, "a").await.unwrap());
     });
 }
+
+#[test]
+fn numeric_ids_exclude_other_programs() {
+    let database = Server::shared().database();
+    let other = database.session();
+    let locks = database
+        .connect_with("mode=session&numeric_ids=true")
+        .unwrap();
+    let is_free = |name| locks.try_acquire(name).unwrap().acquired().is_some();
+    other.run("select pg_advisory_lock(12345), pg_advisory_lock(-7)");
+    assert_eq!(
+        ["12345", "-7", "012345", "+12345"].map(is_free),
+        [false, false, true, true]
+    );
+    // Without the parameter, a number is a name like any other.
+    let by_name = database.connect_with("mode=session").unwrap();
+    assert!(by_name.try_acquire("12345").unwrap().acquired().is_some());
+    let _held = locks.acquire("1").unwrap();
+    assert_eq!(other.run("select pg_try_advisory_lock(1)"), ["f"]);
+    Runtime::new().unwrap().block_on(async {
+        let mut client = connect(&database).await;
+        let ours = client.transaction().await.unwrap();
+        assert!(!transaction::try_lock_by_id(&ours, 12345).await.unwrap());
+        transaction::lock_by_id(&ours, 2).await.unwrap();
+        assert!(!tokio::task::block_in_place(|| is_free("2")));
+    });
+}

@@ -14,11 +14,12 @@ use crate::{Boxed, Outcome};
 /// # Errors
 /// If the settings are refused.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
-    match config.database().map(|url| url.kind()) {
-        Some("postgres") => tenure_postgres::open(runtime, config),
-        Some(_) => tenure_mysql::open(runtime, config),
-        None if config.file().is_some() => tenure_sqlite::open(runtime, config),
-        None => connect_with(runtime, config),
+    match config.store_kind() {
+        "postgres" => tenure_postgres::open(runtime, config),
+        "mysql" => tenure_mysql::open(runtime, config),
+        "sqlite" => tenure_sqlite::open(runtime, config),
+        // It opens the client's own stores, and refuses every other one.
+        _ => connect_with(runtime, config),
     }
 }
 

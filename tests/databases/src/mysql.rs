@@ -77,6 +77,21 @@ impl Server {
         self.wait_until_up();
     }
 
+    /// Shuts the server down cleanly, and starts it again with one more option.
+    pub fn restart_with(&self, option: &str) {
+        self.signal("TERM");
+        let mut process = self.process.lock().unwrap();
+        process.wait().unwrap();
+        let options = [&self.options[..], &[option.to_owned()]].concat();
+        *process = launch(self.kind, self.folder.path(), &options);
+        self.wait_until_up();
+    }
+
+    /// Returns the folder with the data, the log and the socket.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
     /// Suspends (`STOP`) or resumes (`CONT`) the server.
     pub fn signal(&self, name: &str) {
         let process = self.process.lock().unwrap().id().to_string();
@@ -217,10 +232,10 @@ fn program(kind: ServerVersion, data: &Path) -> Command {
         // The binary log is disabled, because it causes additional flushes.
         _ => command.args([
             "--secure-file-priv=NULL",
-            "--mysqlx=OFF",
+            "--loose-mysqlx=OFF",
             "--skip-log-bin",
             "--performance-schema=OFF",
-            "--innodb-redo-log-capacity=32M",
+            "--loose-innodb-redo-log-capacity=32M",
         ]),
     };
     command
@@ -246,7 +261,10 @@ fn template(kind: ServerVersion) -> PathBuf {
     if kind == ServerVersion::MariaDb {
         let scripts = ["system_tables", "performance_tables", "system_tables_data"];
         let scripts = scripts.map(|name| {
-            fs::read_to_string(share(&entry).join(format!("mysql_{name}.sql"))).unwrap()
+            // MariaDB 11 has renamed these files.
+            let read =
+                |product| fs::read_to_string(share(&entry).join(format!("{product}_{name}.sql")));
+            read("mysql").or_else(|_| read("mariadb")).unwrap()
         });
         let first = "create database mysql;\nuse mysql;\nset @auth_root_socket=NULL;\n";
         statements = format!("{first}{}{statements}", scripts.concat());

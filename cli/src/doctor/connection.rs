@@ -1,0 +1,108 @@
+//! Checks how the connection is protected, and the other hosts of the URL.
+
+use std::net::IpAddr;
+
+use tenure::runtime::Endpoint;
+use tenure::{Config, StoreInfo};
+
+use super::Check;
+
+/// Checks that the connection is encrypted, and the server's certificate checked, if the server is on another machine. Returns `None` for
+/// a file, and for a database that has not answered.
+pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Option<Check> {
+    let mode = config.tls_mode();
+    let (encryption, is_local, fix) = match config.endpoint() {
+        Some(Endpoint::Tcp { host, .. }) => {
+            let encryption = if mode == "off" { "none" } else { "tls" };
+            (
+                encryption,
+                is_loopback(host),
+                "enable TLS on the server, and use a rediss:// URL",
+            )
+        }
+        Some(_) => ("socket", true, ""),
+        None => {
+            let url = config.database()?;
+            let hosts = url.setting("hostaddr").or(url.setting("host"))?;
+            let fix = "enable TLS on the server, and add tls=verify-full to the URL";
+            (
+                info?.fact("encryption")?,
+                hosts.split(',').all(is_loopback),
+                fix,
+            )
+        }
+    };
+    Some(match (encryption, mode) {
+        ("socket", _) => Check::ok("tls", "not needed for a Unix socket"),
+        ("none", _) if is_local => Check::ok("tls", "not needed on this machine"),
+        ("none", _) => Check::warn(
+            "tls",
+            "passwords and owner tokens are sent unencrypted",
+            fix,
+        ),
+        (_, "verify-full") => Check::ok("tls", "the certificate is trusted"),
+        (_, "verify-chain") => Check::ok(
+            "tls",
+            "the certificate's authority is trusted; its name is not checked",
+        ),
+        _ if is_local => Check::ok("tls", "encrypted; the certificate is not checked"),
+        _ => Check::warn(
+            "tls",
+            "encrypted, but the certificate is not checked: another server could pose as this one",
+            "add tls=verify-full to the URL, and ca=FILE if the server has a private authority",
+        ),
+    })
+}
+
+/// Checks each host of a URL that has several.
+pub(super) fn check_hosts(info: &StoreInfo) -> impl Iterator<Item = Check> {
+    info.facts.iter().filter_map(|(name, state)| {
+        let text = format!("{}: {state}", name.strip_prefix("host ")?);
+        Some(match () {
+            () if state.starts_with("second primary") => Check::fail(
+                "host",
+                text,
+                "stop this server, or make it a standby: clients that reach only this host take other locks",
+            ),
+            () if state.starts_with("unreachable") => Check::warn(
+                "host",
+                text,
+                "start it, or remove it from the URL: if it is the newest primary, this client takes other locks",
+            ),
+            () => Check::ok("host", text),
+        })
+    })
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost"
+        || host
+            .parse::<IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::CheckStatus::{Ok, Warn};
+    use super::*;
+
+    #[test]
+    fn remote_server_needs_encryption_and_a_checked_certificate() {
+        for (url, encryption, status) in [
+            ("redis://db", "", Warn),
+            ("redis://[::1]", "", Ok),
+            ("REDISS://db", "", Ok),
+            ("rediss://db?tls=encrypt-only", "", Warn),
+            ("postgres://db/shop", "none", Warn),
+            ("postgres://localhost,db/shop", "tls", Warn),
+            ("postgres://localhost/shop", "none", Ok),
+            ("postgres://db/shop?host=/run", "socket", Ok),
+            ("mysql://db/shop?require_ssl=true", "tls", Ok),
+        ] {
+            let mut info = StoreInfo::default();
+            info.facts = vec![("encryption".into(), encryption.into())];
+            let check = check_encryption(&Config::from_url(url).unwrap(), Some(&info));
+            assert_eq!(check.unwrap().status, status, "{url}");
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The connection strings of MySQL and MariaDB.
+
+use super::database::{self, Parts};
+use super::tls_mode::{self, TlsMode};
+use super::{Input, Url, parameters, schemes};
+
+const DEFAULT_PORT: u16 = 3306;
+
+pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
+    let parts = Parts::split(input.scheme, input.rest)?;
+    let mut settings = parts.settings(parameters::MYSQL)?;
+    let (authority, path) = parts.address.split_once('/').unwrap_or((parts.address, ""));
+    if parts.address.contains('#') {
+        return Err(
+            "the URL contains `#`; remove a comment, or write `#` in a user or password as %23"
+                .into(),
+        );
+    }
+    if path.contains('@') {
+        return Err("the URL has a `/` before its `@`; write `/` in a user or password as %2F, and `@` as %40".into());
+    }
+    let name = path.trim_end_matches('/');
+    if name.contains('/') {
+        return Err(
+            "the URL has text after its database; write a `?` before the parameters".into(),
+        );
+    }
+    let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+    database::fill_login_and_database(&mut settings, login, name)?;
+    // The driver for Go writes `tcp(host:port)`.
+    let of_go = address
+        .strip_prefix("tcp(")
+        .and_then(|address| address.strip_suffix(')'));
+    let mut hosts = database::hosts(of_go.unwrap_or(address), &settings)?;
+    match (&hosts[..], settings.get("socket")) {
+        ([_], Some(socket)) => hosts = vec![(socket.to_owned(), None)],
+        ([(path, _)], None) if path.starts_with('/') => settings.set("socket", path.clone()),
+        ([_], None) => {}
+        _ => return Err("only one host is allowed for MySQL and MariaDB; name the primary".into()),
+    }
+    tls_mode::resolve(&mut settings, TlsMode::Prefer)?;
+    let place = database::store_hosts(&mut settings, &hosts, DEFAULT_PORT);
+    parts.finish(schemes::MYSQL.kind, parameters::MYSQL, settings, &place)
+}

@@ -1,0 +1,172 @@
+//! Splits a query, or a string of libpq or .NET, into names and values.
+
+use super::parameters;
+use super::text::{decode_leniently, encode, refuse_invisible};
+
+/// A parameter.
+#[derive(Clone)]
+pub(super) struct Pair {
+    pub(super) name: String,
+    /// Percent-encoded. `None` if there is no `=`.
+    pub(super) value: Option<String>,
+}
+
+impl Pair {
+    /// Creates a parameter of a list. Quotes show that every character of the value is meant.
+    fn new(name: &str, value: &str, is_quoted: bool) -> Result<Pair, String> {
+        let pair = Pair {
+            name: name.trim().to_owned(),
+            value: Some(encode(value.as_bytes())),
+        };
+        if pair.is_password() {
+            return Ok(pair);
+        }
+        refuse_invisible(value)?;
+        // The name of a user can contain `#`.
+        let has_comment = value.contains(" #") || pair.is("prefix") && value.contains('#');
+        Err(match () {
+            () if is_quoted => return Ok(pair),
+            () if has_comment => "the connection string contains `#`; remove the comment, or put the value in quotes",
+            () if value.contains('?') => "the connection string contains `?`; separate its settings as the others are, or put the value in quotes",
+            () => return Ok(pair),
+        }
+        .to_owned())
+    }
+
+    fn is(&self, name: &str) -> bool {
+        self.name.eq_ignore_ascii_case(name)
+    }
+
+    pub(super) fn has_at_sign(&self) -> bool {
+        self.name.contains('@') || self.value.as_ref().is_some_and(|value| value.contains('@'))
+    }
+
+    pub(super) fn is_password(&self) -> bool {
+        self.is("password") || self.is("pwd") || self.is("psw")
+    }
+}
+
+/// Splits what follows the `?` of a URL. Refuses characters that are probably not meant as a part of a value.
+pub(super) fn of_query(query: &str) -> Result<Vec<Pair>, String> {
+    let pair = |text: &str| {
+        let (name, value) = text
+            .split_once('=')
+            .map_or((text, None), |(name, value)| (name, Some(value)));
+        let pair = Pair {
+            name: String::from_utf8_lossy(&decode_leniently(name)).into_owned(),
+            value: value.map(str::to_owned),
+        };
+        // Released URLs have passwords with these characters.
+        if pair.is_password() {
+            return Ok(pair);
+        }
+        refuse_invisible(text)?;
+        Err(match () {
+            () if text.contains('#') => "the URL contains `#`; remove a comment, or write `#` in a value as %23",
+            () if text.contains('?') => "the URL contains a second `?`; write `&` between parameters, or `?` in a value as %3F",
+            () if name.starts_with("amp;") => "the URL contains `&amp;`; write `&` between parameters",
+            () if pair.is("prefix") && text.contains(' ') => "the prefix contains a space; remove it, or write it as %20",
+            () => return Ok(pair),
+        }
+        .to_owned())
+    };
+    query
+        .split('&')
+        .filter(|text| !text.is_empty())
+        .map(pair)
+        .collect()
+}
+
+/// Returns whether a text has the form `host=a dbname=b`. A string of .NET has a `;` after its first value.
+pub(super) fn is_libpq(text: &str) -> bool {
+    text.split_once('=').is_some_and(|(name, rest)| {
+        let first_value = rest.split_whitespace().next().unwrap_or_default();
+        let is_dotnet = first_value.contains(';') && !first_value.starts_with('\'');
+        parameters::LIBPQ_FIRST_KEYS.contains(&name.trim_end()) && !is_dotnet
+    })
+}
+
+/// Splits `host=a password='b c'`. A backslash escapes the next character.
+pub(super) fn of_libpq(text: &str) -> Result<Vec<Pair>, String> {
+    const SYNTAX: &str = "the connection string is not a list of name=value; write a value with spaces as 'a b', and a quote in it as \\'";
+    let (mut pairs, mut rest) = (Vec::new(), text.trim_start());
+    while !rest.is_empty() {
+        let (name, after) = rest.split_once('=').ok_or(SYNTAX)?;
+        if name.trim_end().contains(char::is_whitespace) {
+            return Err(SYNTAX.into());
+        }
+        let quoted = after.trim_start().strip_prefix('\'');
+        let (mut chars, mut value) = (quoted.unwrap_or(after.trim_start()).chars(), String::new());
+        loop {
+            match (chars.next(), quoted) {
+                (None, Some(_)) => return Err(SYNTAX.into()),
+                (None, None) | (Some('\''), Some(_)) => break,
+                (Some(c), None) if c.is_whitespace() => break,
+                (Some('\\'), _) => value.extend(chars.next()),
+                (Some(c), _) => value.push(c),
+            }
+        }
+        pairs.push(Pair::new(name, &value, quoted.is_some())?);
+        rest = chars.as_str().trim_start();
+    }
+    Ok(pairs)
+}
+
+/// Splits `Host=a;Password="b;c"`, the form of ADO.NET. In quotes, a doubled quote stands for itself.
+pub(super) fn of_dotnet(text: &str) -> Result<Vec<Pair>, String> {
+    const SYNTAX: &str = "the connection string is not a list of name=value; write a value with a `;` in quotes, or `//` after the scheme of a URL";
+    let is_separator = |c: char| c == ';' || c.is_whitespace();
+    let (mut pairs, mut rest) = (Vec::new(), text.trim_start_matches(is_separator));
+    while !rest.is_empty() {
+        let (name, after) = rest
+            .split_once('=')
+            .filter(|(name, _)| !name.contains(';'))
+            .ok_or(SYNTAX)?;
+        let after = after.trim_start();
+        let mut value = String::new();
+        if let Some(quote) = after.chars().next().filter(|c| ['"', '\''].contains(c)) {
+            rest = after;
+            while let Some(quoted) = rest.strip_prefix(quote) {
+                let part;
+                (part, rest) = quoted.split_once(quote).ok_or(SYNTAX)?;
+                value.extend([
+                    part,
+                    if rest.starts_with(quote) {
+                        &after[..1]
+                    } else {
+                        ""
+                    },
+                ]);
+            }
+            if !rest.trim().is_empty() && !rest.trim_start().starts_with(';') {
+                return Err(SYNTAX.into());
+            }
+        } else {
+            let part;
+            (part, rest) = after.split_once(';').unwrap_or((after, ""));
+            value += part.trim_end();
+        }
+        pairs.push(Pair::new(name, &value, after.starts_with(['"', '\'']))?);
+        rest = rest.trim_start_matches(is_separator);
+    }
+    match pairs.is_empty() {
+        true => Err(SYNTAX.into()),
+        false => Ok(pairs),
+    }
+}
+
+/// Splits `host:6380,password=a,ssl=True`, the form of StackExchange.Redis, into its addresses and its options.
+pub(super) fn of_stack_exchange(text: &str) -> Result<(Vec<&str>, Vec<Pair>), String> {
+    let (mut addresses, mut pairs) = (Vec::new(), Vec::new());
+    for item in text
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+    {
+        match item.split_once('=') {
+            Some((name, value)) => pairs.push(Pair::new(name, value.trim_start(), false)?),
+            None => addresses.push(item),
+        }
+    }
+    Ok((addresses, pairs))
+}

@@ -1,0 +1,137 @@
+//! The stores that a URL can name, with one row for each.
+
+use super::settings::Settings;
+use super::{Input, StoreLocation, Url, file, mysql, postgres, redis};
+
+/// A kind of store.
+pub(crate) struct Store {
+    /// The name that observers see. Where the store has a crate, it is also the name of its feature in the crate `tenure`.
+    pub(crate) kind: &'static str,
+    /// Its own schemes.
+    schemes: &'static [&'static str],
+    /// The schemes of frameworks, each with the own scheme that it stands for. `name+` stands for every `name+DRIVER`.
+    aliases: &'static [(&'static str, &'static str)],
+    /// Its URLs in short, for error messages.
+    syntax: &'static str,
+    pub(super) parse: fn(&Input<'_>) -> Result<Url, String>,
+}
+
+pub(super) const REDIS: Store = Store {
+    kind: "redis",
+    schemes: &[
+        "redis",
+        "rediss",
+        "redis+unix",
+        "valkey",
+        "valkeys",
+        "valkey+unix",
+    ],
+    aliases: &[("redis+socket", "redis+unix")],
+    syntax: "redis://HOST (also rediss://, redis+unix:// and valkey://)",
+    parse: redis::parse,
+};
+
+pub(super) const POSTGRES: Store = Store {
+    kind: "postgres",
+    schemes: &["postgres", "postgresql"],
+    aliases: &[
+        ("postgres+", "postgres"),
+        ("postgresql+", "postgresql"),
+        ("pgsql", "postgres"),
+        ("postgis", "postgres"),
+    ],
+    syntax: "postgres://HOST/DATABASE",
+    parse: postgres::parse,
+};
+
+pub(super) const MYSQL: Store = Store {
+    kind: "mysql",
+    schemes: &["mysql", "mariadb"],
+    aliases: &[
+        ("mysql+", "mysql"),
+        ("mariadb+", "mariadb"),
+        ("mysql2", "mysql"),
+        ("trilogy", "mysql"),
+    ],
+    syntax: "mysql://HOST/DATABASE (also mariadb://)",
+    parse: mysql::parse,
+};
+
+pub(super) const SQLITE: Store = Store {
+    kind: "sqlite",
+    schemes: &["sqlite"],
+    aliases: &[],
+    syntax: "sqlite:PATH",
+    parse: file::parse,
+};
+
+pub(super) const MEMORY: Store = Store {
+    kind: "memory",
+    schemes: &["memory"],
+    aliases: &[],
+    syntax: "memory:",
+    parse: |input| match input.rest {
+        "" | "//" => Ok(Url {
+            location: StoreLocation::Memory,
+            settings: Settings::default(),
+        }),
+        _ => Err("nothing can follow `memory:`".into()),
+    },
+};
+
+const STORES: [&Store; 5] = [&REDIS, &POSTGRES, &MYSQL, &SQLITE, &MEMORY];
+
+/// Returns the store of a scheme in lower case, and the own scheme that it stands for.
+pub(super) fn find(scheme: &str) -> Option<(&'static Store, &'static str)> {
+    let stands_for = |alias: &str| match scheme.strip_prefix(alias) {
+        // `+srv` is no driver. It asks to look up the server in the DNS.
+        Some(driver) if alias.ends_with('+') => {
+            driver != "srv"
+                && driver
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        }
+        rest => rest == Some(""),
+    };
+    STORES.into_iter().find_map(|store| {
+        let own = store.schemes.iter().find(|own| **own == scheme);
+        let alias = store.aliases.iter().find(|(alias, _)| stands_for(alias));
+        Some((store, *own.or(alias.map(|(_, own)| own))?))
+    })
+}
+
+/// Returns whether a store of this project has this name.
+pub(crate) fn is_known(kind: &str) -> bool {
+    STORES.iter().any(|store| store.kind == kind)
+}
+
+/// Lists the URLs of all stores.
+pub(super) fn allowed() -> String {
+    format!(
+        "allowed are {}",
+        STORES.map(|store| store.syntax).join(", ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_scheme_opens_the_store_of_its_row_and_only_memory_opens_memory() {
+        for store in STORES {
+            let aliases = store.aliases.iter().map(|(alias, _)| alias);
+            for scheme in store.schemes.iter().chain(aliases) {
+                let forms = ["://host/1", ":///path", ":", ":host=a"];
+                let parse = |form| Url::parse(&format!("{scheme}{form}"), &|_| None).ok();
+                let urls: Vec<Url> = forms.into_iter().filter_map(parse).collect();
+                let needs_tls = matches!(*scheme, "rediss" | "valkeys") && !cfg!(feature = "tls");
+                assert_eq!(urls.is_empty(), needs_tls, "{scheme}");
+                for url in urls {
+                    assert_eq!(url.location.kind(), store.kind);
+                    assert_eq!(url.location == StoreLocation::Memory, *scheme == "memory");
+                }
+            }
+        }
+    }
+}

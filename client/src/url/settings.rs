@@ -1,0 +1,206 @@
+//! The settings of a connection string, under one name each, whatever the string calls them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use super::pairs::Pair;
+use super::parameters::{self, BOOLEAN, Meaning, Table};
+use super::text::{decode, decode_leniently, encode, is_short_plain_word, parse_number};
+use crate::compat;
+
+/// The longest value that a timeout can have.
+pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The decoded values, by the name of their setting.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Settings {
+    values: BTreeMap<&'static str, Vec<u8>>,
+    /// The parameters that go to the driver of a database unchanged, as the query of a URL.
+    pub(super) for_driver: String,
+}
+
+impl Settings {
+    /// Reads parameters. Fails if one is unknown, so that typos are noticed. `is_strict` refuses what database drivers allow: a repeated
+    /// parameter, and a `%` that stands for itself. Tenure's own parameters are always read strictly.
+    pub(super) fn read(
+        pairs: &[Pair],
+        tables: &[Table],
+        is_strict: bool,
+    ) -> Result<Settings, String> {
+        let (mut settings, mut seen) = (Settings::default(), BTreeSet::new());
+        for (index, pair) in pairs.iter().enumerate() {
+            let (name, meaning) =
+                meaning_of(pair, tables).ok_or_else(|| unknown(pairs, index, tables))?;
+            let Some(value) = &pair.value else {
+                return Err(format!("the URL gives `{name}` no value; write {name}=.."));
+            };
+            let value = match is_strict
+                || matches!(meaning, Meaning::Own | Meaning::Choice("tls", _))
+            {
+                true if !seen.insert(name) => return Err(format!("the URL gives `{name}` twice")),
+                true => decode(value, name)?.into_bytes(),
+                false => decode_leniently(value),
+            };
+            settings.apply(name, meaning, value)?;
+        }
+        Ok(settings)
+    }
+
+    fn apply(
+        &mut self,
+        name: &'static str,
+        meaning: Meaning,
+        value: Vec<u8>,
+    ) -> Result<(), String> {
+        let text = String::from_utf8_lossy(&value).into_owned();
+        match meaning {
+            Meaning::Own => self.set(name, value),
+            Meaning::Sets(setting) => self.set(setting, value),
+            Meaning::List(setting) => match self.bytes(setting) {
+                Some(earlier) => self.set(setting, [earlier, b",", &value].concat()),
+                None => self.set(setting, value),
+            },
+            Meaning::Choice(setting, words) => self.set(setting, choose(name, words, &text)?),
+            Meaning::Allows(values) => drop(choose(name, &[(values, "")], &text)?),
+            Meaning::Timeout(step_ms) => self.set("driver_timeout", driver_timeout(&text, step_ms)),
+            Meaning::Driver => self.for_driver += &format!("{name}={}&", encode(&value)),
+            Meaning::Ignored => {}
+            Meaning::Refused(advice) => {
+                return Err(format!("the parameter `{name}` is not supported; {advice}"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn set(&mut self, name: &'static str, value: impl Into<Vec<u8>>) {
+        self.values.insert(name, value.into());
+    }
+
+    /// Sets a setting, unless it has a value.
+    pub(super) fn fill(&mut self, name: &'static str, value: impl Into<Vec<u8>>) {
+        self.values.entry(name).or_insert_with(|| value.into());
+    }
+
+    pub(super) fn remove(&mut self, name: &str) {
+        self.values.remove(name);
+    }
+
+    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
+        self.values.get(name).map(Vec::as_slice)
+    }
+
+    /// Returns a setting. Only a password can be other than UTF-8, and then counts as missing here.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        std::str::from_utf8(self.bytes(name)?).ok()
+    }
+
+    /// Fails if a setting other than the password is not UTF-8, or has swallowed the password because of a wrong separator.
+    pub(super) fn check_text(&self) -> Result<(), String> {
+        for name in self.values.keys().filter(|name| **name != "password") {
+            let text = self
+                .get(name)
+                .ok_or_else(|| format!("the {name} of the URL is not UTF-8"))?;
+            if ["password=", "pwd="]
+                .iter()
+                .any(|key| text.to_ascii_lowercase().contains(key))
+            {
+                return Err(format!(
+                    "the {name} contains the password; a URL separates settings with `?` and `&`, .NET with `;`, and libpq with spaces"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, String> {
+        let flag = |value| Ok(choose(name, BOOLEAN, value)? == "true");
+        self.get(name).map(flag).transpose()
+    }
+
+    /// Parses a duration such as `250ms`, `5s` or `1m`. `Config::redis_config` later checks that it is in the allowed range.
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
+        let other_name = self
+            .get("driver_timeout")
+            .filter(|_| name == "connect_timeout");
+        let Some(value) = self.get(name).or(other_name) else {
+            return Ok(None);
+        };
+        for (unit, ms) in [("ms", 1), ("s", 1_000), ("m", 60_000)] {
+            if let Some(number) = value.strip_suffix(unit).and_then(parse_number::<u32>) {
+                return Ok(Some(Duration::from_millis(u64::from(number) * ms)));
+            }
+        }
+        Err(format!(
+            "`{name}` in the URL must be a whole number with the unit ms, s or m, such as 250ms, 5s or 1m"
+        ))
+    }
+}
+
+/// Shows only the names, because a value can be a password.
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.values.keys()).finish()
+    }
+}
+
+/// Returns the name under which a parameter is listed, and its meaning.
+pub(super) fn meaning_of(pair: &Pair, tables: &[Table]) -> Option<(&'static str, Meaning)> {
+    let is_number = pair
+        .value
+        .as_deref()
+        .and_then(parse_number::<u64>)
+        .is_some();
+    match parameters::find(tables, compat::url_parameter(&pair.name))? {
+        // Without a unit, this is the parameter of libpq and of MySQL's clients.
+        ("connect_timeout", _) if is_number => Some(("connect_timeout", Meaning::Timeout(1_000))),
+        found => Some(found),
+    }
+}
+
+/// Adds the unit to the timeout of a driver. Drivers accept any length, and 0 for no limit, so both become the longest timeout.
+pub(super) fn driver_timeout(value: &str, step_ms: u64) -> String {
+    let max_ms = MAX_TIMEOUT.as_secs() * 1_000;
+    match parse_number::<u64>(value) {
+        Some(0) => format!("{max_ms}ms"),
+        Some(steps) => format!("{}ms", steps.saturating_mul(step_ms).min(max_ms)),
+        None => value.to_owned(),
+    }
+}
+
+/// Returns the word for which the value of a parameter stands.
+pub(super) fn choose(
+    name: &str,
+    words: &[(&str, &'static str)],
+    value: &str,
+) -> Result<&'static str, String> {
+    parameters::choose(words, value).ok_or_else(|| {
+        let allowed = words
+            .iter()
+            .filter_map(|(values, _)| values.split(' ').next());
+        let allowed = allowed.collect::<Vec<_>>().join(", ");
+        format!("this value of `{name}` is not supported; allowed are {allowed}")
+    })
+}
+
+/// Returns the error for an unknown parameter. The rest of a password with an unescaped `?`, `&` or `;` looks like such a parameter. So
+/// the message shows the name only if it is a plain word with a value, does not follow a password, and no `@` comes after it.
+fn unknown(pairs: &[Pair], index: usize, tables: &[Table]) -> String {
+    let (pair, position) = (&pairs[index], index + 1);
+    let allowed = parameters::own_names(tables);
+    if index > 0 && pairs[index - 1].is_password() {
+        return format!(
+            "query parameter {position} of the URL is not known; if it is a part of the password before it, percent-encode or quote the password; allowed are {allowed}"
+        );
+    }
+    let shown = match is_short_plain_word(&pair.name)
+        && pair.value.is_some()
+        && !pairs[index..].iter().any(Pair::has_at_sign)
+    {
+        true => format!("`{}`", pair.name),
+        false => position.to_string(),
+    };
+    format!(
+        "query parameter {shown} of the URL is not known; remove it if it only tunes another client; allowed are {allowed}"
+    )
+}

@@ -1,0 +1,482 @@
+//! Tests of the parser. The command's tests run the strings of providers on real servers.
+
+use std::time::Duration;
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::text::encode;
+use super::*;
+use crate::Config;
+
+fn parse(url: &str) -> Result<Url, Error> {
+    Url::parse(url, &|_| None)
+}
+
+/// Checks settings, which are written as `name=value name=value`.
+#[track_caller]
+fn assert_settings(url: &str, variables: &[(&str, &str)], expected: &str) {
+    let variable = |name: &str| {
+        Some(
+            variables
+                .iter()
+                .find(|(known, _)| *known == name)?
+                .1
+                .to_owned(),
+        )
+    };
+    let settings = Url::parse(url, &variable).unwrap().settings;
+    for (name, value) in expected
+        .split(' ')
+        .map(|pair| pair.split_once('=').unwrap())
+    {
+        assert_eq!(
+            settings.get(name).unwrap_or("none"),
+            value,
+            "{name} of {url}"
+        );
+    }
+}
+
+#[test]
+fn every_form_of_redis_url_is_parsed() {
+    for (url, endpoint, settings) in [
+        (
+            "redis://localhost",
+            "localhost:6379",
+            "user=none password=none db=none tls=off",
+        ),
+        (
+            "valkey://us%3Aer:p%40s%2Fs%25@[::1]:6380/12",
+            "[::1]:6380",
+            "user=us:er password=p@s/s% db=12",
+        ),
+        (
+            "REDIS://:secret@db:7000/",
+            "db:7000",
+            "user=none password=secret",
+        ),
+        ("redis://me:@db/4?db=4", "db:6379", "user=me password= db=4"),
+        (
+            "redis+unix://u:p@/run/a%20b.sock?db=3",
+            "/run/a b.sock",
+            "user=u db=3",
+        ),
+        (
+            "redis:db, password=a=b ,defaultDatabase=2,name=c",
+            "db:6379",
+            "password=a=b db=2 client_name=c",
+        ),
+        #[cfg(feature = "tls")]
+        (
+            "redis:db,ssl=True,sslHost=a",
+            "db:6380",
+            "tls=verify-full server_name=a",
+        ),
+        #[cfg(feature = "tls")]
+        ("Valkeys://db", "db:6379", "tls=verify-full"),
+    ] {
+        assert_eq!(
+            Config::from_url(url)
+                .unwrap()
+                .endpoint()
+                .unwrap()
+                .to_string(),
+            endpoint
+        );
+        assert_settings(url, &[], settings);
+    }
+}
+
+#[test]
+fn every_form_of_file_url_is_parsed() {
+    for (url, path) in [
+        ("SQLite:locks.db", "locks.db"),
+        ("sqlite:a/b%20c.db?prefix=x", "a/b c.db"),
+        ("sqlite:/var/lib/locks.db\n", "/var/lib/locks.db"),
+        ("sqlite:///var/lib/locks.db?table=t", "/var/lib/locks.db"),
+        ("jdbc:sqlite:50%25%3F.db", "50%?.db"),
+    ] {
+        assert_eq!(Config::from_url(url).unwrap().file(), Some(path.as_ref()));
+    }
+}
+
+#[test]
+fn parameters_replace_the_parts_of_a_database_url() {
+    for (url, settings) in [
+        ("postgres://me@h:1/db?host=/run", "host=/run port=1"),
+        (
+            "postgres://me:a@h:1/db?port=2&user=you&password=b&dbname=other",
+            "host=h port=2 user=you password=b database=other",
+        ),
+        (
+            "postgres://a:1,[::1],%2Frun:3/db",
+            "host=a,::1,/run port=1,5432,3",
+        ),
+        (
+            "postgres:///db?host=a:1&host=b&host=::1&port=2",
+            "host=a,b,::1 port=1,2,2",
+        ),
+        (
+            "postgres://?hostaddr=10.0.0.1,10.0.0.2",
+            "host=, port=5432,5432",
+        ),
+        (
+            "postgres://me@x:a@b@h/db@1",
+            "user=me@x password=a@b host=h database=db@1",
+        ),
+        ("mysql://me@tcp(h:1)/db/", "host=h port=1 database=db"),
+        (
+            "mysql:Server=/run/my.sock;Uid=me;Pwd='a''b;'",
+            "socket=/run/my.sock user=me password=a'b;",
+        ),
+    ] {
+        assert_settings(url, &[], settings);
+    }
+}
+
+#[test]
+fn variables_never_move_the_locks_of_a_url_with_a_host() {
+    let variables = [
+        ("PGHOST", "a"),
+        ("PGPORT", "1"),
+        ("PGUSER", "me"),
+        ("PGDATABASE", "db"),
+        ("PGOPTIONS", "-csearch_path=a"),
+        ("PGPASSWORD", "secret"),
+    ];
+    let of_url = "host=h port=5432 user=none database=none options=none password=secret";
+    assert_settings("postgres://h", &variables, of_url);
+    assert_settings("host=h", &variables, of_url);
+    assert_settings(
+        "postgres://",
+        &variables,
+        "host=a port=1 user=me database=db options=-csearch_path=a",
+    );
+    assert_settings(
+        "postgres://you:own@:2/x",
+        &variables,
+        "host=a port=2 user=you database=x password=own",
+    );
+    assert_settings("mysql://h", &variables, "password=none");
+    assert_settings("postgres://me:@h", &variables, "password=secret");
+}
+
+#[test]
+fn checks_that_a_url_asks_for_are_never_weakened() {
+    let variables = [("PGSSLMODE", "disable")];
+    for (url, mode) in [
+        ("postgres://h", "off"),
+        ("postgres://h?sslmode=allow", "prefer"),
+        ("postgres://h?sslmode=require", "verify-full"),
+        ("postgres://h?sslmode=require&sslrootcert=a", "verify-full"),
+        ("postgres://h?sslmode=verify-ca", "verify-full"),
+        (
+            "postgres://h?sslmode=verify-ca&sslrootcert=system",
+            "verify-full",
+        ),
+        (
+            "postgres://h?sslmode=verify-ca&sslrootcert=a",
+            "verify-chain",
+        ),
+        ("postgres://h?sslrootcert=a", "verify-full"),
+        (
+            "postgres://h?sslmode=prefer&sslcert=a&sslkey=b",
+            "verify-full",
+        ),
+        ("postgres://h?sslmode=disable&sslrootcert=a", "off"),
+        ("postgres://h?sslmode=verify-full&ssl=false", "verify-full"),
+        (
+            "postgres://h?sslmode=require&tls=encrypt-only",
+            "encrypt-only",
+        ),
+        ("mysql://h", "prefer"),
+        ("mysql://h?require_ssl=false&ca=a", "verify-full"),
+        ("mysql://h?server_name=a", "verify-full"),
+        ("mysql://h?verify_ca=true", "verify-full"),
+        ("mysql://h?require_ssl=true&verify_ca=false", "encrypt-only"),
+        ("mysql://h?ssl-mode=REQUIRED", "encrypt-only"),
+        ("mysql://h?ssl-mode=REQUIRED&ssl-ca=a", "verify-chain"),
+        ("jdbc:mysql://h?sslMode=VERIFY_IDENTITY", "verify-full"),
+    ] {
+        assert_settings(url, &variables, &format!("tls={mode}"));
+    }
+    let variables = [("PGSSLROOTCERT", "a")];
+    assert_settings(
+        "postgres://h?sslmode=verify-ca",
+        &variables,
+        "tls=verify-full ca=a",
+    );
+    assert_settings("postgres://h", &variables, "tls=prefer ca=none");
+}
+
+#[test]
+fn connect_timeout_without_a_unit_has_the_unit_of_its_driver() {
+    for (url, seconds) in [
+        ("postgres://h?connect_timeout=15", 15),
+        ("postgres://h?connect_timeout=0", 300),
+        ("postgres://h?connect_timeout=900", 300),
+        ("postgres:Host=h;Timeout=15", 15),
+        ("jdbc:postgresql://h?connectTimeout=15", 15),
+        ("mysql://h?connect_timeout=15", 15),
+        ("mysql:Server=h;Connect Timeout=15", 15),
+        ("jdbc:mysql://h?connectTimeout=15000", 15),
+        ("redis://h?connect_timeout=15", 15),
+        ("redis:h,connectTimeout=15000", 15),
+    ] {
+        let timeout = Config::from_url(url)
+            .unwrap()
+            .redis_config()
+            .unwrap()
+            .connect_timeout;
+        assert_eq!(timeout, Duration::from_secs(seconds), "{url}");
+    }
+}
+
+#[test]
+fn database_url_is_passed_on_and_shown_without_secrets() {
+    let url = "Postgres://me:s3cret@db:5433/app?prefix=a&sslmode=require&password=s3cret&reply_timeout=1s";
+    let config = Config::from_url(url).unwrap();
+    let url = config.database().unwrap();
+    assert_eq!(
+        url.as_str(),
+        "postgres://me:s3cret@db:5433/app?sslmode=require&password=s3cret"
+    );
+    assert_eq!(
+        format!("{url} {url:?}"),
+        "postgres://db:5433/app postgres://db:5433/app"
+    );
+    let config = Config::from_url("mariadb://h/").unwrap();
+    assert_eq!(
+        (config.database().unwrap().as_str(), config.store_kind()),
+        ("mariadb://h/", "mysql")
+    );
+}
+
+#[test]
+fn description_shows_what_selects_the_locks() {
+    for (url, description) in [
+        (
+            "redis://:a@h/2?prefix=p:&plain_keys=true",
+            r#"h:6379, database 2, prefix "p:", plain keys, mode lease"#,
+        ),
+        (
+            "postgres://u:a@h/db?schema=jobs",
+            r#"postgres://h/db, schema "jobs", prefix "lock:", mode lease"#,
+        ),
+        (
+            "postgres://u@h:1/db?host=/run",
+            r#"postgres://[/run]:1/db, the user's default schema, prefix "lock:", mode lease"#,
+        ),
+        (
+            "mysql://u:a@h/db?mode=session",
+            r#"mysql://h/db, prefix "", plain keys, mode session"#,
+        ),
+    ] {
+        assert_eq!(Config::from_url(url).unwrap().describe(), description);
+    }
+}
+
+#[test]
+fn text_above_the_limit_is_refused() {
+    let url = |length: usize| format!("redis://:{}@h", "a".repeat(length - 11));
+    assert!(parse(&url(16_384)).is_ok());
+    assert!(
+        parse(&url(16_385))
+            .unwrap_err()
+            .to_string()
+            .contains("at most 16384")
+    );
+}
+
+#[cfg(not(feature = "tls"))]
+#[test]
+fn error_for_a_tls_url_mentions_the_missing_feature() {
+    for url in ["rediss://u:hunter2@h", "valkeys://u:hunter2@h?ca=x"] {
+        let shown = parse(url).unwrap_err().to_string();
+        assert!(shown.contains("feature `tls`") && !shown.contains("hunter2"));
+    }
+}
+
+#[test]
+fn url_errors_explain_the_problem_without_showing_the_password() {
+    for (url, expected_text) in [
+        ("hunter2", "has no scheme"),
+        ("http://hunter2@h", "`http` is not known"),
+        ("hunter2@h:1://x", "no valid scheme"),
+        ("sqllite://x", "`sqllite` is not known; allowed are"),
+        ("sqllite:hunter2", "`sqllite` is not known; allowed are"),
+        ("http://h", "sqlite:PATH"),
+        ("redis:hunter2@h", "no `//`"),
+        ("redis:h,password=a,hunter2", "only one host"),
+        ("redis:h,password=a,hunter=2", "part of the password"),
+        ("redis:h,serviceName=a", "Sentinel"),
+        ("rediss://h?ssl=false", "turns it off"),
+        ("postgres://me:hunter?hunter@db/app", "%3F"),
+        ("postgres://me:a@hunter/hunter@db/app", "%2F"),
+        ("postgres://db?password=a&hunter=2", "part of the password"),
+        ("postgres:Host=h;Password=a;hunter2", "in quotes"),
+        (
+            "postgres:Host=h;Password=a;hunter=2",
+            "part of the password",
+        ),
+        ("host=h password=a hunter2", "with spaces"),
+        ("host=h password='hunter2", "with spaces"),
+        ("postgres://h?sslmode=hunter2", "value of `sslmode`"),
+        ("postgres://h?mode=sesion", "mode=lease (the default)"),
+        ("postgres://h?numeric_ids=true", "needs mode=session"),
+        ("postgres://h?schema=a&search_path=b", "both a schema"),
+        ("postgres://a:1,b:2/db?host=c", "numbers of hosts and ports"),
+        ("postgres://h/db?prefix=a: &mode=session", "space"),
+        ("postgres://h/d\u{200b}b", "U+200B"),
+        ("postgres://h/db # prod", "`#`"),
+        ("postgres://h?target_session_attrs=standby", "not supported"),
+        ("postgres://h?gssencmode=require", "not supported"),
+        ("mysql://me:12/hunter@h/db", "%2F"),
+        ("mysql://a,b/db", "only one host"),
+        ("mysql+srv://h/db", "is not known"),
+        ("\u{200b}redis://h", "U+200B"),
+        ("redis:6379,password=hunter2", "redis:redis:PORT"),
+        ("redis://h?ssl_cert_reqs=required", "need TLS"),
+        ("redis:h,prefix=a: # prod", "`#`"),
+        ("postgres:Host=h;Prefix=a: # prod", "`#`"),
+        ("postgres:Host=h;Application Name=a?mode=session", "`?`"),
+        ("postgres://h?Prefix=a: b", "space"),
+        ("postgres:Host=h,Password=hunter2", "other settings"),
+        (
+            "postgres:Host=h;Database=d Password=hunter2",
+            "contains the password",
+        ),
+        (
+            "jdbc:postgresql://h/db;user=a;password=hunter2",
+            "contains the password",
+        ),
+        ("postgres://h?tls=verify-full&tls=off", "twice"),
+        (
+            "mysql://h?sslMode=VERIFY_IDENTITY&verifyServerCertificate=false",
+            "turns the check off",
+        ),
+        ("postgres://Host=h;Password=hunter2", "no `//` after"),
+        ("postgres://h?ca=a&tls=prefer", "checks nothing"),
+        ("sqlite:Data Source=a.db", "only the path"),
+        ("memory:x", "nothing can follow"),
+        ("sqlite:", "names no file"),
+        ("sqlite:a/", "names no file"),
+        ("sqlite://host/a", "three slashes"),
+        ("sqlite::memory:", "`memory:`"),
+        ("sqlite:~/x", "write the path of the home directory"),
+        ("sqlite:a#b", "%23"),
+        ("sqlite:%zz", "%25"),
+        (
+            "sqlite:a?db=1",
+            "allowed are prefix, label, reply_timeout, plain_keys, table",
+        ),
+        ("/tmp/x.db", "did you mean sqlite:/tmp/x.db?"),
+        ("x.db", "did you mean sqlite:x.db?"),
+        ("hunter2:x", "has no scheme"),
+        ("user:hunter2/x.db", "has no scheme"),
+        ("/hunter2@h/x.db", "has no scheme"),
+        ("sqlhunter2:x", "has no scheme"),
+        ("redis://", "names no host"),
+        ("redis://u:hunter2@", "names no host"),
+        ("redis://hunter2@h", "without a password"),
+        ("redis://u:hunter2%2@h", "%25"),
+        ("redis://u:hunter2@h:0", "from 1 to 65535"),
+        ("redis://u:hunter2@h:65536", "from 1 to 65535"),
+        ("redis://u:hunter2@h:+1", "from 1 to 65535"),
+        ("redis://u:hunter2@::1", "in brackets"),
+        ("redis://u:hunter2@[::1", "closing bracket"),
+        ("redis://u:hunter2@h/x", "must be a number"),
+        ("redis://u:hun/hunter2@h", "%2F"),
+        ("redis://u:hunter2@h/1?db=2", "two databases"),
+        ("redis://u:hunter2@h/1?hunter2=2", "query parameter 1 of"),
+        ("redis://u:p@?hunter=2@h", "names no host"),
+        ("redis://u:hunt?hunter=2", "from 1 to 65535"),
+        ("redis://u:p@h?hunter=2@h", "query parameter 1 of"),
+        ("redis://h?tabel=2", "query parameter `tabel` of"),
+        ("redis://u:hunt?er2hunter2@h", "%3F"),
+        ("redis://u:hunter2@h?ca=/x", "write rediss://"),
+        ("redis+unix://u:hunter2@/x?server_name=x", "write rediss://"),
+        ("redis://u:hunter2#@h", "%23"),
+        ("redis+unix://u:hunter2@run/x", "no host"),
+        ("redis+unix://u:hunter2@", "no socket path"),
+    ] {
+        let error = parse(url).unwrap_err();
+        let (shown, debug) = (error.to_string(), format!("{error:?}"));
+        assert!(shown.contains(expected_text), "{url}: {shown}");
+        assert!(
+            !shown.contains("hunter") && !debug.contains("hunter"),
+            "{url}: {shown}"
+        );
+        assert!(!error.is_retryable());
+    }
+}
+
+/// Returns the forms of a connection string for `postgres`, `mysql` or `redis` with this password and prefix.
+fn forms(password: &str, prefix: &str) -> Vec<String> {
+    let [url_password, url_prefix] = [password, prefix].map(|text| encode(text.as_bytes()));
+    let dotnet = |text: &str| format!("\"{}\"", text.replace('"', "\"\""));
+    let libpq = |text: &str| format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"));
+    let mut forms = vec![format!(
+        "host=h user=me password={} prefix={}",
+        libpq(password),
+        libpq(prefix)
+    )];
+    for scheme in ["postgres", "mysql", "redis"] {
+        forms.push(format!(
+            "{scheme}://me:{url_password}@h?prefix={url_prefix}"
+        ));
+        forms.push(format!(
+            "jdbc:{scheme}://h?user=me&password={url_password}&prefix={url_prefix}"
+        ));
+    }
+    for scheme in ["postgres", "mysql"] {
+        forms.push(format!(
+            "{scheme}:Server=h;User Id=me;Password={};Prefix={}",
+            dotnet(password),
+            dotnet(prefix)
+        ));
+    }
+    forms
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 200, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn every_form_gives_the_same_values_whatever_surrounds_it(
+        password in "[ -~äß]{1,12}",
+        prefix in "[ -~äß]{0,8}",
+        before in "\u{feff}?[ \t\r\n]{0,2}",
+        quote in "[\"']?",
+        after in "[ \t\r\n\u{a0}]{0,2}",
+    ) {
+        for form in forms(&password, &prefix) {
+            let settings = parse(&format!("{before}{quote}{form}{quote}{after}")).unwrap().settings;
+            let values = ["user", "password", "prefix"].map(|name| settings.get(name));
+            prop_assert_eq!(values, [Some("me"), Some(&*password), Some(&*prefix)], "{}", form);
+        }
+    }
+
+    /// The password is not escaped here, as users paste it.
+    #[test]
+    fn rule_s10_no_part_of_a_password_is_shown(special in "[ -/:-@]{1,2}", other in "[/@?#:]?") {
+        let password = format!("hunter{special}hunter{other}hunter");
+        for url in [
+            format!("postgres://me:{password}@db.example/app"),
+            format!("postgres://me:{password}@db"),
+            format!("mysql://me:{password}@db.example/app"),
+            format!("redis://me:{password}@db.example/1"),
+            format!("postgres://db.example/app?password={password}&sslmode=disable"),
+            format!("host=db.example password={password} sslmode=disable"),
+            format!("mysql:Server=db.example;Password={password};Pooling=true"),
+            format!("redis:db.example,password={password},abortConnect=false"),
+        ] {
+            let shown = match Config::from_url(&url) {
+                Ok(config) => format!("{config:?} {}", config.describe()),
+                Err(error) => format!("{error} {error:?}"),
+            };
+            prop_assert!(!shown.contains("hunter"), "{}: {}", url, shown);
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The server that a URL names, and how to log in to it.
+
+use std::mem;
+
+use mysql_async::Error::{Driver, Io};
+use mysql_async::{Conn, DriverError, Opts, OptsBuilder};
+use tenure_client::engine::StoreError;
+use tenure_client::{DatabaseUrl, Error, Reason};
+
+use crate::error;
+
+/// The size of the largest message, in bytes. Servers accept 16 MiB by default.
+const MAX_MESSAGE: usize = 16 << 20;
+
+/// Where the database is.
+pub(crate) struct Address {
+    plain: Opts,
+    /// The same settings with TLS. `None` if it is not used.
+    encrypted: Option<Opts>,
+    /// Whether the client may connect without TLS.
+    is_tls_optional: bool,
+    /// Whether the server offered no TLS the last time. The driver can only find out by abandoning a handshake, and a server blocks hosts
+    /// that do so too often in a row.
+    lacks_tls: bool,
+}
+
+impl Address {
+    pub(crate) fn of(url: &DatabaseUrl) -> Result<Address, Error> {
+        let input = |text: String| Error::Misconfigured(Reason::Input(text.into()));
+        let host = url.setting("host").filter(|host| !host.is_empty());
+        let host = host.ok_or_else(|| {
+            input("the URL names no host; write mysql://HOST/DATABASE, or add socket=PATH".into())
+        })?;
+        let tuned = Opts::from_url(&format!("mysql://host?{}", url.driver_parameters()));
+        let tuned =
+            tuned.map_err(|error| input(format!("the URL of the database is wrong: {error}")))?;
+        // Set both limits, because the driver would otherwise query them. Without `prefer_socket(false)`, it would connect a second time if
+        // the server has a Unix socket.
+        let plain = OptsBuilder::from_opts(tuned)
+            .ip_or_hostname(host)
+            .tcp_port(
+                url.setting("port")
+                    .and_then(|port| port.parse().ok())
+                    .unwrap_or_default(),
+            )
+            .socket(url.setting("socket"))
+            .user(url.setting("user"))
+            .pass(url.password().map(String::from_utf8_lossy))
+            .db_name(url.setting("database"))
+            .max_allowed_packet(Some(MAX_MESSAGE))
+            .wait_timeout(Some(u32::MAX as usize))
+            .prefer_socket(false);
+        let mode = url
+            .setting("tls")
+            .filter(|_| url.setting("socket").is_none());
+        let encrypted = match mode.unwrap_or("off") {
+            "off" => None,
+            #[cfg(feature = "tls")]
+            mode => Some(
+                plain
+                    .clone()
+                    .ssl_opts(crate::tls::settings(url, mode).map_err(input)?)
+                    .into(),
+            ),
+            #[cfg(not(feature = "tls"))]
+            "prefer" => None,
+            #[cfg(not(feature = "tls"))]
+            _ => {
+                return Err(input(
+                    "build tenure-mysql with the feature `tls`, which this URL needs".into(),
+                ));
+            }
+        };
+        Ok(Address {
+            plain: plain.into(),
+            encrypted,
+            is_tls_optional: mode == Some("prefer"),
+            lacks_tls: false,
+        })
+    }
+
+    /// Logs in, and says how the connection is protected: `tls`, `none` or `socket`.
+    pub(crate) async fn log_in(&mut self) -> Result<(Conn, &'static str), StoreError> {
+        // If this login fails, the next one tries TLS again.
+        let mut lacks_tls = mem::take(&mut self.lacks_tls);
+        if let Some(encrypted) = self.encrypted.as_ref().filter(|_| !lacks_tls) {
+            match Conn::new(encrypted.clone()).await {
+                Ok(conn) => return Ok((conn, "tls")),
+                Err(Driver(DriverError::NoClientSslFlagFromServer)) if self.is_tls_optional => {
+                    lacks_tls = true
+                }
+                Err(Io(_)) if self.is_tls_optional => {}
+                #[cfg(feature = "tls")]
+                Err(error) => {
+                    return Err(
+                        crate::tls::explain(&error, encrypted).unwrap_or_else(|| error::of(&error))
+                    );
+                }
+                #[cfg(not(feature = "tls"))]
+                Err(error) => return Err(error::of(&error)),
+            }
+        }
+        let conn = Conn::new(self.plain.clone()).await;
+        let conn = conn.map_err(|error| error::of(&error))?;
+        self.lacks_tls = lacks_tls;
+        Ok((conn, self.plain.socket().map_or("none", |_| "socket")))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn parse(url: &str) -> Address {
+        let config = tenure_client::Config::from_url(url).unwrap();
+        Address::of(config.database().unwrap()).unwrap()
+    }
+}

@@ -1,0 +1,87 @@
+//! The driver's settings for TLS.
+
+use std::fs;
+use std::path::PathBuf;
+
+use mysql_async::{ClientIdentity, DriverError, Error, IoError, Opts, SslOpts};
+use rustls::RootCertStore;
+use rustls::crypto::{CryptoProvider, ring};
+use tenure_client::engine::StoreError;
+use tenure_client::{DatabaseUrl, StoreFault, Tls};
+
+/// The driver skips the check of the name only if the error of that check contains this word, which rustls does not write. But rustls
+/// quotes the name that was expected. It checks the name last, so no other error is skipped.
+const ANY_NAME: &str = "NotValidForName";
+
+/// Returns the settings for a value of the parameter `tls`.
+pub(crate) fn settings(url: &DatabaseUrl, mode: &str) -> Result<SslOpts, String> {
+    install_provider();
+    let file = |name| url.setting(name).map(PathBuf::from);
+    let checks_chain = mode.starts_with("verify");
+    // The driver reads the files for each connection. Report a wrong path at once.
+    for file in ["ca", "cert", "key"].into_iter().filter_map(file) {
+        fs::read(&file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
+    }
+    let authorities = match file("ca") {
+        Some(file) => vec![file.into()],
+        None if checks_chain => system_authorities().map(Into::into).collect(),
+        None => Vec::new(),
+    };
+    let identity = file("cert").zip(file("key"));
+    let name = match mode {
+        "verify-chain" => Some(ANY_NAME),
+        _ => url.setting("server_name"),
+    };
+    // The driver needs some authority even if it checks nothing.
+    let is_replaced =
+        file("ca").is_some() || checks_chain && url.setting("built_in_roots") == Some("false");
+    Ok(SslOpts::default()
+        .with_root_certs(authorities)
+        .with_disable_built_in_roots(is_replaced)
+        .with_client_identity(
+            identity.map(|(cert, key)| ClientIdentity::new(cert.into(), key.into())),
+        )
+        .with_danger_tls_hostname_override(name.map(str::to_owned))
+        .with_danger_skip_domain_validation(mode == "verify-chain")
+        .with_danger_accept_invalid_certs(!checks_chain))
+}
+
+/// Explains an error if it comes from rustls.
+pub(crate) fn explain(error: &Error, server: &Opts) -> Option<StoreError> {
+    let error = match error {
+        Error::Io(IoError::Io(error)) => error,
+        Error::Io(IoError::Tls(_)) | Error::Driver(DriverError::NoKeyFound) => {
+            let text =
+                format!("check the files in ca, cert and key, and the name of the server; {error}");
+            return Some(StoreError::new(StoreFault::WrongSettings, text));
+        }
+        _ => return None,
+    };
+    let name = server
+        .ssl_opts()?
+        .tls_hostname_override()
+        .filter(|name| *name != ANY_NAME);
+    Some(Tls::explain_for_database(
+        error.get_ref()?.downcast_ref()?,
+        name.unwrap_or(server.ip_or_hostname()),
+    ))
+}
+
+/// Returns the authorities of the system. Skips those that cannot be parsed, for which the driver would fail.
+fn system_authorities() -> impl Iterator<Item = Vec<u8>> {
+    let certificates = rustls_native_certs::load_native_certs().certs.into_iter();
+    let usable =
+        certificates.filter(|certificate| RootCertStore::empty().add(certificate.clone()).is_ok());
+    usable.map(|certificate| certificate.to_vec())
+}
+
+/// The driver uses the provider of the process. If there is none, and the program contains two, rustls would panic.
+fn install_provider() {
+    if CryptoProvider::get_default().is_none() {
+        #[allow(
+            deprecated,
+            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
+        )]
+        let _ = ring::default_provider().install_default();
+    }
+}

@@ -1,0 +1,48 @@
+//! Tests of servers with unusual settings.
+
+use tenure_databases::mysql::{Server, on_both};
+use xtask::servers::ServerVersion;
+
+#[test]
+fn server_with_a_read_only_storage_engine_grants_no_lock() {
+    on_both(|server| {
+        server.connect().ready().unwrap();
+        server.restart_with("--innodb-read-only=1");
+        for mode in ["lease", "session"] {
+            let locks = server.connect_by(&format!("{}&mode={mode}", server.url()));
+            let error = locks.try_acquire("a").unwrap_err();
+            assert!(
+                error.is_retryable() && error.to_string().contains("read-only"),
+                "{error}"
+            );
+        }
+    });
+}
+
+#[test]
+fn tables_are_created_whatever_the_default_row_format_is() {
+    on_both(|server| {
+        server.sql("set global innodb_default_row_format = compact");
+        let lock = server.connect().lock("a").shared().acquire();
+        assert!(lock.unwrap().release().unwrap().confirmed);
+        let slots = server.sql(
+            "select concat(count(*), ' ', min(slot), ' ', max(slot)) from tenure_transactions",
+        );
+        assert_eq!(slots, ["16384 0 16383"]);
+    });
+}
+
+#[test]
+fn error_names_a_binary_log_of_statements() {
+    let options = [
+        "--skip-networking",
+        "--log-bin=log",
+        "--binlog-format=STATEMENT",
+    ];
+    let server = Server::start_with(ServerVersion::MariaDb, options.map(String::from).into());
+    let error = server.connect().try_acquire("a").unwrap_err().to_string();
+    assert!(
+        error.contains("set binlog_format to ROW or MIXED"),
+        "{error}"
+    );
+}

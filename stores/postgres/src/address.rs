@@ -1,0 +1,130 @@
+//! The hosts that a URL names, with the driver's settings for each.
+
+use tenure_client::{DatabaseUrl, Error, Reason};
+use tokio_postgres::Config;
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
+
+/// Where the database is.
+#[derive(Clone)]
+pub(crate) struct Address {
+    pub(crate) url: DatabaseUrl,
+    pub(crate) hosts: Vec<Host>,
+    /// The highest timeline that a primary among the hosts has reported.
+    pub(crate) newest_timeline: u32,
+}
+
+/// One server.
+#[derive(Clone)]
+pub(crate) struct Host {
+    /// Its name, its address, or the folder of its socket.
+    pub(crate) name: String,
+    pub(crate) port: u16,
+    pub(crate) config: Config,
+}
+
+impl Address {
+    pub(crate) fn of(url: &DatabaseUrl) -> Result<Address, Error> {
+        let common = common_settings(url)?;
+        let list = |name| url.setting(name).unwrap_or_default().split(',');
+        let addresses: Vec<&str> = list("hostaddr").filter(|item| !item.is_empty()).collect();
+        if !addresses.is_empty() && addresses.len() != list("host").count() {
+            return Err(input(
+                "the URL has different numbers of `host` and `hostaddr`; write one address for each host",
+            ));
+        }
+        let mut hosts = Vec::new();
+        for (index, (name, port)) in list("host").zip(list("port")).enumerate() {
+            let address = addresses.get(index).copied();
+            let name = if name.is_empty() { address } else { Some(name) };
+            let name = name.ok_or_else(|| {
+                input("the URL names no host; write postgres://HOST/DATABASE, or set PGHOST")
+            })?;
+            let mut host = Host {
+                name: name.to_owned(),
+                port: port.parse().unwrap_or_default(),
+                config: common.clone(),
+            };
+            host.config.host(name).port(host.port);
+            if let Some(address) = address {
+                let address = address
+                    .parse()
+                    .map_err(|_| input("`hostaddr` in the URL is not an IP address"))?;
+                host.config.hostaddr(address);
+            }
+            // As in psql, the mode does not count for a socket.
+            let mode = url.setting("tls").filter(|_| !host.is_socket());
+            host.config.ssl_mode(match mode {
+                None | Some("off") => SslMode::Disable,
+                Some("prefer") => SslMode::Prefer,
+                _ if cfg!(feature = "tls") => SslMode::Require,
+                _ => return Err(input("TLS is not compiled in; enable the feature `tls` of the crate tenure-postgres")),
+            });
+            hosts.push(host);
+        }
+        Ok(Address {
+            url: url.clone(),
+            hosts,
+            newest_timeline: 0,
+        })
+    }
+
+    /// Returns the search path that the URL asks for, by a parameter or in `options`.
+    pub(crate) fn search_path(&self) -> Option<&str> {
+        let in_options = || {
+            let options = self.url.setting("options")?;
+            let (_, rest) = options
+                .split_once("search_path=")
+                .or(options.split_once("search-path="))?;
+            rest.split(" -").next().map(str::trim)
+        };
+        self.url.setting("search_path").or_else(in_options)
+    }
+}
+
+impl Host {
+    pub(crate) fn is_socket(&self) -> bool {
+        self.name.starts_with('/') && self.config.get_hostaddrs().is_empty()
+    }
+}
+
+/// Returns the settings that all hosts share.
+fn common_settings(url: &DatabaseUrl) -> Result<Config, Error> {
+    let parsed = format!("postgres://?{}", url.driver_parameters()).parse::<Config>();
+    let mut config = parsed.map_err(|error| {
+        let cause = std::error::Error::source(&error).unwrap_or(&error);
+        input(&format!("the URL has an {cause}"))
+    })?;
+    if let Some(user) = url.setting("user") {
+        config.user(user);
+    }
+    if let Some(password) = url.password() {
+        config.password(password);
+    }
+    if let Some(database) = url.setting("database") {
+        config.dbname(database);
+    }
+    if let Some(options) = url.setting("options") {
+        config.options(options);
+    }
+    if url.setting("target") == Some("primary") {
+        // The driver then tries each address of a name, until one accepts writes.
+        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+    }
+    if url.setting("sslnegotiation") == Some("direct") {
+        config.ssl_negotiation(SslNegotiation::Direct);
+    }
+    config.channel_binding(match url.setting("channel_binding") {
+        Some("disable") => ChannelBinding::Disable,
+        Some("require") => ChannelBinding::Require,
+        _ => ChannelBinding::Prefer,
+    });
+    if url.has_session_locks() && config.get_application_name().is_none() {
+        // This name is shown to clients that inspect a lock.
+        config.application_name("tenure");
+    }
+    Ok(config)
+}
+
+fn input(text: &str) -> Error {
+    Error::Misconfigured(Reason::Input(text.into()))
+}

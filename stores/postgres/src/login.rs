@@ -1,0 +1,140 @@
+//! Logs in to one host, with TLS if possible, and keeps the connection running.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+
+use tenure_client::DatabaseUrl;
+use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_postgres::config::SslMode;
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Socket};
+
+use crate::address::Host;
+use crate::waiting_requests::Awaited;
+use crate::{error, password_file, pooler};
+
+/// Receives notifications, and the end of the connection.
+#[derive(Clone)]
+pub(crate) struct Listener {
+    pub(crate) awaited: Arc<Awaited>,
+    pub(crate) change_notifier: ChangeNotifier,
+}
+
+/// A session on one host.
+pub(crate) struct Login {
+    pub(crate) client: Arc<Client>,
+    pub(crate) notifications: Receiver<Result<Bytes, StoreError>>,
+    /// The id of the server process for this client, as the server announced it when the client connected.
+    pub(crate) process: Option<i32>,
+    /// `tls`, `none` or `socket`.
+    pub(crate) encryption: &'static str,
+}
+
+impl Login {
+    pub(crate) async fn open(
+        url: &DatabaseUrl,
+        host: &Host,
+        listener: &Listener,
+    ) -> Result<Login, StoreError> {
+        let mut config = host.config.clone();
+        if config.get_password().is_none() {
+            if let Some(password) = password_file::password(url.setting("passfile"), host) {
+                config.password(password);
+            }
+        }
+        #[cfg(feature = "tls")]
+        if config.get_ssl_mode() != SslMode::Disable {
+            match crate::tls::Connector::new(url, &host.name) {
+                Ok(tls) => return Login::open_with_tls(config, tls, listener).await,
+                // The URL asks for no TLS, so a wrong file in PGSSLCERT must not stop it.
+                Err(_) if config.get_ssl_mode() == SslMode::Prefer => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let encryption = if host.is_socket() { "socket" } else { "none" };
+        let login = connect(config.ssl_mode(SslMode::Disable), NoTls, listener).await;
+        let login = login.map_err(|error| error::of(&error))?;
+        Ok(Login {
+            encryption,
+            ..login
+        })
+    }
+
+    #[cfg(feature = "tls")]
+    async fn open_with_tls(
+        mut config: Config,
+        tls: crate::tls::Connector,
+        listener: &Listener,
+    ) -> Result<Login, StoreError> {
+        use tokio_postgres::error::SqlState;
+
+        let error = match connect(&config, tls.clone(), listener).await {
+            Ok(login) if tls.was_used() => {
+                return Ok(Login {
+                    encryption: "tls",
+                    ..login
+                });
+            }
+            Ok(login) => return Ok(login),
+            Err(error) => error,
+        };
+        // As psql does, try without TLS if the handshake has failed, or if pg_hba.conf has no entry for TLS.
+        let is_rejected =
+            |error: &Error| error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
+        let is_refused_for_tls = is_rejected(&error) || error.to_string() == error::HANDSHAKE;
+        if config.get_ssl_mode() == SslMode::Prefer && tls.was_used() && is_refused_for_tls {
+            match connect(config.ssl_mode(SslMode::Disable), NoTls, listener).await {
+                Err(second) if is_rejected(&second) => {}
+                login => return login.map_err(|error| error::of(&error)),
+            }
+        }
+        Err(tls.explain(&error).unwrap_or_else(|| error::of(&error)))
+    }
+}
+
+async fn connect<T>(config: &Config, tls: T, listener: &Listener) -> Result<Login, Error>
+where
+    T: MakeTlsConnect<Socket, Stream: Send + 'static>,
+    T::TlsConnect: TlsConnect<Socket, Future: Send> + Send,
+{
+    let (client, connection) = config.connect(tls).await?;
+    let (sender, notifications) = mpsc::channel();
+    tokio::spawn(drive(connection, (listener.clone(), sender)));
+    let process = pooler::announced_process(&client).await;
+    Ok(Login {
+        client: Arc::new(client),
+        notifications,
+        process,
+        encryption: "none",
+    })
+}
+
+/// Sends and receives until the connection ends.
+async fn drive<S, T>(
+    mut connection: tokio_postgres::Connection<S, T>,
+    (listener, notifications): (Listener, Sender<Result<Bytes, StoreError>>),
+) where
+    S: AsyncRead + AsyncWrite + Unpin,
+    T: AsyncRead + AsyncWrite + Unpin,
+{
+    let report = |what| {
+        let _ = notifications.send(what);
+        listener.change_notifier.notify();
+    };
+    let error = loop {
+        match poll_fn(|cx| connection.poll_message(cx)).await {
+            Some(Ok(AsyncMessage::Notification(notification))) => {
+                let key = listener.awaited.concerned(notification.payload());
+                key.into_iter().for_each(|key| report(Ok(key)));
+            }
+            Some(Ok(_)) => {}
+            Some(Err(error)) => break error::of(&error),
+            None => break error::closed(),
+        }
+    };
+    // Close the connection first, so that `Client::is_closed` returns `true` when the client is notified.
+    drop(connection);
+    report(Err(error));
+}

@@ -1,0 +1,73 @@
+//! The password file of libpq, with lines such as `host:port:database:user:password`.
+
+use std::env;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::address::Host;
+
+/// Returns the password for a host. `file` replaces `~/.pgpass`.
+pub(crate) fn password(file: Option<&str>, host: &Host) -> Option<String> {
+    let file = file.map(PathBuf::from).or_else(default_file)?;
+    // As in libpq, a file that others can read is ignored.
+    #[cfg(unix)]
+    if std::os::unix::fs::MetadataExt::mode(&fs::metadata(&file).ok()?) & 0o077 != 0 {
+        return None;
+    }
+    let own_name = env::var("USER").or_else(|_| env::var("LOGNAME")).ok();
+    let user = host
+        .config
+        .get_user()
+        .or(own_name.as_deref())
+        .unwrap_or_default();
+    let (port, database) = (
+        host.port.to_string(),
+        host.config.get_dbname().unwrap_or(user),
+    );
+    let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
+    let find_for = |name| find(&text, [name, &port, database, user]);
+    find_for(&host.name).or_else(|| find_for("localhost").filter(|_| host.is_socket()))
+}
+
+fn default_file() -> Option<PathBuf> {
+    let (folder, file) = match cfg!(windows) {
+        true => ("APPDATA", "postgresql/pgpass.conf"),
+        false => ("HOME", ".pgpass"),
+    };
+    Some(Path::new(&env::var_os(folder)?).join(file))
+}
+
+/// Returns the password of the first line that matches. `*` matches everything, and a backslash escapes the next character.
+fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
+    text.lines()
+        .filter(|line| !line.starts_with('#'))
+        .find_map(|line| {
+            let (mut fields, mut chars) = (vec![String::new()], line.chars());
+            while let Some(c) = chars.next() {
+                match c {
+                    ':' => fields.push(String::new()),
+                    '\\' => fields.last_mut()?.extend(chars.next()),
+                    c => fields.last_mut()?.push(c),
+                }
+            }
+            let matches = fields
+                .iter()
+                .zip(wanted)
+                .all(|(field, wanted)| field == "*" || field == wanted);
+            fields.into_iter().nth(4).filter(|_| matches)
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_matching_line_gives_the_password() {
+        let text = "#db:5432:shop:app:comment\ndb:5432\ndb:5433:*:*:other\r\n\\:\\:1:*:shop:app:a\\:b\\\\\r\n*:*:*:app:last";
+        let password = |host, user| find(text, [host, "5432", "shop", user]);
+        assert_eq!(password("::1", "app").as_deref(), Some("a:b\\"));
+        assert_eq!(password("db", "app").as_deref(), Some("last"));
+        assert_eq!(password("db", "nobody"), None);
+    }
+}

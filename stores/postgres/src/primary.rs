@@ -1,0 +1,181 @@
+//! Finds the primary among several hosts.
+//!
+//! After a failover, the old primary can start again and accept writes. Each promotion begins a new timeline, so the client asks all hosts
+//! at once, and uses the writable one with the highest timeline.
+
+use std::cmp::Reverse;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use tenure_client::StoreFault;
+use tenure_client::engine::{Bytes, StoreError};
+use tokio::runtime::Runtime;
+use tokio::time;
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+use crate::address::Address;
+use crate::error;
+use crate::login::{Listener, Login};
+
+/// Selects nothing on a host that is read-only. The time of its start shows whether two hosts are the same server.
+const WRITABLE: &str = "select extract(epoch from pg_postmaster_start_time()) where current_setting('transaction_read_only') = 'off'";
+const TIMELINE: &str = "select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)";
+
+/// How long the client waits for the other hosts after a primary has answered. A silent host delays each connection by this much.
+const OTHER_HOSTS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A host that accepts writes.
+struct Primary {
+    login: Login,
+    /// 0 if the server does not say.
+    timeline: u32,
+    started_at: String,
+}
+
+/// What each host has answered, as facts for `store_info`.
+pub(crate) type Survey = Vec<(Bytes, Bytes)>;
+
+/// Logs in to the primary within `timeout`.
+pub(crate) fn connect(
+    runtime: &Runtime,
+    address: &mut Address,
+    listener: &Listener,
+    timeout: Duration,
+) -> Result<(Login, Survey), StoreError> {
+    let (started_at, count) = (Instant::now(), address.hosts.len());
+    let (sender, receiver) = mpsc::channel();
+    for (index, mut host) in address.hosts.iter().cloned().enumerate() {
+        if address.url.setting("target") == Some("primary") {
+            // The name may have several addresses. One that is down must leave time for the others.
+            host.config.connect_timeout(timeout / 2);
+        }
+        let (url, listener, sender) = (address.url.clone(), listener.clone(), sender.clone());
+        runtime.spawn(time_limited(timeout, async move {
+            let answer = match Login::open(&url, &host, &listener).await {
+                Ok(login) if count > 1 => examine(login).await,
+                login => login.map(|login| Primary {
+                    login,
+                    timeline: 0,
+                    started_at: String::new(),
+                }),
+            };
+            let _ = sender.send((index, answer));
+        }));
+    }
+    drop(sender);
+    let mut answers: Vec<_> = (0..count).map(|_| Err(error::no_login())).collect();
+    let mut limit = timeout;
+    while let Ok((index, answer)) =
+        receiver.recv_timeout(limit.saturating_sub(started_at.elapsed()))
+    {
+        if answer.is_ok() {
+            // Half of the time is left for the statements that follow.
+            limit = limit
+                .min(timeout / 2)
+                .min(started_at.elapsed() + OTHER_HOSTS_TIMEOUT);
+        }
+        answers[index] = answer;
+    }
+    choose(address, answers)
+}
+
+/// `time::timeout` needs the runtime when it is called, not only when it is awaited.
+async fn time_limited(timeout: Duration, work: impl Future<Output = ()>) {
+    let _ = time::timeout(timeout, work).await;
+}
+
+async fn examine(login: Login) -> Result<Primary, StoreError> {
+    let started_at = value(&login.client, WRITABLE)
+        .await?
+        .ok_or_else(error::read_only)?;
+    let timeline = match value(&login.client, TIMELINE).await {
+        Ok(digits) => digits.and_then(|digits| u32::from_str_radix(&digits, 16).ok()),
+        // Servers with a storage of their own, such as Aurora, lack these functions.
+        Err(error) if !error.fault.is_temporary() => None,
+        Err(error) => return Err(error),
+    };
+    Ok(Primary {
+        login,
+        timeline: timeline.unwrap_or(0),
+        started_at,
+    })
+}
+
+async fn value(client: &Client, sql: &str) -> Result<Option<String>, StoreError> {
+    let messages = client.simple_query(sql).await;
+    Ok(messages
+        .map_err(|error| error::of(&error))?
+        .iter()
+        .find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            _ => None,
+        }))
+}
+
+/// Returns the primary with the highest timeline. Fails if two servers have it.
+fn choose(
+    address: &mut Address,
+    mut answers: Vec<Result<Primary, StoreError>>,
+) -> Result<(Login, Survey), StoreError> {
+    // Without a primary, an error that no retry can mend says the most.
+    let rank = |index: &usize| match &answers[*index] {
+        Ok(primary) => (0, Reverse(primary.timeline)),
+        Err(error) => (1 + u8::from(error.fault.is_temporary()), Reverse(0)),
+    };
+    let best = (0..answers.len()).min_by_key(rank).unwrap_or(0);
+    let chosen = match &answers[best] {
+        Ok(chosen) => chosen,
+        Err(error) if answers.len() == 1 || !error.fault.is_temporary() => {
+            return Err(error.clone());
+        }
+        Err(error) => {
+            let errors = answers.iter().filter_map(|answer| answer.as_ref().err());
+            let states = address.hosts.iter().zip(errors);
+            let states = states.map(|(host, error)| {
+                format!("{}:{} is {}", host.name, host.port, state_after(error))
+            });
+            let states = states.collect::<Vec<_>>().join(", ");
+            return Err(StoreError::new(
+                error.fault,
+                format!("start or promote a primary; {states}"),
+            ));
+        }
+    };
+    if chosen.timeline < address.newest_timeline {
+        let text = format!(
+            "start the new primary, or restart this client if the old one is meant; the only writable host has timeline {}, but another had {}",
+            chosen.timeline, address.newest_timeline
+        );
+        return Err(StoreError::new(StoreFault::Io, text));
+    }
+    let is_rival = |other: &Primary| {
+        other.timeline == chosen.timeline && other.started_at != chosen.started_at
+    };
+    if answers.iter().flatten().any(is_rival) {
+        let text = "stop one of the servers, or remove it from the URL; two hosts accept writes, and neither has a newer timeline";
+        return Err(StoreError::new(StoreFault::Io, text));
+    }
+    address.newest_timeline = chosen.timeline;
+    let state = |answer: &Result<Primary, StoreError>| match answer {
+        Ok(primary) if primary.started_at == chosen.started_at => {
+            format!("primary, timeline {}", primary.timeline)
+        }
+        Ok(primary) => format!("second primary, timeline {}", primary.timeline),
+        Err(error) => state_after(error),
+    };
+    let facts = address.hosts.iter().zip(&answers).map(|(host, answer)| {
+        let name = format!("host {}:{}", host.name, host.port);
+        (name.into_bytes().into(), state(answer).into_bytes().into())
+    });
+    let survey = facts.filter(|_| answers.len() > 1).collect();
+    Ok((answers.swap_remove(best)?.login, survey))
+}
+
+/// Describes a host that has not answered as a primary.
+fn state_after(error: &StoreError) -> String {
+    let (_advice, cause) = error.text.split_once("; ").unwrap_or(("", &error.text));
+    match *error == error::read_only() {
+        true => "read-only".to_owned(),
+        false => format!("unreachable: {cause}"),
+    }
+}

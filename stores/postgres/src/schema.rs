@@ -1,0 +1,81 @@
+//! Decides in which schema the tables are, and creates them. Clients that use different schemas do not exclude each other.
+
+use tenure_client::StoreFault;
+use tenure_client::engine::StoreError;
+use tokio_postgres::types::Type;
+
+use crate::connection::Param;
+use crate::table::{CREATE_TABLES, PostgresTable};
+
+/// Lets only one client create the tables at a time, because `create table if not exists` fails if it runs twice at once. With
+/// `read committed`, the second client sees what the first one has created.
+const ONE_AT_A_TIME: &str = "set transaction isolation level read committed; select pg_advisory_xact_lock(7885632091244113779);";
+
+/// Selects the schema that already has `tenure_locks`. Otherwise, an upgrade could create a second table in another schema.
+const USE_EXISTING_SCHEMA: &str =
+    "select set_config('search_path', relnamespace::regnamespace::text, true)
+    from pg_class where oid = to_regclass('tenure_locks');";
+
+/// Fails if only other schemas have the tables. `crate::error` knows the code.
+const REFUSE_SECOND_SET: &str = "do $$ declare others text := (select string_agg(relnamespace::regnamespace::text, ', ') from pg_class
+      where relname = 'tenure_locks' and relkind in ('r', 'p') and relpersistence <> 't');
+    begin if others is not null and to_regclass('tenure_locks') is null then
+      raise sqlstate 'TN001' using message = 'the locks are in the schema ' || others || ', which this user does not search or may not use';
+    end if; end $$;";
+
+/// Selects the schema in which the session finds the tables or would create them: as a name, and in quotes. Also selects the search path.
+const CURRENT: &str = "select name, '\"' || replace(name, '\"', '\"\"') || '\"', current_setting('search_path') from (select coalesce(
+    (select nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = to_regclass('tenure_locks')),
+    current_schema(), '')::text as name) s";
+
+/// Makes the session use this search path.
+pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), StoreError> {
+    let (sql, path): (_, Param) = (
+        "select set_config('search_path', $1, false)",
+        (Box::new(path.to_owned()), Type::TEXT),
+    );
+    table
+        .connection
+        .query(table.timeout, sql, vec![path])
+        .map(drop)
+}
+
+/// Checks that the session has this search path already. A pooler gives each statement another session, and may ignore `options`.
+pub(crate) fn check_behind_pooler(table: &PostgresTable<'_>, path: &str) -> Result<(), StoreError> {
+    let rows = table.connection.query(table.timeout, CURRENT, Vec::new())?;
+    let mut names = rows
+        .iter()
+        .flat_map(|row| (0..3).map(|column| row.get::<_, &str>(column)));
+    let squash = |text: &str| text.replace([' ', '\\'], "");
+    match names.any(|name| squash(name) == squash(path)) {
+        true => Ok(()),
+        false => Err(StoreError::new(
+            StoreFault::WrongSettings,
+            format!(
+                "run `alter role USER set search_path = {path}`, or connect directly; a pooler cannot select a schema"
+            ),
+        )),
+    }
+}
+
+/// Creates the tables that are missing. If another schema has tables already, the URL must have named a schema.
+pub(crate) fn create_tables(
+    table: &PostgresTable<'_>,
+    is_schema_named: bool,
+) -> Result<(), StoreError> {
+    let check = if is_schema_named {
+        ""
+    } else {
+        REFUSE_SECOND_SET
+    };
+    let create = format!("{ONE_AT_A_TIME}{check}{USE_EXISTING_SCHEMA}{CREATE_TABLES}");
+    let created = table.connection.message(table.timeout, create);
+    created.map(drop).map_err(|error| match error.fault {
+        StoreFault::Denied => {
+            let advice = "create the tables as another user, with the SQL from `tenure schema` or tenure_postgres::CREATE_TABLES";
+            let (_, words) = error.text.split_once("; ").unwrap_or(("", &error.text));
+            StoreError::new(StoreFault::Denied, format!("{advice}; {words}"))
+        }
+        _ => error,
+    })
+}
