@@ -6,16 +6,19 @@
 //! | [`chunks`] | a chunk size, and bytes from a peer | the frames and the error do not depend on the chunk size |
 //! | [`conn_ops`] | calls of a connection | each request is answered in order or fails, once; a partly sent one is never removed |
 //! | [`lease_ops`] | calls of a lease table, and times | a lock is held exactly when a model says so; each request and lock ends once |
+//! | [`url`] | a connection string | no panic; no password is shown; white space around it selects no other locks |
 //! | [`world`] | a simulated history | the checker reports no violation |
 
 mod conn;
 mod decode;
 mod lease;
+mod url;
 mod world;
 
 pub use conn::conn_ops;
 pub use decode::{chunks, decode};
 pub use lease::lease_ops;
+pub use url::url;
 pub use world::world;
 
 /// Reads the input from the front. Returns zeros after its end.

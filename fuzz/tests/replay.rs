@@ -42,6 +42,11 @@ fn lease_ops() {
 }
 
 #[test]
+fn url() {
+    replay("url", tenure_fuzz::url);
+}
+
+#[test]
 fn world() {
     replay("world", tenure_fuzz::world);
 }
