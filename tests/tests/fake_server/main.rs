@@ -76,12 +76,12 @@ impl Reply {
         })
     }
 
-    /// Keeps only those fields of a reply to `HELLO` that are compared.
+    /// Keeps only those fields of a reply to `HELLO` that are compared. The version is left out, because one model stands for many releases.
     fn reduce_hello(self) -> Reply {
         let Reply::Aggregate(kind, fields) = self else {
             return self;
         };
-        let simulated_fields = [&b"server"[..], b"version", b"proto", b"mode"];
+        let simulated_fields = [&b"server"[..], b"proto", b"mode"];
         let pairs = fields.chunks_exact(2).filter(
             |pair| matches!(&pair[0], Reply::Bulk(name) if simulated_fields.contains(&name.as_slice())),
         );
