@@ -12,7 +12,6 @@ use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::print::{Color, Style, print, print_json};
 use crate::store::SelectedStore;
-use server::CheckedStore;
 
 /// Check whether a store is fit for locks, and suggest fixes
 #[derive(Debug, clap::Args)]
@@ -63,8 +62,8 @@ enum CheckStatus {
 
 pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
     let store = SelectedStore::find(&args.store)?;
-    let (mut checks, connection_status) = match CheckedStore::connect(&store) {
-        Ok(store) => (store.run_checks(), None),
+    let (mut checks, connection_status) = match server::check(&store) {
+        Ok(checks) => (checks, None),
         Err(error) => (
             vec![check_from_connection_error(&error)],
             Some(ExitError::from(error).status),

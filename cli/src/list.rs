@@ -45,7 +45,7 @@ pub(crate) struct ListArgs {
 }
 
 pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
-    let locks = SelectedStore::find(&args.store)?.connect()?;
+    let locks = SelectedStore::find_without_creating(&args.store)?.connect()?;
     let listed = locks.list_up_to(args.limit, args.prefix.as_bytes())?;
     if args.json {
         let locks_json = statuses(&listed).map(|status| Value::Object(status.json()));

@@ -71,7 +71,7 @@ pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
         true => None,
         false => Some(read_token(args)?),
     };
-    let locks = SelectedStore::find(&args.store)?.connect()?;
+    let locks = SelectedStore::find_without_creating(&args.store)?.connect()?;
     let name = args.name.as_bytes();
     let result = match token {
         Some(token) => release_by_token(&locks, name, &token)?,

@@ -32,7 +32,7 @@ pub(crate) struct StatusArgs {
 }
 
 pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
-    let store = SelectedStore::find(&args.store)?;
+    let store = SelectedStore::find_without_creating(&args.store)?;
     let locks = store.connect()?;
     let name = args.name.as_bytes();
     let inspection = locks.inspect(name)?;

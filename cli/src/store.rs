@@ -31,11 +31,22 @@ const MAX_LABEL_LENGTH: usize = 128;
 impl SelectedStore {
     /// Returns the configured store, or the default store if none is configured. The default store is the user's own SQLite file.
     pub(crate) fn find(args: &StoreArgs) -> Result<SelectedStore, ExitError> {
+        SelectedStore::select(args, true)
+    }
+
+    /// Like [`find`](Self::find), for a command that acquires no lock. It creates no file and no tables.
+    pub(crate) fn find_without_creating(args: &StoreArgs) -> Result<SelectedStore, ExitError> {
+        let mut store = SelectedStore::select(args, false)?;
+        store.config = store.config.no_table_creation();
+        Ok(store)
+    }
+
+    fn select(args: &StoreArgs, creates_file: bool) -> Result<SelectedStore, ExitError> {
         check_open_file_limit()?;
         match SelectedStore::from_args_or_settings(args)? {
             Some(store) => Ok(store),
             None if cfg!(feature = "sqlite") => {
-                SelectedStore::new(default_file::create_and_get_url()?, StoreSource::Default)
+                SelectedStore::new(default_file::url(creates_file)?, StoreSource::Default)
             }
             None => Err(ExitError::usage(
                 "no store is configured; use --store URL or set TENURE_STORE, for example to redis://localhost/",

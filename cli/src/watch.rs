@@ -73,7 +73,7 @@ const MAX_NAMES: usize = 10_000;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 
 pub(crate) fn watch(args: &WatchArgs) -> Result<u8, ExitError> {
-    let locks = SelectedStore::find(&args.store)?.connect()?;
+    let locks = SelectedStore::find_without_creating(&args.store)?.connect()?;
     let (sender, events) = channel();
     let interrupt_sender = sender.clone();
     on_interrupt(move || drop(interrupt_sender.send(WatchEvent::Interrupted)))?;

@@ -42,6 +42,7 @@ pub struct Config {
     pub(crate) tls: Option<Tls>,
     prefix: String,
     plain_keys: bool,
+    creates_tables: bool,
     label: Option<String>,
     /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. The field
     /// `redis.names` is filled in only when a client is created, from `prefix` and `label`.
@@ -194,6 +195,7 @@ impl Config {
             tls: None,
             prefix: DEFAULT_PREFIX.to_owned(),
             plain_keys: false,
+            creates_tables: true,
             label: None,
             redis,
             defaults: LockOptions::new(),
@@ -235,6 +237,16 @@ impl Config {
     /// Uses lock names in keys without escaping them, so that other lock libraries can use the same keys.
     pub fn plain_keys(mut self) -> Config {
         self.plain_keys = true;
+        self
+    }
+
+    /// Stops the client from creating or upgrading tables in a database, and from creating an SQLite file. By default, a client creates
+    /// what is missing when it connects.
+    ///
+    /// Use this for a client that only inspects locks. While the tables or the file are missing, queries find no locks, and requests for
+    /// a lock fail. An SQLite file that exists still gets the tables that it lacks.
+    pub fn no_table_creation(mut self) -> Config {
+        self.creates_tables = false;
         self
     }
 
@@ -430,6 +442,12 @@ impl Config {
             true => text + ", mode session",
             false => text + ", mode lease",
         }
+    }
+
+    /// Returns `false` after [`no_table_creation`](Config::no_table_creation). For the stores of this project.
+    #[doc(hidden)]
+    pub fn creates_tables(&self) -> bool {
+        self.creates_tables
     }
 
     /// Returns the key under which the store knows a lock. For the stores of this project.

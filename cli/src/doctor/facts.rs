@@ -12,6 +12,8 @@ use crate::output::format_duration;
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// `tenure doctor` warns if the free disk space is below this limit. The SQLite file is small, but its journal can temporarily grow.
 const MIN_FREE_BYTES: u64 = 16 << 20;
+/// `tenure doctor` warns if a database accepts fewer new connections than this, or less than a tenth of its limit.
+const MIN_FREE_CONNECTIONS: u64 = 10;
 const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
 /// Before this patch of 6.2, scripts ignore `min-replicas-to-write`.
 const MIN_REDIS_PATCH: u16 = 7;
@@ -44,6 +46,7 @@ pub(super) fn check_server(
 pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
     let version = info.fact("server_version").or(info.fact("version"));
     let mut checks = vec![Check::ok("version", version.unwrap_or_default())];
+    checks.extend(check_connections(info));
     if info.fact("locks") == Some("session") {
         let text = "a lock is released when the connection of its holder ends, also if the server restarts";
         checks.push(Check::ok("persistence", text));
@@ -81,6 +84,14 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         ),
         None => Check::ok("schema", schema),
     }));
+    checks.extend(check_publication(info));
+    if number(info, "other_tables").is_some_and(|count| count > 0) {
+        checks.push(Check::warn(
+            "backups",
+            "this database has other tables; by default, mariadb-dump and mysqldump lock all its tables, and every holder loses its lock",
+            "dump with --single-transaction, or give the locks a database of their own",
+        ));
+    }
     if info.fact("notifications") == Some("no") {
         checks.push(Check::warn(
             "notifications",
@@ -89,6 +100,45 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         ));
     }
     checks
+}
+
+/// Warns if the server accepts only a few more connections.
+fn check_connections(info: &StoreInfo) -> Option<Check> {
+    let most = number(info, "max_connections")?;
+    let reserved = number(info, "superuser_reserved_connections").unwrap_or(0);
+    let free = most.saturating_sub(reserved + number(info, "used_connections")?);
+    let text = format!("{free} of {most} are free");
+    Some(match free < MIN_FREE_CONNECTIONS.max(most / 10) {
+        true => Check::warn(
+            "connections",
+            format!("only {text}; each process that holds or waits for a lock needs one"),
+            "raise max_connections, use a pooler, or let fewer processes wait: see docs/recipes.md",
+        ),
+        false => Check::ok("connections", text),
+    })
+}
+
+/// Checks whether PostgreSQL publishes the tables for logical replication. Fails if it would publish tables that do not exist yet.
+pub(super) fn check_publication(info: &StoreInfo) -> Option<Check> {
+    let names = info.fact("publications")?;
+    let cause = "a subscriber that lacks them stops at the first lock";
+    let fix = "give the locks a database of their own, or run the SQL from `tenure schema` on each subscriber";
+    Some(match info.fact("has_tables") {
+        Some("no") => Check::fail(
+            "publication",
+            format!("{names} would publish the tables, so they were not created: {cause}"),
+            format!("{fix} and then here"),
+        ),
+        _ => Check::warn(
+            "publication",
+            format!("{names} publishes the tables: {cause}"),
+            fix,
+        ),
+    })
+}
+
+fn number(info: &StoreInfo, name: &str) -> Option<u64> {
+    info.fact(name)?.parse().ok()
 }
 
 /// Checks the SQLite file that contains the locks. The file is always on a local disk, because Tenure refuses to open a file on a network
@@ -404,6 +454,11 @@ mod tests {
         assert_eq!(problems(&healthy), Vec::<&str>::new());
         assert_eq!(problems(&[("synchronous_commit", "off")]), ["persistence"]);
         assert_eq!(problems(&[("notifications", "no")]), ["notifications"]);
+        assert_eq!(problems(&[("other_tables", "0")]), Vec::<&str>::new());
+        assert_eq!(problems(&[("other_tables", "3")]), ["backups"]);
+        let with_used = |used| problems(&[("max_connections", "20"), ("used_connections", used)]);
+        assert_eq!(with_used("10"), Vec::<&str>::new());
+        assert_eq!(with_used("11"), ["connections"]);
         let setting = "innodb_flush_log_at_trx_commit";
         assert_eq!(problems(&[(setting, "1")]), Vec::<&str>::new());
         assert_eq!(problems(&[(setting, "2")]), ["persistence"]);

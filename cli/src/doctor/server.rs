@@ -7,11 +7,11 @@ use tenure::blocking::{BlockingLocks, connect_config};
 use tenure::{Config, Error, Event, Observer, ServerInfo, ServerKind};
 
 use super::probes::Probe;
-use super::{Check, connection, facts};
+use super::{Check, CheckStatus, connection, facts};
 use crate::store::SelectedStore;
 
 /// A store that `tenure doctor` checks, and the connection to the store.
-pub(super) struct CheckedStore {
+struct CheckedStore {
     config: Config,
     locks: BlockingLocks,
     reports: Arc<ConnectionObserver>,
@@ -36,9 +36,26 @@ const CONNECTION_EVENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the reply to a request.
 const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Connects to the store, and runs all checks. Creates no tables that PostgreSQL would publish, because that can stop its subscribers.
+pub(super) fn check(store: &SelectedStore) -> Result<Vec<Check>, Error> {
+    let config = store.config().clone();
+    let has_tables = config
+        .database()
+        .is_some_and(|url| !url.has_session_locks());
+    if config.store_kind() == "postgres" && has_tables {
+        let store = CheckedStore::connect(config.clone().no_table_creation())?;
+        let info = store.locks.store_info().ok();
+        let publication = info.as_ref().and_then(facts::check_publication);
+        if let Some(check) = publication.filter(|check| check.status == CheckStatus::Fail) {
+            return Ok(vec![store.check_connection(), check]);
+        }
+    }
+    Ok(CheckedStore::connect(config)?.run_checks())
+}
+
 impl CheckedStore {
-    pub(super) fn connect(store: &SelectedStore) -> Result<CheckedStore, Error> {
-        let config = store.config().clone().label("tenure-doctor");
+    fn connect(config: Config) -> Result<CheckedStore, Error> {
+        let config = config.label("tenure-doctor");
         let config = config.reply_timeout(DEFAULT_REPLY_TIMEOUT);
         let reports = Arc::<ConnectionObserver>::default();
         let started_at = Instant::now();
@@ -52,7 +69,7 @@ impl CheckedStore {
     }
 
     /// Runs all checks.
-    pub(super) fn run_checks(&self) -> Vec<Check> {
+    fn run_checks(&self) -> Vec<Check> {
         // Only a connection to Redis or Valkey reports a server version, so do not wait for the version of other stores.
         let server = match self.config.endpoint() {
             Some(_) => self.reports.server(),

@@ -12,15 +12,19 @@ use crate::exit::{CANNOT_CREATE_STORE, ExitError};
 
 const STORE_OPTION_HINT: &str = "or use --store URL, for example sqlite:PATH or redis://localhost/";
 
-/// Creates the file and its folders if they do not exist, and returns the URL of the file.
-pub(super) fn create_and_get_url() -> Result<String, ExitError> {
+/// Returns the URL of the file. With `creates`, also creates the file and its folders if they do not exist.
+pub(super) fn url(creates: bool) -> Result<String, ExitError> {
     let failure = |text| ExitError::new(CANNOT_CREATE_STORE, "no-file", text);
     let path = path().ok_or_else(|| {
         failure(format!(
             "there is no home directory for the default store; set XDG_STATE_HOME, {STORE_OPTION_HINT}"
         ))
     })?;
-    create(&path).map_err(|error| {
+    let usable = match creates {
+        true => create(&path),
+        false => path.try_exists().map(drop),
+    };
+    usable.map_err(|error| {
         let path = path.display();
         failure(format!(
             "cannot create the default store {path}: {error}; set XDG_STATE_HOME, {STORE_OPTION_HINT}"

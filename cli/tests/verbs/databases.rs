@@ -1,7 +1,12 @@
 //! Tests of `run`, `schema` and `doctor` with databases. One test uses a PostgreSQL user with few privileges.
 
+use std::process::Command;
+
+use tenure::Config;
+use tenure::blocking::connect_config;
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_databases::postgres;
+use tenure_tests::process::Folder;
 
 use crate::harness::{output_of, tenure, tenure_on};
 
@@ -139,4 +144,70 @@ fn run_and_doctor_work_on_every_database() {
             assert!(out.contains("warn  clean-up"), "{out}");
         }
     }
+}
+
+/// Runs the commands that acquire no lock, and checks that they find none.
+fn find_no_locks(command: impl Fn(&[&str]) -> Command) {
+    for args in [
+        &["status", "a"][..],
+        &["list"],
+        &["release", "a", "--force"],
+    ] {
+        let (status, out, err) = output_of(&mut command(args));
+        assert_eq!(status, 0, "{args:?}: {out}{err}");
+    }
+}
+
+#[test]
+fn commands_that_acquire_no_lock_create_no_file() {
+    let folder = Folder::new().unwrap();
+    let url = format!("sqlite:{}/locks.db", folder.path().display());
+    find_no_locks(|args| tenure_on(&url, args));
+    find_no_locks(|args| {
+        let mut command = tenure(args);
+        command.env("XDG_STATE_HOME", folder.path());
+        command
+    });
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    // A client that stays open, as in `watch`, finds the file later.
+    let config = Config::from_url(&url).unwrap();
+    let reader = connect_config(&config.clone().no_table_creation()).unwrap();
+    assert!(reader.inspect("a").unwrap().is_none());
+    let _lock = connect_config(&config).unwrap().acquire("a").unwrap();
+    assert!(reader.inspect("a").unwrap().is_some());
+}
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn reading_commands_and_doctor_create_no_tables_under_a_publication() {
+    let database = postgres::Server::shared().database();
+    let (url, administrator) = (database.url(), database.session());
+    let config = Config::from_url(&url).unwrap().no_table_creation();
+    let reader = connect_config(&config).unwrap();
+    assert!(reader.inspect("a").unwrap().is_none());
+    find_no_locks(|args| tenure_on(&url, args));
+    let mut scopes = vec!["all tables"];
+    if administrator.number("show server_version_num") >= 150_000 {
+        scopes.push("tables in schema public");
+    }
+    for scope in scopes {
+        administrator.run(&format!(
+            "drop publication if exists feed; create publication feed for {scope}"
+        ));
+        let (status, out, _) = output_of(&mut tenure_on(&url, &["doctor"]));
+        assert_eq!(status, 1, "{out}");
+        assert!(
+            out.contains("fail  publication    feed would publish"),
+            "{out}"
+        );
+    }
+    let tables = "select count(*) from pg_tables where tablename like 'tenure%'";
+    assert_eq!(administrator.number(tables), 0);
+    let holder = database.connect();
+    let _lock = holder.acquire("a").unwrap();
+    assert!(reader.inspect("a").unwrap().is_some());
+    let (status, out, _) = output_of(&mut tenure_on(&url, &["doctor"]));
+    assert_eq!(status, 0, "{out}");
+    assert!(out.contains("warn  publication    feed publishes"), "{out}");
+    assert!(out.contains("  connections  "), "{out}");
 }

@@ -74,6 +74,7 @@ mod address;
 mod batch;
 mod connection;
 mod error;
+mod facts;
 mod fair;
 mod login;
 mod message;
@@ -148,7 +149,7 @@ pub fn session_lock_id(config: &Config, name: impl AsRef<[u8]>) -> Option<i64> {
 /// Same as [`open`].
 #[doc(hidden)]
 pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
-    address(config).map(Postgres::new)
+    Ok(Postgres::new(address(config)?, config.creates_tables()))
 }
 
 /// Returns the database that the settings name.

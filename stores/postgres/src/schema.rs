@@ -23,6 +23,11 @@ const REFUSE_SECOND_SET: &str = "do $$ declare others text := (select string_agg
       raise sqlstate 'TN001' using message = 'the locks are in the schema ' || others || ', which this user does not search or may not use';
     end if; end $$;";
 
+/// Fails if no schema of the search path exists.
+const REFUSE_MISSING_SCHEMA: &str = "do $$ begin if current_schema() is null then
+      raise invalid_schema_name using message = 'no schema has been selected';
+    end if; end $$;";
+
 /// Selects the schema in which the session finds the tables or would create them: as a name, and in quotes. Also selects the search path.
 const CURRENT: &str = "select name, '\"' || replace(name, '\"', '\"\"') || '\"', current_setting('search_path') from (select coalesce(
     (select nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = to_regclass('tenure_locks')),
@@ -56,6 +61,22 @@ pub(crate) fn check_behind_pooler(table: &PostgresTable<'_>, path: &str) -> Resu
             ),
         )),
     }
+}
+
+/// Checks that a client that finds no tables has looked in the right schema. Otherwise, it would report held locks as free.
+pub(crate) fn check_without_tables(
+    table: &PostgresTable<'_>,
+    is_schema_named: bool,
+) -> Result<(), StoreError> {
+    let check = if is_schema_named {
+        ""
+    } else {
+        REFUSE_SECOND_SET
+    };
+    table
+        .connection
+        .message(table.timeout, format!("{check}{REFUSE_MISSING_SCHEMA}"))
+        .map(drop)
 }
 
 /// Creates the tables that are missing. If another schema has tables already, the URL must have named a schema.

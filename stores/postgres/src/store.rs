@@ -16,6 +16,7 @@ use crate::address::Address;
 use crate::batch;
 use crate::connection::PostgresConnection;
 use crate::error;
+use crate::facts;
 use crate::fair::{self, PostgresAttemptOutcome};
 use crate::login::Listener;
 use crate::message;
@@ -40,6 +41,9 @@ const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
 /// The store in a PostgreSQL database.
 pub(crate) struct Postgres {
     address: Address,
+    creates_tables: bool,
+    /// Whether `tenure_locks` was missing at the last check, and this client has not created it.
+    lacks_table: bool,
     /// The connection, or the reason why there is none.
     connection: Result<PostgresConnection, StoreError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
@@ -55,11 +59,13 @@ pub(crate) struct Postgres {
 }
 
 impl Postgres {
-    pub(crate) fn new(address: Address) -> Postgres {
+    pub(crate) fn new(address: Address, creates_tables: bool) -> Postgres {
         // Start with a random value. So if 10,000 processes send one command each, about one of them deletes old rows.
         let random = RandomState::new().hash_one(());
         Postgres {
             address,
+            creates_tables,
+            lacks_table: false,
             connection: Err(error::closed()),
             is_pooled: false,
             has_lost_reply: false,
@@ -109,9 +115,13 @@ impl Postgres {
             schema::select(&table, path)?;
             greeting = table.greet()?;
         }
-        if !greeting.has_tables {
-            // `$user` is another schema for each user.
-            schema::create_tables(&table, path.is_some_and(|path| !path.contains("$user")))?;
+        // `$user` is another schema for each user.
+        let is_schema_named = path.is_some_and(|path| !path.contains("$user"));
+        self.lacks_table = !self.creates_tables && !greeting.has_locks_table;
+        if self.lacks_table {
+            schema::check_without_tables(&table, is_schema_named)?;
+        } else if self.creates_tables && !greeting.has_tables {
+            schema::create_tables(&table, is_schema_named)?;
         }
         if !self.is_pooled {
             table.listen()?;
@@ -143,6 +153,14 @@ impl Postgres {
     ) -> Result<T, StoreError> {
         let result = query(self.table(timeout)?);
         result.inspect_err(|error| self.handle_error(error))
+    }
+
+    /// Returns whether the table of the locks is still missing.
+    fn still_lacks_table(&mut self, timeout: Duration) -> Result<bool, StoreError> {
+        if self.lacks_table {
+            self.lacks_table = !self.query(timeout, |table| table.greet())?.has_locks_table;
+        }
+        Ok(self.lacks_table)
     }
 
     /// Subscribes to notifications of releases after a lock was refused. Returns whether the subscription is new. Then a release may have
@@ -380,6 +398,9 @@ impl Engine for Postgres {
     }
 
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        if self.still_lacks_table(timeout)? {
+            return Ok(keys.iter().map(|_| KeyInfo::default()).collect());
+        }
         let states = self.query(timeout, |table| table.inspect(keys))?;
         let info = |(state, tokens): (PostgresKeyRow, Vec<Bytes>)| KeyInfo {
             remaining: state.remaining().filter(|_| !tokens.is_empty()),
@@ -390,6 +411,9 @@ impl Engine for Postgres {
     }
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
+        if self.still_lacks_table(timeout)? {
+            return Ok(Vec::new());
+        }
         self.query(timeout, |table| table.list(start))
     }
 
@@ -400,13 +424,16 @@ impl Engine for Postgres {
         expected_token: Option<&[u8]>,
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
+        if self.still_lacks_table(timeout)? {
+            return Ok(None);
+        }
         self.query(timeout, |table| {
             shared::force_release(table.connection, timeout, key, by, expected_token)
         })
     }
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let mut facts = self.query(timeout, |table| table.facts())?;
+        let mut facts = self.query(timeout, |table| facts::read(&table))?;
         facts.extend(self.table(timeout)?.connection.facts());
         let notifies: &[u8] = if self.is_pooled { b"no" } else { b"yes" };
         facts.push(("notifications".into(), notifies.into()));

@@ -111,7 +111,8 @@ const GREETING: &str = concat!(
     "select to_regclass('tenure_locks') is not null and to_regclass('tenure_holders') is not null
       and to_regclass('tenure_queue') is not null, pg_backend_pid(),
       current_setting('transaction_read_only') = 'on', current_setting('server_version_num')::int, ",
-    now!()
+    now!(),
+    ", to_regclass('tenure_locks') is not null"
 );
 
 /// Subscribes to notifications of forced releases. Also prevents the server from closing an idle session.
@@ -226,16 +227,6 @@ const FREED: &str = concat!(
     " and (k.waiting is null or exists (select from tenure_holders h where h.key = k.key and h.token = k.waiting))"
 );
 
-/// Selects settings that matter for locks, and the size of the table.
-const FACTS: &str = "select name, setting from pg_settings where name in ('server_version', 'synchronous_commit', 'fsync',
-      'full_page_writes', 'synchronous_standby_names', 'statement_timeout', 'max_connections')
-    union all select 'schema', relnamespace::regnamespace::text from pg_class where oid = 'tenure_locks'::regclass
-    union all select 'table_bytes', pg_total_relation_size('tenure_locks')::text
-    union all select 'other_schemas', string_agg(relnamespace::regnamespace::text, ', ') from pg_class
-      where relname = 'tenure_locks' and oid <> 'tenure_locks'::regclass having count(*) > 0
-    union all select 'may_delete', case when bool_and(has_table_privilege(to_regclass(name), 'delete')) then 'yes' else 'no' end
-      from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue']) name";
-
 /// Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.
 const SWEEP: &str = concat!(
     "with c as materialized (select ",
@@ -298,6 +289,9 @@ pub(crate) struct Greeting {
     pub(crate) process: i32,
     pub(crate) is_read_only: bool,
     pub(crate) has_tables: bool,
+    /// Whether `tenure_locks` exists. Without it, no lock is held.
+    pub(crate) has_locks_table: bool,
+    pub(crate) version: i32,
 }
 
 /// The result of an attempt to acquire a lock.
@@ -327,6 +321,8 @@ impl PostgresTable<'_> {
         self.clock.handle_reply(row.get(4));
         Ok(Greeting {
             has_tables: row.get(0),
+            has_locks_table: row.get(5),
+            version: row.get(3),
             process: row.get(1),
             is_read_only: row.get(2),
         })
@@ -489,15 +485,6 @@ impl PostgresTable<'_> {
         Ok(rows.iter().map(key_of).collect())
     }
 
-    pub(crate) fn facts(&self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let rows = self.query(FACTS, vec![])?;
-        let text = |row: &Row, column| row.get::<_, &str>(column).as_bytes().into();
-        Ok(rows
-            .iter()
-            .map(|row| (text(row, 0), text(row, 1)))
-            .collect())
-    }
-
     /// Deletes rows that are no longer needed. Does not wait for the result.
     pub(crate) fn sweep(&self) {
         self.connection.start(SWEEP);
@@ -518,7 +505,11 @@ impl PostgresTable<'_> {
         )
     }
 
-    fn query(&self, sql: &'static str, params: Vec<Param>) -> Result<Vec<Row>, StoreError> {
+    pub(crate) fn query(
+        &self,
+        sql: &'static str,
+        params: Vec<Param>,
+    ) -> Result<Vec<Row>, StoreError> {
         self.clock.record_send_time();
         self.connection.query(self.timeout, sql, params)
     }

@@ -130,5 +130,7 @@ fn engine_by(
             "these settings name no file: use Config::in_file, or a URL such as sqlite:locks.db";
         return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    Ok(Sqlite::new(path, config.table(), clocks))
+    let mut store = Sqlite::new(path, config.table(), clocks);
+    store.creates_file = config.creates_tables();
+    Ok(store)
 }

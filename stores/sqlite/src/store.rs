@@ -26,6 +26,8 @@ pub(crate) type WallClock = Box<dyn Fn() -> u64 + Send>;
 pub(crate) struct Sqlite {
     path: PathBuf,
     table: SqliteTable,
+    /// Whether a missing file is created. If not, the store stays closed until another client creates it.
+    pub(crate) creates_file: bool,
     wall: WallClock,
     /// Reads the uptime of the machine. Returns `None` if `wall` is not the clock of the system.
     uptime: fn() -> Option<Uptime>,
@@ -54,6 +56,7 @@ impl Sqlite {
             // Use an absolute path, because the process may change its working directory.
             path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
             table: table.map_or_else(SqliteTable::own, SqliteTable::dotnet),
+            creates_file: true,
             wall,
             uptime,
             open: None,
@@ -193,6 +196,9 @@ impl Sqlite {
 
     fn prepare(&mut self, timeout: Duration) -> Result<(), StoreError> {
         self.check_identity()?;
+        if self.open.is_none() && !self.creates_file {
+            self.open(timeout)?;
+        }
         if let Some(open) = &mut self.open {
             if open.timeout != timeout {
                 let conn = &open.file.conn;
@@ -218,7 +224,10 @@ fn version(conn: &Connection) -> rusqlite::Result<i64> {
 
 impl Engine for Sqlite {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        self.open = None;
+        (self.open, self.open_error) = (None, None);
+        if !self.creates_file && matches!(self.path.try_exists(), Ok(false)) {
+            return Ok(());
+        }
         let file = file::open(&self.path, &self.table, timeout)
             .inspect_err(|error| self.open_error = Some(error.clone()))?;
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
@@ -252,6 +261,9 @@ impl Engine for Sqlite {
 
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         self.prepare(timeout)?;
+        if self.open.is_none() {
+            return Ok(keys.iter().map(|_| KeyInfo::default()).collect());
+        }
         let inspect_key = |conn: &Connection, key: &Bytes, now: Now| {
             Ok(self.table.load(conn, key, None)?.inspect(now.us))
         };
@@ -264,6 +276,9 @@ impl Engine for Sqlite {
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         self.prepare(timeout)?;
+        if self.open.is_none() {
+            return Ok(Vec::new());
+        }
         self.read(|conn, now| self.table.list(conn, start, now))
     }
 
@@ -275,6 +290,9 @@ impl Engine for Sqlite {
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         self.prepare(timeout)?;
+        if self.open.is_none() {
+            return Ok(None);
+        }
         self.write(|conn, now| {
             let remove = |record: &mut Record| record.force_release(now.us, by, expected_token);
             self.table.update(conn, key, None, remove)

@@ -1,0 +1,48 @@
+//! Reads the facts about the server and the tables that `tenure doctor` checks. The tables may be missing.
+
+use tenure_client::engine::{Bytes, StoreError};
+use tokio_postgres::Row;
+
+use crate::table::PostgresTable;
+
+/// Selects settings that matter for locks, and the state of the tables. A fact that does not apply is null.
+const FACTS: &str = "with t as (select to_regclass(name) id from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue']) name)
+    select name, setting from pg_settings where name in ('server_version', 'synchronous_commit', 'fsync', 'full_page_writes',
+      'synchronous_standby_names', 'statement_timeout', 'max_connections', 'superuser_reserved_connections')
+    union all select 'used_connections', sum(numbackends)::text from pg_stat_database
+    union all select 'has_tables', case when count(id) = 3 then 'yes' else 'no' end from t
+    union all select 'schema', relnamespace::regnamespace::text from pg_class where oid = to_regclass('tenure_locks')
+    union all select 'table_bytes', pg_total_relation_size(to_regclass('tenure_locks'))::text
+    union all select 'other_schemas', string_agg(relnamespace::regnamespace::text, ', ') from pg_class
+      where relname = 'tenure_locks' and oid <> to_regclass('tenure_locks')
+    union all select 'may_delete', case when bool_and(has_table_privilege(id, 'delete')) then 'yes' else 'no' end from t";
+
+/// Selects the publications that cover the tables, or would cover them. `$more` is a further condition for the publication `p`.
+macro_rules! publications {
+    ($more:literal) => {
+        concat!(
+            "select 'publications', string_agg(pubname, ', ' order by pubname) from pg_publication p where puballtables
+              or p.oid in (select prpubid from pg_publication_rel where prrelid = to_regclass('tenure_locks'))",
+            $more
+        )
+    };
+}
+
+const PUBLICATIONS: &str = publications!("");
+/// Since PostgreSQL 15, a publication can cover a schema.
+const PUBLICATIONS_SINCE_15: &str = publications!(
+    " or p.oid in (select pnpubid from pg_publication_namespace where pnnspid = coalesce(
+      (select relnamespace from pg_class where oid = to_regclass('tenure_locks')), (select oid from pg_namespace where nspname = current_schema())))"
+);
+
+pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    let publications = match table.greet()?.version >= 150_000 {
+        true => PUBLICATIONS_SINCE_15,
+        false => PUBLICATIONS,
+    };
+    let mut rows = table.query(FACTS, vec![])?;
+    rows.extend(table.query(publications, vec![])?);
+    let text = |row: &Row, column| row.get::<_, Option<&str>>(column).map(Bytes::from);
+    let facts = rows.iter().filter_map(|row| text(row, 0).zip(text(row, 1)));
+    Ok(facts.collect())
+}
