@@ -31,7 +31,10 @@ usage: tenure-bench [COMMAND]
               time these workloads, or all; --chart draws docs/images/workloads.svg
   features    what the options of a lock cost
   web         what a locked route costs
-  databases   what locks in PostgreSQL, MariaDB and MySQL cost, beside their session locks
+  databases [pairs] [tasks] [hand-over] [renewals] [names] [held]
+            [postgres] [mariadb] [mysql] [durable] [not-durable] [0ms] [2ms]
+              what locks in a database cost, beside SQL written by hand; the arguments select
+              workloads, servers, durability and the added round-trip time (default: all)
   start-up    what `tenure run` costs, beside `flock`; needs `cargo build --release -p tenure-cli`";
 
 #[global_allocator]
@@ -46,7 +49,7 @@ fn main() -> ExitCode {
         ["workloads", ref names @ ..] => workloads::run(names),
         ["features"] => on_the_newest(features::compare),
         ["web"] => web::compare(),
-        ["databases"] => databases::compare(),
+        ["databases", ref choices @ ..] => databases::compare(choices),
         ["start-up"] => on_the_newest(startup::compare),
         // This program starts itself with these arguments, usually under valgrind.
         [valgrind::REPEAT, group, name, times, address] => {

@@ -3,6 +3,7 @@
 pub(crate) mod blocking;
 pub(crate) mod by_hand;
 pub(crate) mod mysql;
+pub(crate) mod pool;
 pub(crate) mod postgres;
 mod raw;
 pub(crate) mod tenure;
@@ -86,7 +87,12 @@ pub(crate) trait WorkloadClient {
 
 /// A client for a database, written by hand on its driver.
 pub(crate) trait DatabaseClient: WorkloadClient + Sized + 'static {
+    type Pooled: pool::Pooled;
+
     fn connect(url: &str) -> BenchResult<Self>;
+
+    /// Returns how many of the server's open connections were made after this one.
+    fn later_connections(&mut self) -> BenchResult<u32>;
 
     /// Executes `select 1`.
     fn round_trips(&mut self, times: usize) -> BenchResult<()>;

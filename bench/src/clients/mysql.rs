@@ -5,6 +5,7 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Opts};
 use tokio::runtime::Runtime;
 
+use super::pool::{Pooled, Step};
 use super::{DatabaseClient, WorkloadClient, runtime};
 use crate::BenchResult;
 
@@ -19,7 +20,27 @@ pub(crate) struct MySqlClient {
     runtime: Runtime,
 }
 
+impl Pooled for Conn {
+    async fn connect(url: &str) -> BenchResult<Conn> {
+        let mut conn = Conn::new(Opts::from_url(url)?).await?;
+        let table = "create table if not exists pooled (name varbinary(255) primary key, token varchar(40) not null, ends datetime(6) not null)";
+        conn.query_drop(table).await?;
+        Ok(conn)
+    }
+
+    async fn execute(&mut self, step: Step, name: &str, token: &str) -> BenchResult<u64> {
+        let sql = match step {
+            Step::Insert => "insert ignore into pooled values (?, ?, now(6) + interval 30 second)",
+            Step::Delete => "delete from pooled where name = ? and token = ?",
+        };
+        self.exec_drop(sql, (name, token)).await?;
+        Ok(self.affected_rows())
+    }
+}
+
 impl DatabaseClient for MySqlClient {
+    type Pooled = Conn;
+
     fn connect(url: &str) -> BenchResult<MySqlClient> {
         let runtime = runtime()?;
         let conn = runtime.block_on(Conn::new(Opts::from_url(url)?))?;
@@ -28,6 +49,12 @@ impl DatabaseClient for MySqlClient {
             held: 0,
             runtime,
         })
+    }
+
+    fn later_connections(&mut self) -> BenchResult<u32> {
+        let sql = "select count(*) from information_schema.processlist where id > connection_id()";
+        let count = self.runtime.block_on(self.conn.query_first(sql))?;
+        Ok(count.unwrap_or_default())
     }
 
     fn round_trips(&mut self, times: usize) -> BenchResult<()> {

@@ -4,6 +4,7 @@
 use tokio::runtime::Runtime;
 use tokio_postgres::{NoTls, Statement};
 
+use super::pool::{Pooled, Step};
 use super::{DatabaseClient, WorkloadClient, runtime};
 use crate::BenchResult;
 
@@ -24,7 +25,40 @@ pub(crate) struct PostgresClient {
     runtime: Runtime,
 }
 
+pub(crate) struct PooledClient {
+    client: tokio_postgres::Client,
+    insert: Statement,
+    delete: Statement,
+}
+
+impl Pooled for PooledClient {
+    async fn connect(url: &str) -> BenchResult<PooledClient> {
+        let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
+        tokio::spawn(connection);
+        let table = "create table if not exists pooled (name text primary key, token text not null, ends timestamptz not null)";
+        client.batch_execute(table).await?;
+        let insert =
+            "insert into pooled values ($1, $2, now() + interval '30 s') on conflict do nothing";
+        let delete = "delete from pooled where name = $1 and token = $2";
+        Ok(PooledClient {
+            insert: client.prepare(insert).await?,
+            delete: client.prepare(delete).await?,
+            client,
+        })
+    }
+
+    async fn execute(&mut self, step: Step, name: &str, token: &str) -> BenchResult<u64> {
+        let statement = match step {
+            Step::Insert => &self.insert,
+            Step::Delete => &self.delete,
+        };
+        Ok(self.client.execute(statement, &[&name, &token]).await?)
+    }
+}
+
 impl DatabaseClient for PostgresClient {
+    type Pooled = PooledClient;
+
     fn connect(url: &str) -> BenchResult<PostgresClient> {
         let runtime = runtime()?;
         let (client, connection) = runtime.block_on(tokio_postgres::connect(url, NoTls))?;
@@ -39,6 +73,13 @@ impl DatabaseClient for PostgresClient {
             client,
             runtime,
         })
+    }
+
+    fn later_connections(&mut self) -> BenchResult<u32> {
+        let sql = "select count(*) from pg_stat_activity where backend_type = 'client backend'
+            and backend_start > (select backend_start from pg_stat_activity where pid = pg_backend_pid())";
+        let row = self.runtime.block_on(self.client.query_one(sql, &[]))?;
+        Ok(row.get::<_, i64>(0).try_into()?)
     }
 
     fn round_trips(&mut self, times: usize) -> BenchResult<()> {

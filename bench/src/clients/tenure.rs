@@ -1,5 +1,6 @@
 //! A client that uses Tenure with tokio.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use tenure_client::{Config, Lock, Locks};
@@ -46,6 +47,24 @@ impl Tenure {
             locks,
             runtime,
         })
+    }
+
+    /// Acquires and releases the locks with these indexes, all at the same time.
+    pub(crate) fn pair_on_each(&mut self, indexes: Range<usize>) -> BenchResult<()> {
+        run_all(&self.runtime, indexes.len(), |at| {
+            let acquired = self.locks.lock(held_name(indexes.start + at)).acquire();
+            async { Ok(acquired.await?.release().await?) }
+        })?;
+        Ok(())
+    }
+
+    /// Releases all held locks at the same time.
+    pub(crate) fn release_all(&mut self) -> BenchResult<()> {
+        run_all(&self.runtime, self.held.len(), |_| {
+            let lock = self.held.pop();
+            async { Ok(lock.ok_or("no lock is left")?.release().await?) }
+        })?;
+        Ok(())
     }
 }
 
