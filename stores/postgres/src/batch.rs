@@ -1,211 +1,244 @@
-//! Executes several commands of the same kind with one statement, so that the server writes to its disk only once.
+//! Executes any mix of commands in one round trip. The commands for each key keep their order.
+//!
+//! A message first [locks the rows](crate::row_locks) of its keys. Then it executes the first command for each key, then the second, and so
+//! on. Commands whose rows another transaction has locked take a second round trip, which waits for these rows.
 
-use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
-use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, Command, Reply, StoreError};
-use tenure_core::store::{Action, AfterRelease};
+use tenure_client::engine::{Action, AfterRelease, Command, Reply, StoreError};
 
-use crate::shared;
-use crate::store::{Postgres, key_state, released, unsigned};
-use crate::table::{Acquired, Acquisition, PostgresRenewal, TokenToRelease};
+use crate::message::{self, Message, Rows, integer};
+use crate::row_locks::{self, Waiting};
+use crate::table::PostgresTable;
+use crate::{fair, plain, shared};
 
-/// The replies, with their keys. A command without a reply must be executed alone.
-type KeyedReplies = Result<Vec<(Bytes, Reply)>, StoreError>;
+/// The wait for locked rows when a longer one would delay other commands for no good reason.
+pub(crate) const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Which commands a statement can execute together, and the function that does it.
-type BatchKind = (
-    fn(&Command<'_>) -> bool,
-    fn(&Postgres, &[&Command<'_>], Duration) -> KeyedReplies,
-);
+/// The last statement of a message. The commit waits for the disk only if a statement has granted or renewed a lock. At worst, a crash
+/// undoes a release, and the lock is free when its lease ends.
+const SKIP_DISK: &str = "select set_config('synchronous_commit', 'off', true) where current_setting('tenure.durable', true) is distinct from 'on'";
 
-/// Renewals come first, because they are the most urgent.
-const KINDS: [BatchKind; 4] = [
-    (is_renewal, Postgres::renew),
-    (is_shared_renewal, Postgres::renew_shared),
-    (is_release, Postgres::release),
-    (is_acquisition, Postgres::acquire),
-];
+/// A key, and the positions of its commands in the batch.
+type KeyCommands<'a> = (&'a [u8], Vec<usize>);
 
-/// Returns how many of these commands can be executed in any order, because their keys differ.
-pub(crate) fn independent(commands: &[Command<'_>]) -> usize {
-    let mut keys = HashSet::new();
-    let mut commands = commands.iter();
-    commands
-        .by_ref()
-        .take_while(|command| keys.insert(command.key))
-        .count()
+/// The result of each command. `None` if its row stayed locked, so that it was not executed.
+pub(crate) type Replies = Vec<Option<Result<Reply, StoreError>>>;
+
+/// Executes commands. `lock_timeout` says how long to wait for locked rows.
+pub(crate) fn execute(
+    table: &PostgresTable<'_>,
+    commands: &[Command<'_>],
+    lock_timeout: Duration,
+) -> Replies {
+    let until = Instant::now() + table.timeout;
+    let left = || until.saturating_duration_since(Instant::now());
+    let mut by_key: BTreeMap<&[u8], Vec<usize>> = BTreeMap::new();
+    for (at, command) in commands.iter().enumerate() {
+        by_key.entry(command.key).or_default().push(at);
+    }
+    let mut keys: Vec<KeyCommands<'_>> = by_key.into_iter().collect();
+    let mut replies = vec![None; commands.len()];
+    let send =
+        |parts: &[Vec<KeyCommands<'_>>], waiting, lock_timeout: Duration, replies: &mut Replies| {
+            let parts = parts.iter().filter(|keys| !keys.is_empty());
+            let (messages, layouts): (Vec<_>, Vec<_>) = parts
+                .map(|keys| {
+                    let mut message = Message::new(table.connection, lock_timeout);
+                    let layout = Layout::write(&mut message, commands, keys, waiting);
+                    (message, layout)
+                })
+                .unzip();
+            table.clock.record_send_time();
+            let results = message::execute_all(table.connection, left(), &messages);
+            let mut has_timed_out = false;
+            for (layout, result) in layouts.iter().zip(results) {
+                match result {
+                    Ok(rows) => table
+                        .clock
+                        .handle_reply(layout.read(commands, &rows, replies)),
+                    Err(error) if error == crate::error::locked() => has_timed_out = true,
+                    Err(error) => {
+                        let positions = layout.keys.iter().flat_map(|(_, positions)| positions);
+                        positions.for_each(|at| replies[*at] = Some(Err(error.clone())));
+                    }
+                }
+            }
+            has_timed_out
+        };
+    if keys.len() == 1 {
+        // The wait delays no other command.
+        let lock_timeout = lock_timeout.min(left() / 4 * 3);
+        if send(
+            std::slice::from_ref(&keys),
+            Waiting::OrFail,
+            lock_timeout,
+            &mut replies,
+        ) {
+            return replies;
+        }
+    } else {
+        // Releases get a transaction of their own. From its first notification to its commit, a transaction blocks all others that notify.
+        // So it should not wait for the disk.
+        let is_release = |at: &usize| matches!(commands[*at].action, Action::Release { .. });
+        let (releases, others) = keys
+            .into_iter()
+            .partition(|(_, positions)| positions.iter().all(is_release));
+        let parts: [Vec<_>; 2] = [releases, others];
+        send(
+            &parts,
+            Waiting::Skip,
+            SHORT_LOCK_TIMEOUT.min(left() / 8),
+            &mut replies,
+        );
+        keys = parts.into_iter().flatten().collect();
+    }
+    keys.retain(|(_, positions)| replies[positions[0]].is_none());
+    if !keys.is_empty() {
+        keys.sort_unstable();
+        let waiting = Waiting::OrSkip(lock_timeout.min(left() / 2));
+        send(
+            &[keys],
+            waiting,
+            SHORT_LOCK_TIMEOUT.min(left() / 8),
+            &mut replies,
+        );
+    }
+    replies
 }
 
-impl Postgres {
-    /// Executes the commands that can share a statement. Each command must have a different key. A command without a result must be
-    /// executed alone.
-    pub(crate) fn execute_together(
-        &self,
+/// Says where the reply to a message has the rows of each command.
+struct Layout<'a> {
+    keys: &'a [KeyCommands<'a>],
+    /// The statement that says which rows are locked.
+    marks: usize,
+    /// For each key, the rows of each of its commands.
+    outputs: Vec<Vec<Output>>,
+}
+
+enum Output {
+    /// These rows of this statement, which is one of [`plain`].
+    Plain(usize, Range<usize>),
+    /// The rows from this statement on, which is one of [`fair`] or [`shared`].
+    FairAcquire(usize),
+    FairRelease(usize),
+    SharedRenewal(usize),
+}
+
+impl<'a> Layout<'a> {
+    /// Writes the statements for the commands of these sorted keys.
+    fn write(
+        message: &mut Message<'_>,
         commands: &[Command<'_>],
-        timeout: Duration,
-    ) -> Vec<Option<Result<Reply, StoreError>>> {
-        let mut replies: Vec<_> = commands.iter().map(|_| None).collect();
-        for (is_one, execute) in KINDS {
-            let chosen: Vec<&Command<'_>> = commands.iter().filter(|one| is_one(one)).collect();
-            if chosen.len() < 2 {
-                continue;
+        keys: &'a [KeyCommands<'a>],
+        waiting: Waiting,
+    ) -> Layout<'a> {
+        let only_reads_held_lock = |at: &usize| {
+            matches!(
+                commands[*at].action,
+                Action::Acquire { queue: None, .. } | Action::Read { .. }
+            ) && !matches!(waiting, Waiting::OrSkip(_))
+        };
+        let needs = keys
+            .iter()
+            .map(|(key, positions)| (*key, !positions.iter().all(only_reads_held_lock)));
+        let marks = row_locks::add(message, &needs.collect::<Vec<_>>(), waiting);
+        let mut outputs: Vec<Vec<Output>> = keys.iter().map(|_| Vec::new()).collect();
+        let mut places: Vec<usize> = (0..keys.len()).collect();
+        while !places.is_empty() {
+            let (mut replacements, mut ranges) = (Vec::new(), Vec::new());
+            for &place in &places {
+                let command = &commands[keys[place].1[outputs[place].len()]];
+                let key = || row_locks::key_if_locked(command.key, place);
+                outputs[place].push(match command.action {
+                    Action::Acquire {
+                        attempt,
+                        queue: Some(queue),
+                    } => Output::FairAcquire(fair::add_acquire(
+                        message,
+                        key(),
+                        command,
+                        attempt,
+                        queue,
+                    )),
+                    Action::Release {
+                        attempts,
+                        after_release: AfterRelease::HandOver { next_request, .. },
+                        ..
+                    } => Output::FairRelease(fair::add_release(
+                        message,
+                        key(),
+                        command,
+                        attempts,
+                        next_request.as_ref(),
+                    )),
+                    Action::Swap {
+                        old_attempt,
+                        new_attempt,
+                    } if command.sharing.is_shared() => Output::SharedRenewal(shared::add_renewal(
+                        message,
+                        key(),
+                        command,
+                        [old_attempt, new_attempt],
+                    )),
+                    Action::Read { attempt } => {
+                        Output::Plain(plain::add_read(message, command, attempt), 0..1)
+                    }
+                    Action::Release { attempts: [], .. } => {
+                        Output::Plain(plain::add_read(message, command, 0), 0..1)
+                    }
+                    _ => {
+                        let start = replacements.len();
+                        replacements.extend(plain::replacements(command, place));
+                        ranges.push((place, start..replacements.len()));
+                        continue;
+                    }
+                });
             }
-            let mut done: HashMap<Bytes, Reply> = match execute(self, &chosen, timeout) {
-                Ok(done) => done.into_iter().collect(),
-                // One locked row delays all of them. Executed alone, the others succeed.
-                Err(error) if error.fault == StoreFault::Busy => continue,
-                Err(error) => {
-                    let places = replies.iter_mut().zip(commands);
-                    let failed = places.filter(|(_, command)| is_one(command));
-                    failed.for_each(|(reply, _)| *reply = Some(Err(error.clone())));
-                    continue;
+            if !replacements.is_empty() {
+                let statement = plain::add_replacements(message, &replacements);
+                for (place, range) in ranges {
+                    outputs[place].push(Output::Plain(statement, range));
+                }
+            }
+            places.retain(|place| outputs[*place].len() < keys[*place].1.len());
+        }
+        message.add(SKIP_DISK, &[]);
+        Layout {
+            keys,
+            marks,
+            outputs,
+        }
+    }
+
+    /// Stores the replies for each key whose commands all have one. Returns the time of the server.
+    fn read(&self, commands: &[Command<'_>], rows: &[Rows], replies: &mut Replies) -> i64 {
+        let marks = &rows[self.marks][0];
+        let bits = marks.get(0).unwrap_or_default().bytes();
+        for (((_, positions), outputs), bit) in self.keys.iter().zip(&self.outputs).zip(bits) {
+            let reply = |(at, output): (&usize, &Output)| {
+                let command = &commands[*at];
+                match output {
+                    Output::Plain(statement, range) => {
+                        plain::reply(command, &rows[*statement][range.clone()], bit == b'1')
+                    }
+                    _ if bit != b'1' => None,
+                    Output::FairAcquire(statement) => {
+                        fair::acquire_reply(command, rows[*statement].first()?)
+                    }
+                    Output::FairRelease(first) => fair::release_reply(command, &rows[*first..]),
+                    Output::SharedRenewal(statement) => {
+                        Some(shared::renewal_reply(command, rows[*statement].first()?))
+                    }
                 }
             };
-            for (reply, command) in replies.iter_mut().zip(commands) {
-                if is_one(command) {
-                    *reply = done.remove(command.key).map(Ok);
-                }
+            let found: Option<Vec<Reply>> = positions.iter().zip(outputs).map(reply).collect();
+            for (at, reply) in positions.iter().zip(found.into_iter().flatten()) {
+                replies[*at] = Some(Ok(reply));
             }
         }
-        replies
-    }
-
-    /// Acquires locks that are not fair. Omits keys that other clients have changed at the same time.
-    pub(crate) fn acquire(&self, commands: &[&Command<'_>], timeout: Duration) -> KeyedReplies {
-        let awaited = &self.listener.awaited;
-        let wanted = commands.iter().map(|command| {
-            awaited.add(command.key, None);
-            Acquisition {
-                key: command.key.to_vec(),
-                token: new_token(command),
-                ttl: command.ttl,
-                floor: command.fence,
-            }
-        });
-        let wanted: Vec<Acquisition> = wanted.collect();
-        let mut acquired = self.table(timeout)?.acquire(&wanted)?;
-        let is_granted = |acquired: &Acquired| matches!(acquired, Acquired::Granted { .. });
-        let is_refused = !acquired.iter().all(|(_, acquired)| is_granted(acquired));
-        if is_refused && self.subscribe_to_releases(timeout)? {
-            acquired.retain(|(_, acquired)| is_granted(acquired));
-        }
-        let replies = acquired.into_iter().map(|(key, acquired)| {
-            let reply = match acquired {
-                Acquired::Granted { fence } => {
-                    awaited.remove(&key, None);
-                    // If the request does not ask for a fencing token, the row may contain an old one.
-                    let is_fenced = commands
-                        .iter()
-                        .any(|command| *command.key == *key && command.fence.is_some());
-                    Reply::Granted {
-                        fence: is_fenced.then(|| unsigned(fence)),
-                    }
-                }
-                Acquired::Refused(state) => {
-                    if state.is_shared() {
-                        // The request joins the queue at once. From then on it waits under a token.
-                        awaited.remove(&key, None);
-                    }
-                    Reply::Refused(key_state(state, |_| false))
-                }
-            };
-            (key, reply)
-        });
-        Ok(replies.collect())
-    }
-
-    /// Releases locks that are not fair. Omits keys that have none of the tokens.
-    pub(crate) fn release(&self, commands: &[&Command<'_>], timeout: Duration) -> KeyedReplies {
-        let mut releases = Vec::with_capacity(commands.len());
-        for command in commands {
-            if let Action::Release {
-                attempts,
-                holder_token_count,
-                after_release,
-            } = command.action
-            {
-                let rest = match after_release {
-                    AfterRelease::KeepLocked(rest) => rest,
-                    _ => Duration::ZERO,
-                };
-                releases.extend(attempts.iter().enumerate().map(|(place, attempt)| {
-                    TokenToRelease {
-                        key: command.key.to_vec(),
-                        token: command.tokens.token(*attempt).as_bytes().to_vec(),
-                        is_hold: place < holder_token_count,
-                        placeholder: command.tokens.placeholder().as_bytes().to_vec(),
-                        rest,
-                    }
-                }));
-            }
-        }
-        let done = self.table(timeout)?.release(&releases)?;
-        let reply = |(key, was_held, note)| (key, released(was_held, note));
-        Ok(done.into_iter().map(reply).collect())
-    }
-
-    /// Renews locks. Omits keys that have another token, or whose row is locked by another transaction.
-    fn renew(&self, commands: &[&Command<'_>], timeout: Duration) -> KeyedReplies {
-        let renewals = commands.iter().map(|command| PostgresRenewal {
-            key: command.key.to_vec(),
-            token: new_token(command),
-            ttl: command.ttl,
-        });
-        let renewals: Vec<PostgresRenewal> = renewals.collect();
-        let renewed = self.table(timeout)?.renew(&renewals)?;
-        Ok(renewed.into_iter().map(granted).collect())
-    }
-
-    /// Renews shared locks, and replaces their tokens if necessary. Omits keys that no longer have the token.
-    pub(crate) fn renew_shared(
-        &self,
-        commands: &[&Command<'_>],
-        timeout: Duration,
-    ) -> KeyedReplies {
-        let connection = self.table(timeout)?.connection;
-        let renewed = shared::renew(connection, timeout, commands)?;
-        Ok(renewed.into_iter().map(granted).collect())
-    }
-}
-
-fn granted(key: Bytes) -> (Bytes, Reply) {
-    (key, Reply::Granted { fence: None })
-}
-
-fn is_shared_renewal(command: &Command<'_>) -> bool {
-    command.sharing.is_shared() && matches!(command.action, Action::Swap { .. })
-}
-
-fn is_renewal(command: &Command<'_>) -> bool {
-    !command.sharing.is_shared()
-        && command.fence.is_none()
-        && matches!(command.action, Action::Swap { old_attempt: old, new_attempt: new } if old == new)
-}
-
-fn is_release(command: &Command<'_>) -> bool {
-    matches!(
-        command.action,
-        Action::Release {
-            after_release: AfterRelease::Delete | AfterRelease::KeepLocked(_),
-            ..
-        }
-    )
-}
-
-fn is_acquisition(command: &Command<'_>) -> bool {
-    matches!(command.action, Action::Acquire { queue: None, .. })
-}
-
-/// Returns the token that the key has if the command succeeds.
-fn new_token(command: &Command<'_>) -> Vec<u8> {
-    match command.action {
-        Action::Acquire { attempt, .. }
-        | Action::Swap {
-            new_attempt: attempt,
-            ..
-        } => command.tokens.token(attempt).as_bytes().to_vec(),
-        _ => Vec::new(),
+        integer(marks.get(1))
     }
 }

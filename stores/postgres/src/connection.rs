@@ -1,50 +1,45 @@
-//! The connection to the server. It has a thread of its own, so that the store works with every runtime, and without one.
+//! The connection to the server: sends statements and messages, and waits for their replies.
 
-use std::future::Future;
+use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use tenure_client::StoreFault;
+use futures_util::future::{join_all, try_join_all};
 use tenure_client::engine::{Bytes, StoreError};
-use tokio::runtime::{Builder, Runtime};
 use tokio::time;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Error, Row, SimpleQueryMessage};
+use tokio_postgres::{Client, Error, Row, SimpleQueryMessage, Statement};
 
 use crate::address::Address;
 use crate::error;
 use crate::login::{Listener, Login};
-use crate::prepared::Prepared;
 use crate::primary::{self, Survey};
+use crate::runtime::ConnectionRuntime;
 
-/// How often a statement is repeated if the server has rolled it back because of another one.
-const TRIES: u32 = 20;
-/// The longest wait for a row that another transaction has locked. In the meantime, the other locks of this client must wait too.
-const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The wait for each further locked row. It is short, because the replies of a batch are delivered together, and later batches must wait.
-const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
+/// A message without a reply is cancelled at most this long before its timeout, so that the server can still say what it has waited for.
+const CANCEL_EARLY_BY: Duration = Duration::from_millis(250);
+/// How long the client tries to deliver the request that cancels a message.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A parameter of a statement, and its type. With explicit types, a statement needs only one round trip and no name on the server, which
 /// would not work with a pooler.
 pub(crate) type Param = (Box<dyn ToSql + Sync + Send>, Type);
 
+/// The reply to a message.
+pub(crate) type MessageReply = Result<Vec<SimpleQueryMessage>, StoreError>;
+
 /// A connection to the server, which is one session there.
 pub(crate) struct PostgresConnection {
-    runtime: OwnRuntime,
+    runtime: ConnectionRuntime,
     login: Login,
     survey: Survey,
-    /// Whether the server notifies this client of releases.
-    pub(crate) is_subscribed: AtomicBool,
-    /// Whether a command has recently timed out on a locked row.
-    pub(crate) was_blocked: bool,
-    /// The prepared statements. `None` if a pooler is used.
-    pub(crate) prepared: Option<Arc<Prepared>>,
+    is_subscribed: Cell<bool>,
+    /// The statements of [messages](crate::message) that the session has prepared. `None` if a pooler may change the session.
+    pub(crate) prepared: Option<RefCell<HashSet<u64>>>,
 }
-
-/// The runtime and thread of a connection. `None` only while it is dropped.
-struct OwnRuntime(Option<Runtime>);
 
 impl PostgresConnection {
     /// Connects within `timeout`.
@@ -53,24 +48,13 @@ impl PostgresConnection {
         listener: Listener,
         timeout: Duration,
     ) -> Result<PostgresConnection, StoreError> {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("tenure-postgres")
-            .enable_all()
-            .build()
-            .map_err(|error| {
-                let text = format!("raise the limit for threads; {error}");
-                StoreError::new(StoreFault::Io, text)
-            })?;
-        let connected = primary::connect(&runtime, address, &listener, timeout);
-        let runtime = OwnRuntime(Some(runtime));
-        let (login, survey) = connected?;
+        let runtime = ConnectionRuntime::start()?;
+        let (login, survey) = primary::connect(&runtime, address, &listener, timeout)?;
         Ok(PostgresConnection {
             runtime,
             login,
             survey,
-            is_subscribed: AtomicBool::new(false),
-            was_blocked: false,
+            is_subscribed: Cell::new(false),
             prepared: None,
         })
     }
@@ -92,15 +76,6 @@ impl PostgresConnection {
         !self.login.client.is_closed()
     }
 
-    /// Returns how many milliseconds a statement may wait for a row that another transaction has locked.
-    pub(crate) fn lock_timeout_ms(&self, timeout: Duration) -> u128 {
-        let longest = match self.was_blocked {
-            true => SHORT_LOCK_TIMEOUT,
-            false => MAX_LOCK_TIMEOUT,
-        };
-        (timeout / 4 * 3).min(longest).as_millis().max(1)
-    }
-
     /// Executes a statement and returns its rows.
     pub(crate) fn query(
         &self,
@@ -108,49 +83,124 @@ impl PostgresConnection {
         sql: &'static str,
         params: Vec<Param>,
     ) -> Result<Vec<Row>, StoreError> {
-        let types = params.iter().map(|(_, kind)| kind.clone());
-        let session = self.runtime.0.as_ref().zip(self.prepared.as_ref());
-        let statement = session.and_then(|(runtime, prepared)| {
-            prepared.statement((runtime, &self.login.client), sql, types)
-        });
-        let shared = Arc::new((statement, params));
-        self.run(timeout, |client| {
-            let shared = Arc::clone(&shared);
-            async move {
-                let (statement, params) = &*shared;
-                let params = params
+        let client = self.client()?;
+        self.run(timeout, async move {
+            let params = params
+                .iter()
+                .map(|(value, kind)| (&**value as &(dyn ToSql + Sync), kind.clone()));
+            client.query_typed(sql, &params.collect::<Vec<_>>()).await
+        })
+    }
+
+    /// Prepares statements whose parameters have the same types, in one round trip. This does not work with a pooler.
+    pub(crate) fn prepare(
+        &self,
+        timeout: Duration,
+        statements: &'static [&str],
+        types: &'static [Type],
+    ) -> Result<Vec<Statement>, StoreError> {
+        let client = self.client()?;
+        self.run(timeout, async move {
+            try_join_all(
+                statements
                     .iter()
-                    .map(|(value, kind)| (&**value as &(dyn ToSql + Sync), kind.clone()));
-                match statement {
-                    Some(statement) => {
-                        let params: Vec<_> = params.map(|(value, _)| value).collect();
-                        client.query(statement, &params).await
-                    }
-                    None => client.query_typed(sql, &params.collect::<Vec<_>>()).await,
-                }
-            }
+                    .map(|sql| client.prepare_typed(sql, types)),
+            )
+            .await
+        })
+    }
+
+    /// Executes a prepared statement and returns its rows.
+    pub(crate) fn query_prepared(
+        &self,
+        timeout: Duration,
+        statement: Statement,
+        params: Vec<Param>,
+    ) -> Result<Vec<Row>, StoreError> {
+        let client = self.client()?;
+        self.run(timeout, async move {
+            let params = params
+                .iter()
+                .map(|(value, _)| &**value as &(dyn ToSql + Sync));
+            client.query(&statement, &params.collect::<Vec<_>>()).await
         })
     }
 
     /// Executes several statements in one round trip, as one transaction.
-    pub(crate) fn message(
-        &self,
-        timeout: Duration,
-        sql: String,
-    ) -> Result<Vec<SimpleQueryMessage>, StoreError> {
-        let sql: Arc<str> = sql.into();
-        self.run(timeout, |client| {
-            let sql = Arc::clone(&sql);
-            async move { client.simple_query(&sql).await }
-        })
+    pub(crate) fn message(&self, timeout: Duration, sql: String) -> MessageReply {
+        self.messages(timeout, vec![sql])?.remove(0)
     }
 
-    /// Sends a statement without waiting for its result.
-    pub(crate) fn start(&self, sql: &'static str) {
-        if let Some(runtime) = &self.runtime.0 {
-            let client = Arc::clone(&self.login.client);
-            runtime.spawn(async move { client.batch_execute(sql).await });
+    /// Executes messages in order, in one round trip. Each is a transaction of its own.
+    ///
+    /// If a reply is missing, cancels the message. Otherwise, a server process that waits for a standby would outlive the connection.
+    pub(crate) fn messages(
+        &self,
+        timeout: Duration,
+        messages: Vec<String>,
+    ) -> Result<Vec<MessageReply>, StoreError> {
+        let client = self.client()?;
+        let (cancel, missed_standby) = (
+            Arc::clone(&self.login.cancel),
+            Arc::clone(&self.login.missed_standby),
+        );
+        let early = CANCEL_EARLY_BY.min(timeout / 8);
+        let (replies, cancelling) = self.runtime.run(async move {
+            let cancel_at = time::Instant::now() + (timeout - early);
+            // A cancelled commit looks like a success, although the standby does not have it. So no later reply counts.
+            let (client, cancel, missed_standby) = (&client, &cancel, &missed_standby);
+            let execute = |sql: String| async move {
+                let mut reply = pin!(client.simple_query(&sql));
+                let in_time = time::timeout_at(cancel_at, &mut reply).await;
+                let cancelling = in_time
+                    .is_err()
+                    .then(|| tokio::spawn(time_limited(CANCEL_TIMEOUT, cancel())));
+                if cancelling.is_some() {
+                    time_limited(early, reply).await;
+                }
+                let reply = match in_time {
+                    _ if missed_standby.load(Ordering::Relaxed) => Err(error::no_standby()),
+                    Ok(reply) => reply.map_err(|error| error::of(&error)),
+                    Err(_) => Err(error::no_answer(timeout)),
+                };
+                (reply, cancelling)
+            };
+            let done = join_all(messages.into_iter().map(execute)).await;
+            done.into_iter().unzip::<_, _, Vec<_>, Vec<_>>()
+        })?;
+        if let Some(task) = cancelling.into_iter().flatten().last() {
+            self.runtime.finish_before_stop(task);
         }
+        Ok(replies)
+    }
+
+    /// Sends a message without waiting for its result.
+    pub(crate) fn start(&self, sql: String) {
+        let client = Arc::clone(&self.login.client);
+        self.runtime
+            .spawn(async move { drop(client.batch_execute(&sql).await) });
+    }
+
+    /// Returns whether the server notifies this client of releases.
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.is_subscribed.get()
+    }
+
+    /// Subscribes to notifications of releases, or unsubscribes. Only waiting clients subscribe, because each subscriber makes every
+    /// release slower.
+    pub(crate) fn set_subscribed(
+        &self,
+        timeout: Duration,
+        is_subscribed: bool,
+    ) -> Result<(), StoreError> {
+        let sql = match is_subscribed {
+            true => "listen tenure_released",
+            false => "unlisten tenure_released",
+        };
+        self.runtime.set_never_pauses(is_subscribed);
+        self.message(timeout, sql.to_owned())?;
+        self.is_subscribed.set(is_subscribed);
+        Ok(())
     }
 
     /// Returns the key of the next notification. `None` if there is none.
@@ -158,63 +208,30 @@ impl PostgresConnection {
         self.login.notifications.try_recv().ok().transpose()
     }
 
-    /// Executes a statement, and repeats it if the server has rolled it back because of another one.
-    fn run<T, F>(
-        &self,
-        timeout: Duration,
-        statement: impl Fn(Arc<Client>) -> F,
-    ) -> Result<T, StoreError>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T, Error>> + Send + 'static,
-    {
-        if !self.is_open() {
-            return Err(StoreError {
+    fn client(&self) -> Result<Arc<Client>, StoreError> {
+        match self.is_open() {
+            true => Ok(Arc::clone(&self.login.client)),
+            false => Err(StoreError {
                 maybe_executed: false,
                 ..error::closed()
-            });
-        }
-        let until = Instant::now() + timeout;
-        let mut tries = 1;
-        loop {
-            let left = until.saturating_duration_since(Instant::now());
-            match self
-                .runtime
-                .run(left, statement(Arc::clone(&self.login.client)))?
-            {
-                Err(error) if error::is_undone(&error) && tries < TRIES => tries += 1,
-                done => return done.map_err(|error| error::of(&error)),
-            }
+            }),
         }
     }
-}
 
-impl OwnRuntime {
-    /// Runs a future on the thread of the connection, and waits for it.
     fn run<T: Send + 'static>(
         &self,
         timeout: Duration,
-        work: impl Future<Output = T> + Send + 'static,
+        statement: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let Some(runtime) = &self.0 else {
-            return Err(error::closed());
-        };
-        let (sender, receiver) = mpsc::channel();
-        runtime.spawn(async move {
-            let _ = sender.send(time::timeout(timeout, work).await);
-        });
-        match receiver.recv() {
-            Ok(done) => done.map_err(|_| error::no_answer(timeout)),
-            Err(_) => Err(error::closed()),
-        }
+        let done = self
+            .runtime
+            .run(async move { time::timeout(timeout, statement).await })?;
+        done.map_err(|_| error::no_answer(timeout))?
+            .map_err(|error| error::of(&error))
     }
 }
 
-impl Drop for OwnRuntime {
-    fn drop(&mut self) {
-        // Do not wait for the end of the runtime, because this may be a task of another runtime.
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
+/// `time::timeout` needs the runtime when it is called, not only when it is awaited.
+pub(crate) async fn time_limited(timeout: Duration, work: impl Future) {
+    let _ = time::timeout(timeout, work).await;
 }

@@ -61,12 +61,24 @@ fn is_interrupted(error: &Error) -> bool {
     cause.is_some_and(|cause: &io::Error| cause.kind() != io::ErrorKind::InvalidData)
 }
 
-/// Returns whether the server has rolled back a statement because of another one, so that it can be repeated at once.
-pub(crate) fn is_undone(error: &Error) -> bool {
-    let code = error.code();
-    code == Some(&SqlState::T_R_SERIALIZATION_FAILURE)
-        || code == Some(&SqlState::T_R_DEADLOCK_DETECTED)
+/// Returns the error for a row or a table that stayed locked. The statement was not executed.
+pub(crate) fn locked() -> StoreError {
+    let text = "end the transaction that has locked tenure_locks or a row of it; the wait for it has timed out";
+    StoreError::new(StoreFault::Busy, text)
 }
+
+/// Returns the error for a commit that no synchronous standby has confirmed. The primary may have it.
+pub(crate) fn no_standby() -> StoreError {
+    let text = "start the synchronous standby, or remove it from synchronous_standby_names; no standby confirms the commits of the server";
+    StoreError {
+        maybe_executed: true,
+        ..StoreError::new(StoreFault::Io, text)
+    }
+}
+
+/// The advice if the tables are missing or incomplete.
+pub(crate) const INCOMPLETE_TABLES: &str =
+    "wait for the end of the restore, or create the tables again";
 
 /// Returns the error for a missing reply. The server may still execute the statement.
 pub(crate) fn no_answer(timeout: Duration) -> StoreError {
@@ -124,10 +136,9 @@ fn of_server(error: &DbError) -> StoreError {
         (code, _) => code,
     };
     let (fault, advice) = match meaning.as_bytes() {
-        _ if is(&SqlState::LOCK_NOT_AVAILABLE) => (
-            StoreFault::Busy,
-            "end the transaction that has locked a row of tenure_locks",
-        ),
+        _ if is(&SqlState::LOCK_NOT_AVAILABLE) || is(&SqlState::T_R_DEADLOCK_DETECTED) => {
+            return locked();
+        }
         _ if is(&SqlState::QUERY_CANCELED) => (
             StoreFault::Busy,
             "raise statement_timeout, or check why the server is slow",
@@ -148,8 +159,10 @@ fn of_server(error: &DbError) -> StoreError {
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue",
         ),
-        // The client connects again at once, and then creates the tables.
-        _ if is(&SqlState::UNDEFINED_TABLE) => (StoreFault::Io, "create the tables again"),
+        // A restore creates a table first, and its primary key only after its rows.
+        _ if is(&SqlState::UNDEFINED_TABLE) || is(&SqlState::INVALID_COLUMN_REFERENCE) => {
+            (StoreFault::Io, INCOMPLETE_TABLES)
+        }
         _ if is(&SqlState::UNDEFINED_COLUMN) => (
             StoreFault::Unusable,
             "rename the existing table tenure_locks, which Tenure did not create",
@@ -165,8 +178,6 @@ fn of_server(error: &DbError) -> StoreError {
         _ if is(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) => {
             (StoreFault::Io, "check that the database allows connections")
         }
-        // A message with `prepare` was repeated after a deadlock. The next attempt uses a new name for the statement.
-        _ if is(&SqlState::DUPLICATE_PSTATEMENT) => (StoreFault::Busy, "try again"),
         _ if is(&SqlState::DISK_FULL) => (StoreFault::Full, "make room on the disk of the server"),
         _ if is(&SqlState::TOO_MANY_CONNECTIONS) => {
             (StoreFault::Io, "raise max_connections, or use a pooler")

@@ -35,13 +35,25 @@ const PUBLICATIONS_SINCE_15: &str = publications!(
       (select relnamespace from pg_class where oid = to_regclass('tenure_locks')), (select oid from pg_namespace where nspname = current_schema())))"
 );
 
+/// Selects a row if commits wait for a synchronous standby that is missing or silent. For most users, `sync_state` is null.
+const STANDBY: &str = "select 'synchronous_standby', 'missing' where current_setting('synchronous_standby_names') <> ''
+    and current_setting('synchronous_commit') not in ('off', 'local')
+    and (not exists (select from pg_stat_replication where coalesce(sync_state, 'sync') in ('sync', 'quorum'))
+      or exists (select from pg_stat_activity where wait_event = 'SyncRep' and query_start < now() - interval '500 ms'))";
+
+/// Returns whether commits wait for a synchronous standby that is missing or silent.
+pub(crate) fn lacks_standby(table: &PostgresTable<'_>) -> Result<bool, StoreError> {
+    Ok(!table.query(STANDBY)?.is_empty())
+}
+
 pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     let publications = match table.greet()?.version >= 150_000 {
         true => PUBLICATIONS_SINCE_15,
         false => PUBLICATIONS,
     };
-    let mut rows = table.query(FACTS, vec![])?;
-    rows.extend(table.query(publications, vec![])?);
+    let mut rows = table.query(FACTS)?;
+    rows.extend(table.query(publications)?);
+    rows.extend(table.query(STANDBY)?);
     let text = |row: &Row, column| row.get::<_, Option<&str>>(column).map(Bytes::from);
     let facts = rows.iter().filter_map(|row| text(row, 0).zip(text(row, 1)));
     Ok(facts.collect())

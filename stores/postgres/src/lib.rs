@@ -19,7 +19,7 @@
 //! ```
 //!
 //! The store has all features of the Redis store: fencing tokens, fair locks, minimum hold times, inspection and forced release. To
-//! acquire, renew or release a lock takes one round trip. Renewals that are due at the same time share one statement.
+//! acquire, renew or release a lock takes one round trip. Commands that are due at the same time share that round trip.
 //!
 //! # Server
 //!
@@ -76,16 +76,20 @@ mod connection;
 mod error;
 mod facts;
 mod fair;
+mod key_row;
 mod login;
 mod message;
 mod password_file;
+mod plain;
 mod pooler;
-mod prepared;
 mod primary;
+mod row_locks;
+mod runtime;
 mod schema;
 mod session;
 mod shared;
 mod store;
+mod sweep;
 mod table;
 #[cfg(feature = "tls")]
 mod tls;

@@ -2,8 +2,10 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 
+use futures_util::future::BoxFuture;
 use tenure_client::DatabaseUrl;
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -28,6 +30,10 @@ pub(crate) struct Login {
     pub(crate) notifications: Receiver<Result<Bytes, StoreError>>,
     /// The id of the server process for this client, as the server announced it when the client connected.
     pub(crate) process: Option<i32>,
+    /// Asks the server, over another connection, to cancel the running statement.
+    pub(crate) cancel: Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
+    /// Whether the server has ended a commit without the confirmation of its synchronous standby.
+    pub(crate) missed_standby: Arc<AtomicBool>,
     /// `tls`, `none` or `socket`.
     pub(crate) encryption: &'static str,
 }
@@ -96,17 +102,29 @@ impl Login {
 
 async fn connect<T>(config: &Config, tls: T, listener: &Listener) -> Result<Login, Error>
 where
-    T: MakeTlsConnect<Socket, Stream: Send + 'static>,
+    T: MakeTlsConnect<Socket, Stream: Send + 'static> + Clone + Send + Sync + 'static,
     T::TlsConnect: TlsConnect<Socket, Future: Send> + Send,
 {
-    let (client, connection) = config.connect(tls).await?;
+    let (client, connection) = config.connect(tls.clone()).await?;
     let (sender, notifications) = mpsc::channel();
-    tokio::spawn(drive(connection, (listener.clone(), sender)));
+    let missed_standby = Arc::default();
+    tokio::spawn(drive(
+        connection,
+        (listener.clone(), sender),
+        Arc::clone(&missed_standby),
+    ));
+    let token = client.cancel_token();
+    let cancel = move || -> BoxFuture<'static, ()> {
+        let (token, tls) = (token.clone(), tls.clone());
+        Box::pin(async move { drop(token.cancel_query(tls).await) })
+    };
     let process = pooler::announced_process(&client).await;
     Ok(Login {
         client: Arc::new(client),
         notifications,
         process,
+        cancel: Arc::new(cancel),
+        missed_standby,
         encryption: "none",
     })
 }
@@ -115,6 +133,7 @@ where
 async fn drive<S, T>(
     mut connection: tokio_postgres::Connection<S, T>,
     (listener, notifications): (Listener, Sender<Result<Bytes, StoreError>>),
+    missed_standby: Arc<AtomicBool>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
     T: AsyncRead + AsyncWrite + Unpin,
@@ -128,6 +147,12 @@ async fn drive<S, T>(
             Some(Ok(AsyncMessage::Notification(notification))) => {
                 let key = listener.awaited.concerned(notification.payload());
                 key.into_iter().for_each(|key| report(Ok(key)));
+            }
+            // The warning has no code of its own, and its text may be translated.
+            Some(Ok(AsyncMessage::Notice(notice)))
+                if notice.routine() == Some("SyncRepWaitForLSN") =>
+            {
+                missed_standby.store(true, Ordering::Relaxed);
             }
             Some(Ok(_)) => {}
             Some(Err(error)) => break error::of(&error),

@@ -1,8 +1,11 @@
 //! Messages with several statements. Each message is one round trip and one transaction.
 //!
-//! The first statement locks the row of the lock, so that the next statements see all earlier changes.
+//! The server prepares each statement once for each session, because planning is most of its work. Behind a pooler, each message may get
+//! another session. So it always contains its statements, and prepares those that the session lacks.
 
+use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use tenure_client::engine::{Bytes, StoreError};
@@ -10,65 +13,179 @@ use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::connection::PostgresConnection;
 
+/// The longest wait for a row or a table that another transaction has locked. In the meantime, the other locks of this client must wait
+/// too.
+pub(crate) const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The start of each message.
+///
+/// The statistics of these tables are often missing or old, and a plan outlives the small table for which it was made. So the planner
+/// may only use indexes. It also overestimates the statements, and would compile them for seconds while rows are locked.
+const SETTINGS: &str = "set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; \
+    set local enable_bitmapscan = off; set local plan_cache_mode = force_generic_plan";
+
 /// A placeholder in capitals, its SQL type, and the value that replaces it.
 pub(crate) type Parameter = (&'static str, &'static str, String);
 
-/// Locks the row of `KEY`. Creates the row if it is missing.
-pub(crate) const LOCK: &str = "insert into tenure_locks as l (key) values (KEY) on conflict (key, slot) do update set key = excluded.key where false";
+/// The rows of one statement.
+pub(crate) type Rows = Vec<SimpleQueryRow>;
 
-/// Executes statements, and returns all rows. Each statement uses some of the values. If the server can keep a statement under a name, it
-/// plans the statement only once.
+pub(crate) struct Message<'a> {
+    connection: &'a PostgresConnection,
+    lock_timeout: Duration,
+    /// The statements after the settings.
+    body: String,
+    count: usize,
+    /// The id and the placeholders of each statement, by the address of its text.
+    statements: HashMap<(*const u8, usize), (u64, Vec<&'static str>)>,
+    /// The PL/pgSQL that prepares the statements that the session may lack.
+    preparations: String,
+}
+
+impl<'a> Message<'a> {
+    /// Creates a message whose statements wait for each locked row or table for at most `lock_timeout`.
+    pub(crate) fn new(connection: &'a PostgresConnection, lock_timeout: Duration) -> Message<'a> {
+        Message {
+            connection,
+            lock_timeout,
+            body: String::new(),
+            count: 0,
+            statements: HashMap::new(),
+            preparations: String::new(),
+        }
+    }
+
+    /// Adds a statement, which uses some of the values. Returns the position of its rows in the reply.
+    pub(crate) fn add(&mut self, statement: &'static str, values: &[Parameter]) -> usize {
+        let address = (statement.as_ptr(), statement.len());
+        if !self.statements.contains_key(&address) {
+            let prepared = self.prepare(statement, values);
+            self.statements.insert(address, prepared);
+        }
+        let (id, words) = &self.statements[&address];
+        let _ = write!(self.body, ";execute tenure_{id:x}");
+        let used = values.iter().filter(|(word, ..)| words.contains(word));
+        for (at, (.., value)) in used.enumerate() {
+            self.body.push(if at == 0 { '(' } else { ',' });
+            self.body.push_str(value);
+        }
+        if !words.is_empty() {
+            self.body.push(')');
+        }
+        self.count += 1;
+        self.count - 1
+    }
+
+    pub(crate) fn statement_count(&self) -> usize {
+        self.count
+    }
+
+    /// Adds a statement that cannot be prepared.
+    pub(crate) fn add_unprepared(&mut self, statement: &str, values: &[Parameter]) {
+        let values = values
+            .iter()
+            .map(|(word, kind, value)| (*word, format!("{value}::{kind}")));
+        let _ = write!(
+            self.body,
+            ";{}",
+            fill(statement, &values.collect::<Vec<_>>())
+        );
+        self.count += 1;
+    }
+
+    /// Returns the id of a statement and its placeholders. The id depends on the text, because other versions may share the session.
+    fn prepare(
+        &mut self,
+        statement: &'static str,
+        values: &[Parameter],
+    ) -> (u64, Vec<&'static str>) {
+        let used = values.iter().filter(|(word, ..)| statement.contains(word));
+        let words: Vec<_> = used.clone().map(|(word, ..)| *word).collect();
+        let mut hasher = DefaultHasher::new();
+        (statement, &words).hash(&mut hasher);
+        let id = hasher.finish();
+        let prepared = self.connection.prepared.as_ref();
+        if !prepared.is_some_and(|prepared| prepared.borrow().contains(&id)) {
+            let places = used
+                .zip(1..)
+                .map(|((word, kind, _), at)| (*word, format!("(${at}::{kind})")));
+            let text = fill(statement, &places.collect::<Vec<_>>());
+            let _ = write!(
+                self.preparations,
+                "if not exists (select from pg_prepared_statements where name = 'tenure_{id:x}') then \
+                 execute $s$prepare tenure_{id:x} as {text}$s$; end if;"
+            );
+        }
+        (id, words)
+    }
+
+    fn sql(&self) -> String {
+        let ms = self.lock_timeout.as_millis().max(1);
+        let (preparations, body) = (&self.preparations, &self.body);
+        match preparations.is_empty() {
+            true => format!("{SETTINGS}; set local lock_timeout = {ms}{body}"),
+            false => format!(
+                "{SETTINGS}; set local lock_timeout = {ms}; do $p$ begin {preparations} end $p${body}"
+            ),
+        }
+    }
+
+    /// Returns the rows of each statement that was added.
+    fn rows(&self, reply: Vec<SimpleQueryMessage>) -> Vec<Rows> {
+        if let Some(prepared) = &self.connection.prepared {
+            let ids = self.statements.values().map(|(id, _)| *id);
+            prepared.borrow_mut().extend(ids);
+        }
+        let (mut results, mut rows) = (Vec::new(), Vec::new());
+        for part in reply {
+            match part {
+                SimpleQueryMessage::Row(row) => rows.push(row),
+                SimpleQueryMessage::CommandComplete(_) => results.push(std::mem::take(&mut rows)),
+                _ => {}
+            }
+        }
+        results.split_off(results.len().saturating_sub(self.count))
+    }
+
+    /// Sends the message without waiting for its result.
+    pub(crate) fn start(self) {
+        self.connection.start(self.sql());
+    }
+}
+
+/// Executes messages in order, in one round trip. Returns the rows of each statement of each message.
+pub(crate) fn execute_all(
+    connection: &PostgresConnection,
+    timeout: Duration,
+    messages: &[Message<'_>],
+) -> Vec<Result<Vec<Rows>, StoreError>> {
+    let replies = connection.messages(timeout, messages.iter().map(Message::sql).collect());
+    let replies =
+        replies.unwrap_or_else(|error| messages.iter().map(|_| Err(error.clone())).collect());
+    let rows = messages
+        .iter()
+        .zip(replies)
+        .map(|(message, reply)| Ok(message.rows(reply?)));
+    rows.collect()
+}
+
+/// Executes statements as one message, and returns the rows of the last one.
 pub(crate) fn execute(
     connection: &PostgresConnection,
     timeout: Duration,
     statements: &[&'static str],
     values: &[Parameter],
-) -> Result<Vec<SimpleQueryRow>, StoreError> {
-    let lock_timeout = connection.lock_timeout_ms(timeout);
-    // Without statistics, the planner overestimates these statements. It would then compile them for seconds, while the row is locked.
-    let mut sql = format!(
-        "set transaction isolation level read committed; set local jit = off; set local lock_timeout = {lock_timeout}"
-    );
-    let mut names = Vec::new();
+) -> Result<Rows, StoreError> {
+    let mut message = Message::new(connection, MAX_LOCK_TIMEOUT.min(timeout / 4 * 3));
     for statement in statements {
-        sql.push(';');
-        let Some(prepared) = &connection.prepared else {
-            let values = values.iter().map(|(word, _, value)| (*word, &**value));
-            sql.push_str(&fill(statement, &values.collect::<Vec<_>>()));
-            continue;
-        };
-        let values = values.iter().filter(|(word, ..)| statement.contains(word));
-        let name = prepared.name(statement);
-        if let Err(name) = &name {
-            let places: Vec<String> = (1..=values.clone().count())
-                .map(|at| format!("${at}"))
-                .collect();
-            let places = values
-                .clone()
-                .zip(&places)
-                .map(|((word, ..), place)| (*word, &**place));
-            let text = fill(statement, &places.collect::<Vec<_>>());
-            let types: Vec<&str> = values.clone().map(|(_, kind, _)| *kind).collect();
-            let _ = write!(sql, "prepare {name} ({}) as {text};", types.join(","));
-        }
-        let (Ok(name) | Err(name)) = name;
-        let values: Vec<&str> = values.map(|(.., value)| &**value).collect();
-        let _ = write!(sql, "execute {name} ({})", values.join(","));
-        names.push((prepared, *statement, name));
+        message.add(statement, values);
     }
-    let messages = connection.message(timeout, sql)?;
-    for (prepared, statement, name) in names {
-        prepared.keep_name(statement, name);
-    }
-    let rows = messages.into_iter().filter_map(|message| match message {
-        SimpleQueryMessage::Row(row) => Some(row),
-        _ => None,
-    });
-    Ok(rows.collect())
+    let reply = connection.message(timeout, message.sql())?;
+    Ok(message.rows(reply).pop().unwrap_or_default())
 }
 
 /// Replaces the placeholders by their values.
-fn fill(sql: &str, values: &[(&str, &str)]) -> String {
+fn fill(sql: &str, values: &[(&str, String)]) -> String {
     let mut filled = String::with_capacity(sql.len() + 512);
     for word in sql.split_inclusive(|c: char| !c.is_ascii_uppercase()) {
         let name = word.trim_end_matches(|c: char| !c.is_ascii_uppercase());
@@ -83,48 +200,55 @@ fn fill(sql: &str, values: &[(&str, &str)]) -> String {
     filled
 }
 
+// Literals with bytes are in dollar quotes. In other quotes, the meaning of a backslash depends on a setting.
+
 pub(crate) fn bytes(word: &'static str, value: Option<&[u8]>) -> Parameter {
-    (word, "bytea", literal(value))
+    let literal = value.map(|value| format!(r"$$\x{}$$", to_hex(value)));
+    (word, "bytea", literal.unwrap_or_else(|| "null".to_owned()))
 }
 
 pub(crate) fn list<T: AsRef<[u8]>>(
     word: &'static str,
-    values: impl Iterator<Item = T>,
+    values: impl Iterator<Item = Option<T>>,
 ) -> Parameter {
-    let values = values.map(|value| literal(Some(value.as_ref())));
-    let values: Vec<String> = values.collect();
-    (
-        word,
-        "bytea[]",
-        format!("array[{}]::bytea[]", values.join(",")),
-    )
+    let values = values.map(|value| Some(format!(r"\\x{}", to_hex(value?.as_ref()))));
+    (word, "bytea[]", array(values))
 }
 
 pub(crate) fn number(word: &'static str, value: Option<impl ToString>) -> Parameter {
     let value = value.map_or_else(|| "null".to_owned(), |value| value.to_string());
-    (word, "bigint", format!("{value}::bigint"))
+    (word, "bigint", value)
 }
 
-pub(crate) fn numbers(word: &'static str, values: impl Iterator<Item = i64>) -> Parameter {
-    let values: Vec<String> = values.map(|value| value.to_string()).collect();
+pub(crate) fn numbers(word: &'static str, values: impl Iterator<Item = Option<i64>>) -> Parameter {
+    (word, "bigint[]", array(values))
+}
+
+pub(crate) fn flags(word: &'static str, values: impl Iterator<Item = bool>) -> Parameter {
     (
         word,
-        "bigint[]",
-        format!("array[{}]::bigint[]", values.join(",")),
+        "bool[]",
+        array(values.map(|flag| Some(u8::from(flag)))),
     )
 }
 
-fn literal(value: Option<&[u8]>) -> String {
-    let Some(value) = value else {
-        return "null::bytea".to_owned();
-    };
-    let mut literal = String::with_capacity(2 * value.len() + 20);
-    literal.push_str("decode('");
-    for byte in value {
-        let _ = write!(literal, "{byte:02x}");
+fn array(values: impl Iterator<Item = Option<impl std::fmt::Display>>) -> String {
+    let mut literal = "$${".to_owned();
+    for (at, value) in values.enumerate() {
+        let comma = if at == 0 { "" } else { "," };
+        let _ = match value {
+            Some(value) => write!(literal, "{comma}{value}"),
+            None => write!(literal, "{comma}null"),
+        };
     }
-    literal.push_str("', 'hex')");
-    literal
+    literal + "}$$"
+}
+
+fn to_hex(value: &[u8]) -> String {
+    let digits = value.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits
+        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
+        .collect()
 }
 
 pub(crate) fn integer(text: Option<&str>) -> i64 {

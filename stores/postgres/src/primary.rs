@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, StoreError};
-use tokio::runtime::Runtime;
-use tokio::time;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::address::Address;
+use crate::connection::time_limited;
 use crate::error;
 use crate::login::{Listener, Login};
+use crate::runtime::ConnectionRuntime;
 
 /// Selects nothing on a host that is read-only. The time of its start shows whether two hosts are the same server.
 const WRITABLE: &str = "select extract(epoch from pg_postmaster_start_time()) where current_setting('transaction_read_only') = 'off'";
@@ -37,7 +37,7 @@ pub(crate) type Survey = Vec<(Bytes, Bytes)>;
 
 /// Logs in to the primary within `timeout`.
 pub(crate) fn connect(
-    runtime: &Runtime,
+    runtime: &ConnectionRuntime,
     address: &mut Address,
     listener: &Listener,
     timeout: Duration,
@@ -77,11 +77,6 @@ pub(crate) fn connect(
         answers[index] = answer;
     }
     choose(address, answers)
-}
-
-/// `time::timeout` needs the runtime when it is called, not only when it is awaited.
-async fn time_limited(timeout: Duration, work: impl Future<Output = ()>) {
-    let _ = time::timeout(timeout, work).await;
 }
 
 async fn examine(login: Login) -> Result<Primary, StoreError> {

@@ -23,6 +23,12 @@ const REFUSE_SECOND_SET: &str = "do $$ declare others text := (select string_agg
       raise sqlstate 'TN001' using message = 'the locks are in the schema ' || others || ', which this user does not search or may not use';
     end if; end $$;";
 
+/// Fails while `pg_restore` runs, because it fails if a table exists already. `crate::error` knows the code.
+const REFUSE_DURING_RESTORE: &str = "do $$ begin
+    if exists (select from pg_stat_activity where datname = current_database() and application_name = 'pg_restore') then
+      raise undefined_table using message = 'the tables are missing, and pg_restore is running';
+    end if; end $$;";
+
 /// Fails if no schema of the search path exists.
 const REFUSE_MISSING_SCHEMA: &str = "do $$ begin if current_schema() is null then
       raise invalid_schema_name using message = 'no schema has been selected';
@@ -89,7 +95,9 @@ pub(crate) fn create_tables(
     } else {
         REFUSE_SECOND_SET
     };
-    let create = format!("{ONE_AT_A_TIME}{check}{USE_EXISTING_SCHEMA}{CREATE_TABLES}");
+    let create = format!(
+        "{ONE_AT_A_TIME}{REFUSE_DURING_RESTORE}{check}{USE_EXISTING_SCHEMA}{CREATE_TABLES}"
+    );
     let created = table.connection.message(table.timeout, create);
     created.map(drop).map_err(|error| match error.fault {
         StoreFault::Denied => {

@@ -9,8 +9,8 @@ use tenure_client::engine::{Bytes, ChangeNotifier, Owner, Session, StoreError};
 use tenure_client::system::Clock;
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::time::Tick;
-use tokio_postgres::Row;
 use tokio_postgres::types::Type;
+use tokio_postgres::{Row, Statement};
 
 use crate::address::Address;
 use crate::connection::{Param, PostgresConnection};
@@ -23,7 +23,11 @@ const MIN_VERSION: i32 = 140_000;
 const GREETING: &str =
     "select pg_backend_pid(), pg_is_in_recovery(), current_setting('server_version_num')::int";
 
-const VERSION: &str = "select current_setting('server_version')";
+/// Without this, the server plans a prepared statement again for each array.
+const PLAN_ONCE: &str = "set plan_cache_mode = force_generic_plan";
+
+const FACTS: &str = "select name, setting from pg_settings where name in ('server_version', 'max_connections', 'superuser_reserved_connections')
+    union all select 'used_connections', sum(numbackends)::text from pg_stat_database";
 
 /// Sets how long the server waits for the next statement. Each statement contains this.
 macro_rules! idle_timeout {
@@ -53,6 +57,17 @@ const OWNERS: &str = concat!(
     ") s left join l on l.id = any($1)"
 );
 
+/// The statements that each session prepares, and the types of their parameters.
+const PREPARED: [&str; 3] = [LOCK, UNLOCK, OWNERS];
+const TYPES: &[Type] = &[Type::INT8_ARRAY, Type::TEXT];
+
+/// A position in `PREPARED`.
+enum Prepared {
+    Lock,
+    Unlock,
+    Owners,
+}
+
 /// Returns the id that a lock has for `pg_advisory_lock` and similar functions. These are the first 8 bytes of the SHA-256 of its name, as
 /// a little-endian number.
 ///
@@ -80,6 +95,7 @@ pub(crate) struct PostgresSession {
     address: Address,
     /// The connection, or the reason why there is none.
     connection: Result<PostgresConnection, StoreError>,
+    statements: Vec<Statement>,
     idle_timeout: Option<Duration>,
     change_notifier: ChangeNotifier,
     clock: Clock,
@@ -90,6 +106,7 @@ impl PostgresSession {
         PostgresSession {
             address,
             connection: Err(error::closed()),
+            statements: Vec::new(),
             idle_timeout: None,
             change_notifier: ChangeNotifier::new(|| ()),
             clock: Clock::new(),
@@ -98,7 +115,7 @@ impl PostgresSession {
 
     fn query(
         &self,
-        sql: &'static str,
+        statement: Prepared,
         ids: &[i64],
         timeout: Duration,
     ) -> Result<Vec<Row>, StoreError> {
@@ -114,7 +131,7 @@ impl PostgresSession {
         self.connection
             .as_ref()
             .map_err(Clone::clone)?
-            .query(timeout, sql, params)
+            .query_prepared(timeout, self.statements[statement as usize].clone(), params)
     }
 }
 
@@ -127,9 +144,9 @@ impl Session for PostgresSession {
             awaited: Arc::default(),
             change_notifier: self.change_notifier.clone(),
         };
-        let mut connection = PostgresConnection::open(&mut self.address, listener, timeout)?;
-        let left = until.saturating_duration_since(Instant::now());
-        let rows = connection.query(left, GREETING, Vec::new())?;
+        let connection = PostgresConnection::open(&mut self.address, listener, timeout)?;
+        let left = || until.saturating_duration_since(Instant::now());
+        let rows = connection.query(left(), GREETING, Vec::new())?;
         let greeting = rows.first().ok_or_else(error::closed)?;
         if connection.is_pooled(greeting.get(0)) {
             let text = "connect to PostgreSQL itself: session locks do not work through a pooler such as PgBouncer. Or use leases, without mode=session";
@@ -143,7 +160,8 @@ impl Session for PostgresSession {
                 "use PostgreSQL 14 or newer for session locks; or use leases, without mode=session";
             return Err(StoreError::new(StoreFault::Unusable, text));
         }
-        connection.prepared = Some(Default::default());
+        connection.start(PLAN_ONCE.to_owned());
+        self.statements = connection.prepare(left(), &PREPARED, TYPES)?;
         self.connection = Ok(connection);
         Ok(())
     }
@@ -168,13 +186,13 @@ impl Session for PostgresSession {
     }
 
     fn try_lock(&mut self, ids: &[i64], timeout: Duration) -> Result<Vec<bool>, StoreError> {
-        let rows = self.query(LOCK, ids, timeout)?;
+        let rows = self.query(Prepared::Lock, ids, timeout)?;
         let locked: HashMap<i64, bool> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         Ok(ids.iter().map(|id| locked.get(id) == Some(&true)).collect())
     }
 
     fn unlock(&mut self, ids: &[i64], timeout: Duration) -> Result<(), StoreError> {
-        self.query(UNLOCK, ids, timeout).map(drop)
+        self.query(Prepared::Unlock, ids, timeout).map(drop)
     }
 
     fn owners(&mut self, ids: &[i64], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
@@ -185,7 +203,7 @@ impl Session for PostgresSession {
                 false => Ok(Vec::new()),
             };
         }
-        let rows = self.query(OWNERS, ids, timeout)?;
+        let rows = self.query(Prepared::Owners, ids, timeout)?;
         let owner = |row: &Row| Some((row.get::<_, Option<i64>>(0)?, owner(row)));
         let mut owners: HashMap<i64, Owner> = rows.iter().filter_map(owner).collect();
         let owner = |id| owners.remove(id).unwrap_or(Owner::Nobody);
@@ -194,11 +212,8 @@ impl Session for PostgresSession {
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let connection = self.connection.as_ref().map_err(Clone::clone)?;
-        let rows = connection.query(timeout, VERSION, Vec::new())?;
-        let fact = |row: &Row| {
-            let version: &str = row.get(0);
-            ("server_version".into(), version.as_bytes().into())
-        };
+        let rows = connection.query(timeout, FACTS, Vec::new())?;
+        let fact = |row: &Row| (row.get::<_, &str>(0).into(), row.get::<_, &str>(1).into());
         Ok(rows.iter().map(fact).chain(connection.facts()).collect())
     }
 

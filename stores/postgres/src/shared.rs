@@ -8,11 +8,14 @@
 
 use std::time::Duration;
 
-use tenure_client::engine::{Action, Bytes, Command, StoreError};
+use tenure_client::engine::{Bytes, Command, Reply, StoreError};
+use tokio_postgres::SimpleQueryRow;
 
 use crate::connection::PostgresConnection;
-use crate::message::{LOCK, bytes, execute, hex, list, numbers};
-use crate::table::{is_shared, micros, now, write_time};
+use crate::key_row::{PostgresKeyRow, state};
+use crate::message::{Message, Parameter, bytes, execute, hex, number};
+use crate::row_locks::LOCK_ONE;
+use crate::table::{durable, is_shared, micros, now, write_time};
 
 /// Removes waiters and holders whose leases have ended, and rows that earlier attempts of this request have written.
 ///
@@ -89,7 +92,7 @@ pub(crate) const ACQUIRE: &str = concat!(
     select has_come, grants, WAITING is not null and not has_come and not exists (select from joined),
       encode(coalesce(changed.token, lock.token), 'hex'), coalesce(changed.until_us, lock.until_us), coalesce(changed.fence, lock.fence),
       encode(case when lock.note_until_us > c.us then lock.note end, 'hex'), c.us,
-      case when not grants then set_config('synchronous_commit', 'off', true) end, (select count(*) from woken)
+      case when grants then ", durable!(), " end, (select count(*) from woken)
     from c, lock, turn, decision left join changed on true"
 );
 
@@ -111,8 +114,8 @@ pub(crate) const REMOVE_LEAVING: &str = concat!(
     select min(array_position(OWN, token)) from o"
 );
 
-/// Releases the lock. The values and columns are the same as in the statement for a fair lock. `REMOVE_LEAVING` has already removed the
-/// shares of the request.
+/// Releases a shared or a fair lock, after `REMOVE_LEAVING`. Returns which of the tokens held it exclusively, and the marker of a forced
+/// release.
 pub(crate) const RELEASE: &str = concat!(
     "with c as materialized (select ", now!(), " us),
     lock as materialized (select l.*, l.until_us > c.us is_held, coalesce(", is_shared!("l"), ", false) is_shared
@@ -120,9 +123,10 @@ pub(crate) const RELEASE: &str = concat!(
     holders as materialized (select count(*) number, min(h.most) most from lock, tenure_holders h where is_shared and h.key = KEY),
     queue as materialized (select token, came_us, lease_us, most from tenure_queue where key = KEY),
     waiting as materialized (select * from queue where token is distinct from WAITING
-      union all select WAITING, least((select came_us from queue where token = WAITING), c.us - AGE), LEASE, MOST from c where WAITING is not null),
+      union all select WAITING, least((select came_us from queue where token = WAITING), c.us - AGE), LEASE, MOST from c, lock where WAITING is not null),
     first as materialized (select * from waiting order by came_us, token limit 1),
-    decision as materialized (select case when is_shared then holders.number = 0 else coalesce(is_held and lock.token = LEAVING, false) end hands_over
+    decision as materialized (select case when is_shared then holders.number = 0
+        else coalesce(lock.token = any (OWN) or is_held and lock.token = LEAVING, false) end hands_over
       from lock, holders),
     present as materialized (select holders.* from lock, holders where is_shared and is_held and holders.number > 0),
     ", admit!(), ",
@@ -138,24 +142,23 @@ pub(crate) const RELEASE: &str = concat!(
     joined as (insert into tenure_queue (key, token, came_us, alive_us, lease_us, most)
       select KEY, token, came_us, c.us + lease_us, lease_us, most from c, waiting where token = WAITING and token not in (select token from served)
       on conflict (key, token) do update set came_us = excluded.came_us, alive_us = excluded.alive_us)
-    select null, encode(case when lock.note_until_us > c.us then lock.note end, 'hex'), false,
-      set_config('synchronous_commit', 'off', true), (select count(*) from changed), (select count(*) from woken) from c, lock"
+    select array_position(OWN, lock.token), encode(case when lock.note_until_us > c.us then lock.note end, 'hex'),
+      (select count(*) from changed), (select count(*) from woken) from c, lock"
 );
 
-/// Locks the rows of `KEYS` in order, so that two clients cannot block each other. The condition at the end removes all rows from the
-/// reply.
-const LOCK_ALL: &str = "select from (select from tenure_locks where key = any (KEYS) order by key for update) l having count(*) < 0";
-
-/// Renews shares. The row of the lock contains the latest end of all leases. The other holders are read only if this lease was the last to
-/// end, and now ends earlier.
+/// Renews a share. The row of the lock contains the latest end of all leases. The other holders are read only if this lease was the last to
+/// end, and now ends earlier. Selects the state of the lock, and whether the share was renewed.
 const RENEW: &str = concat!(
-    "with renewed as materialized (select r.*, h.until_us, ", write_time!(), " + r.ttl new_until_us
-      from unnest(KEYS, OLD, NEW, TTLS) r (key, old, new, ttl) join tenure_locks l on l.key = r.key and ", is_shared!("l"), "
-      join tenure_holders h on h.key = r.key and h.token = r.old),
-    changed as (update tenure_holders h set token = r.new, until_us = r.new_until_us from renewed r where h.key = r.key and h.token = r.old)
-    update tenure_locks l set until_us = case when r.new_until_us >= l.until_us then r.new_until_us when r.until_us < l.until_us then l.until_us
-        else greatest(r.new_until_us, (select max(until_us) from tenure_holders where key = r.key and token <> r.old)) end
-      from renewed r where l.key = r.key returning encode(l.key, 'hex')"
+    "with c as materialized (select ", now!(), " us),
+    lock as materialized (select * from tenure_locks where key = KEY),
+    renewed as materialized (select h.until_us, ", write_time!(), " + TTL new_until_us
+      from lock, tenure_holders h where ", is_shared!("lock"), " and h.key = KEY and h.token = OLD),
+    changed as (update tenure_holders h set token = NEW, until_us = r.new_until_us from renewed r where h.key = KEY and h.token = OLD),
+    longer as (update tenure_locks l set until_us = case when r.new_until_us >= l.until_us then r.new_until_us
+        when r.until_us < l.until_us then l.until_us
+        else greatest(r.new_until_us, (select max(until_us) from tenure_holders where key = KEY and token <> OLD)) end
+      from renewed r where l.key = KEY)
+    select ", state!("lock"), ", (select ", durable!(), " from renewed) from c, lock"
 );
 
 /// Releases the lock by force, for all holders or only for the one with the token `ONLY`.
@@ -174,29 +177,28 @@ const FORCE_RELEASE: &str = concat!(
     select encode(token, 'hex'), (select count(*) from changed) from found where token is not null"
 );
 
-/// Renews shared locks, and replaces their tokens if necessary. Returns the keys of those that are still held. Each command must have a
-/// different key.
-pub(crate) fn renew(
-    connection: &PostgresConnection,
-    timeout: Duration,
-    commands: &[&Command<'_>],
-) -> Result<Vec<Bytes>, StoreError> {
-    let attempts = commands.iter().map(|command| match command.action {
-        Action::Swap {
-            old_attempt: old,
-            new_attempt: new,
-        } => (command.tokens.token(old), command.tokens.token(new)),
-        _ => unreachable!("it is no renewal"),
-    });
-    let (old, new): (Vec<_>, Vec<_>) = attempts.unzip();
+/// Adds the statement that renews a share, and replaces its token. Returns the position of the result.
+pub(crate) fn add_renewal(
+    message: &mut Message<'_>,
+    key: Parameter,
+    command: &Command<'_>,
+    attempts: [u32; 2],
+) -> usize {
+    let [old, new] = attempts.map(|attempt| command.tokens.token(attempt));
     let values = [
-        list("KEYS", commands.iter().map(|command| command.key)),
-        list("OLD", old.iter().map(|token| token.as_bytes())),
-        list("NEW", new.iter().map(|token| token.as_bytes())),
-        numbers("TTLS", commands.iter().map(|command| micros(command.ttl))),
+        key,
+        bytes("OLD", Some(old.as_bytes())),
+        bytes("NEW", Some(new.as_bytes())),
+        number("TTL", Some(micros(command.ttl))),
     ];
-    let rows = execute(connection, timeout, &[LOCK_ALL, RENEW], &values)?;
-    Ok(rows.iter().filter_map(|row| hex(row.get(0))).collect())
+    message.add(RENEW, &values)
+}
+
+pub(crate) fn renewal_reply(command: &Command<'_>, row: &SimpleQueryRow) -> Reply {
+    match row.get(5) {
+        Some(_) => Reply::Granted { fence: None },
+        None => Reply::Refused(PostgresKeyRow::of(row, 0).for_former_holder(command)),
+    }
 }
 
 /// Releases a key by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
@@ -213,6 +215,6 @@ pub(crate) fn force_release(
         bytes("NOTE", Some(note.as_bytes())),
         bytes("ONLY", expected_token),
     ];
-    let rows = execute(connection, timeout, &[LOCK, FORCE_RELEASE], &values)?;
+    let rows = execute(connection, timeout, &[LOCK_ONE, FORCE_RELEASE], &values)?;
     Ok(rows.first().and_then(|row| hex(row.get(0))))
 }

@@ -1,42 +1,35 @@
-//! The engine: leases in a table. A command normally takes one round trip, but a refused attempt takes more.
+//! The engine: leases in a table.
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{
-    Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Reply, ServerClock,
+    Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Reply, ServerClock,
     StoreError,
 };
-use tenure_core::fence;
-use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
 use crate::address::Address;
-use crate::batch;
+use crate::batch::{self, SHORT_LOCK_TIMEOUT};
 use crate::connection::PostgresConnection;
-use crate::error;
-use crate::facts;
-use crate::fair::{self, PostgresAttemptOutcome};
 use crate::login::Listener;
-use crate::message;
-use crate::schema;
-use crate::shared;
-use crate::table::{PostgresKeyRow, PostgresTable};
+use crate::message::MAX_LOCK_TIMEOUT;
+use crate::table::{PostgresTable, unsigned};
+use crate::{error, facts, schema, shared, sweep};
 
 /// The largest number of commands in one round trip.
 const BATCH: usize = 1_000;
-/// How often a command is repeated if another client changed the lock at the same time.
-const TRIES: usize = 20;
-/// How many commands are executed between two deletions of old rows.
-const SWEEP_EVERY: usize = 10_000;
 /// How often to check for free locks if a pooler does not forward notifications.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How often to check for notifications that were not reported to the client. There should be none.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After a command has timed out on a locked row, attempts and releases wait only briefly for their rows for this long. Otherwise, each
-/// locked row would delay all renewals by another second.
+/// After a command has timed out on a locked row, commands wait only briefly for their rows for this long. Otherwise, each locked row would
+/// delay all other commands by another second.
 const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
+/// If the tables vanish, the client waits this long before it creates them again. A restore drops them, and fails if they exist later.
+const RECREATE_AFTER: Duration = Duration::from_secs(10);
 
 /// The store in a PostgreSQL database.
 pub(crate) struct Postgres {
@@ -48,19 +41,23 @@ pub(crate) struct Postgres {
     connection: Result<PostgresConnection, StoreError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
     is_pooled: bool,
-    /// Whether a statement has ever got no reply. The server may still be executing that statement.
-    has_lost_reply: bool,
-    pub(crate) listener: Listener,
+    /// Whether this client has ever seen all tables.
+    had_tables: bool,
+    /// Since when the tables have been missing or incomplete.
+    incomplete_since: Option<Instant>,
+    listener: Listener,
     clock: ServerClock,
     /// How many commands remain until old rows are deleted again.
     until_sweep: usize,
-    /// When a command last timed out after a full wait for a locked row.
-    blocked_at: Option<Instant>,
+    /// When a command last timed out after a full wait for a locked row, and the keys whose rows have stayed locked since then.
+    blocked: Option<(Instant, HashSet<Bytes>)>,
+    /// When the client last looked for requests that may no longer wait.
+    pruned_at: Instant,
 }
 
 impl Postgres {
     pub(crate) fn new(address: Address, creates_tables: bool) -> Postgres {
-        // Start with a random value. So if 10,000 processes send one command each, about one of them deletes old rows.
+        // Start with a random value. So if 1,000 processes send one command each, about one of them deletes old rows.
         let random = RandomState::new().hash_one(());
         Postgres {
             address,
@@ -68,18 +65,20 @@ impl Postgres {
             lacks_table: false,
             connection: Err(error::closed()),
             is_pooled: false,
-            has_lost_reply: false,
+            had_tables: false,
+            incomplete_since: None,
             listener: Listener {
                 awaited: Arc::default(),
                 change_notifier: ChangeNotifier::new(|| ()),
             },
             clock: ServerClock::default(),
-            until_sweep: random as usize % SWEEP_EVERY,
-            blocked_at: None,
+            until_sweep: random as usize % sweep::EVERY,
+            blocked: None,
+            pruned_at: Instant::now(),
         }
     }
 
-    pub(crate) fn table(&self, timeout: Duration) -> Result<PostgresTable<'_>, StoreError> {
+    fn table(&self, timeout: Duration) -> Result<PostgresTable<'_>, StoreError> {
         match &self.connection {
             Ok(connection) => Ok(PostgresTable {
                 connection,
@@ -121,27 +120,44 @@ impl Postgres {
         if self.lacks_table {
             schema::check_without_tables(&table, is_schema_named)?;
         } else if self.creates_tables && !greeting.has_tables {
-            schema::create_tables(&table, is_schema_named)?;
+            let is_recent = |since: &mut Instant| since.elapsed() < RECREATE_AFTER;
+            if self.had_tables && is_recent(self.incomplete_since.get_or_insert_with(Instant::now))
+            {
+                let text = format!("{}; they are missing", error::INCOMPLETE_TABLES);
+                return Err(StoreError::new(StoreFault::Io, text));
+            }
+            let created = schema::create_tables(&table, is_schema_named);
+            created.map_err(|error| match self.had_tables {
+                // A restore may still bring them back.
+                true => StoreError {
+                    fault: StoreFault::Io,
+                    ..error
+                },
+                false => error,
+            })?;
         }
+        self.had_tables |= self.creates_tables;
         if !self.is_pooled {
             table.listen()?;
-            connection.prepared = Some(Arc::default());
+            connection.prepared = Some(Default::default());
         }
         Ok(connection)
     }
 
     /// Closes the connection after most errors. The client opens the store again, and commands before that fail at once instead of after a
     /// timeout.
-    fn handle_error(&mut self, error: &StoreError) {
-        self.has_lost_reply |= error.maybe_executed;
+    fn handle_error(&mut self, error: &mut StoreError) {
+        if error.text.starts_with(error::INCOMPLETE_TABLES) {
+            self.incomplete_since.get_or_insert_with(Instant::now);
+        } else if error.fault == StoreFault::Denied
+            && self.had_tables
+            && self.incomplete_since.is_some()
+        {
+            // A restore grants the privileges last.
+            error.fault = StoreFault::Io;
+        }
         if self.connection.is_ok() && !matches!(error.fault, StoreFault::Busy | StoreFault::Full) {
             self.connection = Err(error.clone());
-        }
-    }
-
-    fn set_blocked(&mut self, was_blocked: bool) {
-        if let Ok(connection) = &mut self.connection {
-            connection.was_blocked = was_blocked;
         }
     }
 
@@ -152,7 +168,10 @@ impl Postgres {
         query: impl FnOnce(PostgresTable<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let result = query(self.table(timeout)?);
-        result.inspect_err(|error| self.handle_error(error))
+        result.map_err(|mut error| {
+            self.handle_error(&mut error);
+            error
+        })
     }
 
     /// Returns whether the table of the locks is still missing.
@@ -163,184 +182,62 @@ impl Postgres {
         Ok(self.lacks_table)
     }
 
-    /// Subscribes to notifications of releases after a lock was refused. Returns whether the subscription is new. Then a release may have
-    /// been missed since the refusal, so the lock must be checked again.
-    pub(crate) fn subscribe_to_releases(&self, timeout: Duration) -> Result<bool, StoreError> {
-        let is_new = match self.is_pooled {
-            true => Ok(false),
-            false => self
-                .table(timeout)
-                .and_then(|table| table.set_release_subscription(true)),
+    /// Returns how long these commands may wait for locked rows.
+    fn lock_timeout(&mut self, commands: &[Command<'_>]) -> Duration {
+        self.blocked
+            .take_if(|(at, _)| at.elapsed() >= AVOID_LOCKED_ROWS_FOR);
+        let Some((_, keys)) = &self.blocked else {
+            return MAX_LOCK_TIMEOUT;
         };
-        // The commands before it were executed.
-        is_new.map_err(|error| StoreError {
-            maybe_executed: true,
-            ..error
-        })
+        // A holder depends on its renewals, so only their own rows shorten their wait.
+        let is_renewal_of_other_key = |command: &Command<'_>| {
+            matches!(command.action, Action::Swap { .. }) && !keys.contains(command.key)
+        };
+        match commands.iter().all(is_renewal_of_other_key) {
+            true => MAX_LOCK_TIMEOUT,
+            false => SHORT_LOCK_TIMEOUT,
+        }
     }
 
-    fn execute_one(&self, command: &Command<'_>, timeout: Duration) -> Result<Reply, StoreError> {
+    /// Executes commands, and explains why rows have stayed locked.
+    fn execute_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Reply, StoreError>>, StoreError> {
         let until = Instant::now() + timeout;
-        for _ in 0..TRIES {
-            let left = until.saturating_duration_since(Instant::now());
-            if let Some(reply) = self.try_to_execute(command, left)? {
-                return Ok(reply);
+        let lock_timeout = self.lock_timeout(commands);
+        let replies = batch::execute(&self.table(timeout)?, commands, lock_timeout);
+        let mut cause = None;
+        if replies.iter().any(Option::is_none) {
+            let (_, keys) = self
+                .blocked
+                .get_or_insert_with(|| (Instant::now(), HashSet::new()));
+            let blocked = commands
+                .iter()
+                .zip(&replies)
+                .filter(|(_, reply)| reply.is_none());
+            keys.extend(blocked.map(|(command, _)| Bytes::from(command.key)));
+            // A commit keeps its rows locked while it waits for a standby.
+            let table = self.table(until.saturating_duration_since(Instant::now()))?;
+            if facts::lacks_standby(&table).unwrap_or(false) {
+                cause = Some(StoreError::new(StoreFault::Busy, error::no_standby().text));
             }
         }
-        Err(StoreError::new(
-            StoreFault::Busy,
-            "too many clients are changing this lock; try again",
-        ))
+        let blocked = || Err(cause.clone().unwrap_or_else(error::locked));
+        Ok(replies
+            .into_iter()
+            .map(|reply| reply.unwrap_or_else(blocked))
+            .collect())
     }
 
-    /// Executes a command. `None` if another client changed the lock at the same time, and the command must be repeated.
-    fn try_to_execute(
-        &self,
-        command: &Command<'_>,
-        timeout: Duration,
-    ) -> Result<Option<Reply>, StoreError> {
-        let table = self.table(timeout)?;
-        let Command {
-            key,
-            tokens,
-            ttl,
-            fence: floor,
-            ..
-        } = *command;
-        let granted = |fence: i64| Reply::Granted {
-            fence: floor.map(|_| unsigned(fence)),
-        };
-        Ok(match command.action {
-            Action::Acquire { queue: None, .. } => match self.acquire(&[command], timeout)?.pop() {
-                Some((_, reply)) => Some(reply),
-                None => {
-                    let state = table.read(key, None)?;
-                    match state.until_us > state.now_us {
-                        true if self.subscribe_to_releases(timeout)? => None,
-                        true => Some(Reply::Refused(key_state(state, |_| false))),
-                        false => fence_error(&state, floor),
-                    }
-                }
-            },
-            Action::Acquire {
-                attempt,
-                queue: Some(queue),
-            } => self.acquire_fair(command, attempt, queue, timeout)?,
-            Action::Swap { .. } if command.sharing.is_shared() => {
-                match self.renew_shared(&[command], timeout)?.pop() {
-                    Some((_, reply)) => Some(reply),
-                    None => Some(Reply::Refused(key_state_for_other(
-                        table.read(key, None)?,
-                        command,
-                    ))),
-                }
-            }
-            Action::Swap {
-                old_attempt: old,
-                new_attempt: new,
-            } => {
-                let (old, new) = (tokens.token(old), tokens.token(new));
-                let is_old = |token: &[u8]| token == old.as_bytes();
-                match table.swap(key, [old.as_bytes(), new.as_bytes()], ttl, floor)? {
-                    Some(fence) => Some(granted(fence)),
-                    None => {
-                        let state = table.read(key, None)?;
-                        match state.token.as_deref().is_some_and(is_old) {
-                            true => fence_error(&state, floor),
-                            false => Some(Reply::Refused(key_state_for_other(state, command))),
-                        }
-                    }
-                }
-            }
-            Action::Read { attempt } => {
-                let own = tokens.token(attempt);
-                let state = table.read(key, Some(own.as_bytes()))?;
-                let is_own = |token: &[u8]| token == own.as_bytes();
-                Some(Reply::Refused(
-                    match state.token.as_deref().is_some_and(is_own) {
-                        true => key_state(state, is_own),
-                        false => key_state_for_other(state, command),
-                    },
-                ))
-            }
-            Action::Release {
-                attempts,
-                holder_token_count,
-                after_release,
-            } => {
-                Some(match after_release {
-                    AfterRelease::HandOver {
-                        next_request: next, ..
-                    } => {
-                        let (place, note) = fair::release(
-                            table.connection,
-                            timeout,
-                            command,
-                            attempts,
-                            next.as_ref(),
-                        )?;
-                        released(place.is_some_and(|place| place < holder_token_count), note)
-                    }
-                    AfterRelease::Delete | AfterRelease::KeepLocked(_) => {
-                        let mut reply = self.release(&[command], timeout)?.pop();
-                        if reply.is_none() && self.has_lost_reply {
-                            // A release cannot see a grant that is not committed yet. Locking the row waits for that commit.
-                            let values = [message::bytes("KEY", Some(key))];
-                            message::execute(table.connection, timeout, &[message::LOCK], &values)?;
-                            reply = self.release(&[command], timeout)?.pop();
-                        }
-                        match reply {
-                            Some((_, reply)) => reply,
-                            None => {
-                                let state = table.read(key, None)?;
-                                // An earlier message has already replaced the token, but its reply was lost.
-                                let placeholder = tokens.placeholder();
-                                let is_kept = matches!(after_release, AfterRelease::KeepLocked(_))
-                                    && state.until_us > state.now_us
-                                    && state.token.as_deref() == Some(placeholder.as_bytes());
-                                released(is_kept, state.note)
-                            }
-                        }
-                    }
-                })
-            }
-        })
-    }
-
-    fn acquire_fair(
-        &self,
-        command: &Command<'_>,
-        attempt: u32,
-        queue: QueueOptions,
-        timeout: Duration,
-    ) -> Result<Option<Reply>, StoreError> {
-        let table = self.table(timeout)?;
-        let waiting = command.tokens.waiter_token();
-        let awaited = &self.listener.awaited;
-        awaited.add(command.key, Some(waiting.as_bytes()));
-        Ok(
-            match fair::acquire(table.connection, timeout, command, attempt, queue)? {
-                PostgresAttemptOutcome::Granted { fence } => {
-                    awaited.remove(command.key, Some(waiting.as_bytes()));
-                    Some(Reply::Granted {
-                        fence: command.fence.map(|_| unsigned(fence)),
-                    })
-                }
-                PostgresAttemptOutcome::NoFence(state) => fence_error(&state, command.fence),
-                PostgresAttemptOutcome::Refused { .. }
-                    if self.subscribe_to_releases(timeout)? =>
-                {
-                    None
-                }
-                PostgresAttemptOutcome::Refused { state, is_full } => {
-                    let found = key_state(state, |_| false);
-                    Some(match is_full {
-                        true => Reply::QueueFull(found),
-                        false => Reply::Refused(found),
-                    })
-                }
-            },
-        )
+    /// Removes the requests that may no longer wait, and returns their keys. Does so only once a second, because it reads all requests.
+    fn take_inactive(&mut self) -> Vec<Bytes> {
+        if self.pruned_at.elapsed() < CHECK_INTERVAL {
+            return Vec::new();
+        }
+        self.pruned_at = Instant::now();
+        self.listener.awaited.take_inactive()
     }
 }
 
@@ -361,39 +258,33 @@ impl Engine for Postgres {
         commands: &[Command<'_>],
         timeout: Duration,
     ) -> Vec<Result<Reply, StoreError>> {
-        let mut replies = Vec::with_capacity(commands.len());
-        let was_blocked = self
-            .blocked_at
-            .is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
-        let mut is_batch_blocked = false;
-        while replies.len() < commands.len() {
-            self.set_blocked(is_batch_blocked || was_blocked);
-            let rest = &commands[replies.len()..];
-            let together = &rest[..batch::independent(rest)];
-            let done = self.execute_together(together, timeout);
-            for (command, done) in together.iter().zip(done) {
-                // A holder depends on its renewals, so an earlier batch does not shorten their wait.
-                let is_renewal = matches!(command.action, Action::Swap { .. });
-                self.set_blocked(is_batch_blocked || (was_blocked && !is_renewal));
-                let reply = done.unwrap_or_else(|| self.execute_one(command, timeout));
-                if let Err(error) = &reply {
-                    self.handle_error(error);
-                    is_batch_blocked = error.fault == StoreFault::Busy;
-                    if is_batch_blocked && !was_blocked {
-                        self.blocked_at = Some(Instant::now());
-                    }
-                }
-                replies.push(reply);
-            }
+        self.listener.awaited.add_attempts(commands);
+        let replies = self.execute_batch(commands, timeout);
+        let mut replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
+        let has_waiters = self.listener.awaited.remove_finished(commands, &replies);
+        if replies.iter().any(Result::is_ok) {
+            self.incomplete_since = None;
         }
-        self.set_blocked(false);
-        match self.until_sweep.checked_sub(commands.len()) {
-            Some(left) => self.until_sweep = left,
-            None => {
-                self.until_sweep = SWEEP_EVERY;
-                let _ = self.table(timeout).map(|table| table.sweep());
-            }
+        for error in replies.iter_mut().filter_map(|reply| reply.as_mut().err()) {
+            self.handle_error(error);
         }
+        let Ok(connection) = &self.connection else {
+            return replies;
+        };
+        // `changes` subscribes to releases, and forgets old requests.
+        if has_waiters
+            && (!self.is_pooled && !connection.is_subscribed()
+                || self.pruned_at.elapsed() > 2 * CHECK_INTERVAL)
+        {
+            self.listener.change_notifier.notify();
+        }
+        self.until_sweep = self
+            .until_sweep
+            .checked_sub(commands.len())
+            .unwrap_or_else(|| {
+                sweep::start(connection);
+                sweep::EVERY
+            });
         replies
     }
 
@@ -401,13 +292,7 @@ impl Engine for Postgres {
         if self.still_lacks_table(timeout)? {
             return Ok(keys.iter().map(|_| KeyInfo::default()).collect());
         }
-        let states = self.query(timeout, |table| table.inspect(keys))?;
-        let info = |(state, tokens): (PostgresKeyRow, Vec<Bytes>)| KeyInfo {
-            remaining: state.remaining().filter(|_| !tokens.is_empty()),
-            fence: (state.fence > 0).then(|| unsigned(state.fence)),
-            tokens,
-        };
-        Ok(states.into_iter().map(info).collect())
+        self.query(timeout, |table| table.inspect(keys))
     }
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
@@ -441,19 +326,23 @@ impl Engine for Postgres {
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
-        let table = self.table(timeout)?;
         // A request that still waits for one of these keys makes a new attempt, and is then recorded again.
-        let mut changed = self.listener.awaited.take_inactive();
-        while let Some(key) = table.connection.next_change()? {
+        let mut changed = self.take_inactive();
+        let connection = self.table(timeout)?.connection;
+        while let Some(key) = connection.next_change()? {
             changed.push(key);
         }
-        let keys = self.listener.awaited.all();
-        if keys.is_empty() {
-            self.query(timeout, |table| table.set_release_subscription(false))?;
-        } else if self.is_pooled {
-            changed.extend(self.query(timeout, |table| table.freed(keys))?);
-            let awaited = &self.listener.awaited;
+        let awaited = Arc::clone(&self.listener.awaited);
+        let has_waiters = !awaited.is_empty();
+        if self.is_pooled && has_waiters {
+            changed.extend(self.query(timeout, |table| table.freed(&awaited.all()))?);
             changed.iter().for_each(|key| awaited.remove_all(key));
+        } else if connection.is_subscribed() != has_waiters {
+            self.query(timeout, |table| {
+                table.connection.set_subscribed(timeout, has_waiters)
+            })?;
+            // Their locks may have been released before the subscription.
+            changed.extend(awaited.all().into_iter().map(|(key, _)| key));
         }
         Ok((!changed.is_empty()).then_some(changed))
     }
@@ -476,47 +365,4 @@ impl Engine for Postgres {
     fn unix_time_us(&self) -> u64 {
         unsigned(self.clock.now_us())
     }
-}
-
-pub(crate) fn released(was_held: bool, note: Option<Bytes>) -> Reply {
-    Reply::Released {
-        was_held,
-        force_release_marker: note,
-    }
-}
-
-/// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-pub(crate) fn key_state(state: PostgresKeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState {
-    let is_held = state.until_us > state.now_us;
-    let (is_shared, remaining) = (state.is_shared(), state.remaining());
-    let token = state.token.filter(|token| is_held || is_own(token));
-    KeyState {
-        remaining: remaining.filter(|_| token.is_some() && !is_shared),
-        force_release_marker: state.note,
-        ..KeyState::new(match token {
-            Some(_) if is_shared => KeyHolder::SharedHolders,
-            Some(token) => KeyHolder::Token(token),
-            None => KeyHolder::Nobody,
-        })
-    }
-}
-
-/// Describes the lock for a request whose token it does not have. If the request shares the lock, the other holders do not matter.
-fn key_state_for_other(mut state: PostgresKeyRow, command: &Command<'_>) -> KeyState {
-    if state.is_shared() && command.sharing.is_shared() {
-        state.token = None;
-    }
-    key_state(state, |_| false)
-}
-
-/// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &PostgresKeyRow, floor: Option<u64>) -> Option<Reply> {
-    let counter = Some(unsigned(state.fence));
-    fence::new_fence(unsigned(state.now_us), counter, floor?)
-        .err()
-        .map(Reply::from)
-}
-
-pub(crate) fn unsigned(value: i64) -> u64 {
-    u64::try_from(value).unwrap_or(0)
 }

@@ -10,19 +10,17 @@
 //! | `KEY=2a`, where `2a` is `*` | the lock is shared now, so a request that is not in the queue must join it |
 //! | `!KEY`, in hexadecimal | the lock was released by force |
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tenure_client::engine::Bytes;
-use tenure_core::names::ALL_HOLDERS;
+use tenure_client::engine::{Action, Bytes, Command, KeyHolder, Reply, StoreError};
+use tenure_core::names::{ALL_HOLDERS, Token};
 
 use crate::message::hex;
 
 /// After this time without an attempt, a request is woken to find out whether it still waits.
 const INACTIVE_AFTER: Duration = Duration::from_secs(30);
-/// How long a request is remembered after its last attempt.
-const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// The waiting requests for each key.
 #[derive(Default)]
@@ -35,18 +33,53 @@ type LastAttempts = HashMap<Option<Bytes>, Instant>;
 impl Awaited {
     /// Records that an attempt is about to be made. This must happen before, because the attempt may be refused and the key may become free
     /// again before the reply is read.
-    pub(crate) fn add(&self, key: &[u8], waiting: Option<&[u8]>) {
+    fn add(&self, key: &[u8], waiting: Option<&[u8]>) {
         let mut keys = self.keys();
-        if keys.len() == keys.capacity() {
-            keys.retain(|_, requests| requests.values().any(is_recent));
-        }
         let requests = keys.entry(key.into()).or_default();
-        requests.retain(|_, made_at| is_recent(made_at));
         requests.insert(waiting.map(Bytes::from), Instant::now());
     }
 
-    /// Removes a request that has acquired the key.
-    pub(crate) fn remove(&self, key: &[u8], waiting: Option<&[u8]>) {
+    /// Records the attempts of a batch that is about to be executed.
+    pub(crate) fn add_attempts(&self, commands: &[Command<'_>]) {
+        for command in commands {
+            if let Some(waiting) = waiting_token(command) {
+                self.add(command.key, waiting.as_ref().map(Token::as_bytes));
+            }
+        }
+    }
+
+    /// Removes the attempts of a batch that do not wait for a notification. Returns whether any attempt does.
+    pub(crate) fn remove_finished(
+        &self,
+        commands: &[Command<'_>],
+        replies: &[Result<Reply, StoreError>],
+    ) -> bool {
+        let (mut finished, mut refused) = (Vec::new(), HashSet::new());
+        for (command, reply) in commands.iter().zip(replies) {
+            let Some(waiting) = waiting_token(command) else {
+                continue;
+            };
+            match reply {
+                // The request joins the queue at once. From then on it waits under a token.
+                Ok(Reply::Refused(state))
+                    if waiting.is_none() && state.holder == KeyHolder::SharedHolders =>
+                {
+                    finished.push((command.key, waiting));
+                }
+                Ok(Reply::Granted { .. }) => finished.push((command.key, waiting)),
+                _ => drop(refused.insert((command.key, waiting.is_none()))),
+            }
+        }
+        for (key, waiting) in finished {
+            // All requests outside the queue share one entry.
+            if waiting.is_some() || !refused.contains(&(key, true)) {
+                self.remove(key, waiting.as_ref().map(Token::as_bytes));
+            }
+        }
+        !refused.is_empty()
+    }
+
+    fn remove(&self, key: &[u8], waiting: Option<&[u8]>) {
         let mut keys = self.keys();
         if let Some(requests) = keys.get_mut(key) {
             requests.remove(&waiting.map(Bytes::from));
@@ -61,7 +94,7 @@ impl Awaited {
         self.keys().remove(key);
     }
 
-    /// Removes the requests that would soon be forgotten, and returns their keys.
+    /// Removes the requests that have made no attempt for a long time, and returns their keys.
     pub(crate) fn take_inactive(&self) -> Vec<Bytes> {
         let mut inactive_keys = Vec::new();
         self.keys().retain(|key, requests| {
@@ -76,13 +109,18 @@ impl Awaited {
     }
 
     /// Returns the keys, and the tokens under which waiting requests may get the locks.
-    pub(crate) fn all(&self) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+    pub(crate) fn all(&self) -> Vec<(Bytes, Option<Bytes>)> {
         let keys = self.keys();
         let requests = keys.iter().flat_map(|(key, requests)| {
-            let recent = requests.iter().filter(|(_, made_at)| is_recent(made_at));
-            recent.map(|(waiting, _)| (key.to_vec(), waiting.as_deref().map(<[u8]>::to_vec)))
+            requests
+                .keys()
+                .map(|waiting| (key.clone(), waiting.clone()))
         });
         requests.collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys().is_empty()
     }
 
     /// Returns the key of a notification if it concerns this client.
@@ -111,8 +149,12 @@ impl Awaited {
     }
 }
 
-fn is_recent(made_at: &Instant) -> bool {
-    made_at.elapsed() < FORGET_AFTER
+/// Returns the token under which an attempt waits in the queue, if it uses the queue. `None` for other commands.
+fn waiting_token(command: &Command<'_>) -> Option<Option<Token>> {
+    match command.action {
+        Action::Acquire { queue, .. } => Some(queue.map(|_| command.tokens.waiter_token())),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -128,7 +170,7 @@ mod tests {
             .keys()
             .insert(Bytes::from(*b"a"), old_attempt.into());
         assert_eq!(awaited.take_inactive(), [Bytes::from(*b"a")]);
-        assert_eq!(awaited.all(), [(b"active".to_vec(), None)]);
+        assert_eq!(awaited.all(), [(Bytes::from(*b"active"), None)]);
     }
 
     #[test]

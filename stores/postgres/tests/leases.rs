@@ -275,11 +275,9 @@ fn a_thousand_locks_of_one_client_are_renewed_by_one_statement() {
         admin.number("select count(*) from tenure_locks where until_us > note_until_us") == 1_000
     });
     assert!(held.iter().all(|lock| lock.is_held()));
-    let renewals = database.statements(log, "update tenure_locks l set until_us");
-    let singles = database.statements(log, "update tenure_locks l set token = $3");
+    let renewals = database.statements(log, "execute tenure_");
     // The first renewals may be sent before the others are due.
-    assert!((1..=3).contains(&renewals), "{renewals} statements");
-    assert!(singles <= 1, "{singles} single renewals");
+    assert!((1..=6).contains(&renewals), "{renewals} statements");
 }
 
 #[test]
@@ -313,7 +311,8 @@ fn simultaneous_requests_are_batched_into_few_statements() {
         let lock = runtime.block_on(task).unwrap().unwrap();
         assert!(runtime.block_on(lock.release()).unwrap().confirmed);
     }
-    let statements = database.statements(log, "got as (insert into tenure_locks");
+    // The test releases the locks one by one.
+    let statements = database.statements(log, "execute tenure_") - 301;
     assert!(statements < 100, "{statements} statements for 301 locks");
     assert!(others.list("").unwrap().names.is_empty());
     drop(entered);

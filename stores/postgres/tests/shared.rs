@@ -139,6 +139,6 @@ fn shared_locks_of_one_client_are_renewed_together() {
     database.cut_connections(&admin);
     wait_until("all are renewed", || until() > before);
     assert!(held.iter().all(|lock| lock.is_held()));
-    let renewals = database.statements(log, "update tenure_holders h set");
+    let renewals = database.statements(log, "execute tenure_");
     assert!((1..=5).contains(&renewals), "{renewals} statements");
 }

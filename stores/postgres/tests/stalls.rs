@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use tenure_blocking::LockOptions;
 use tenure_databases::postgres::{LONG, Server, connect, wait_until};
 
-/// A trigger function. Its first call waits until the test releases the advisory lock 1.
+/// A trigger function. Its first call waits until the test releases the advisory lock 1, even if the client cancels it.
 const STALL_ONCE: &str = "create sequence calls; select pg_advisory_lock(1);
     create function stall_once() returns trigger language plpgsql set lock_timeout = 0 as $$ begin
-      if nextval('calls') = 1 then perform pg_advisory_xact_lock(1); end if; return null;
+      if nextval('calls') = 1 then
+        loop begin perform pg_advisory_xact_lock(1); exit; exception when query_canceled then null; end; end loop;
+      end if; return null;
     end $$;";
 /// Lets the stalled statement continue, and waits for its commit.
 const RESUME: &str = "select pg_advisory_unlock(1); select pg_advisory_lock(1)";
@@ -21,7 +23,7 @@ fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
     let session = database.session();
     let lock = locks.lock("a").lease(10 * LONG).acquire().unwrap();
     session.run(STALL_ONCE);
-    session.run("create trigger stall before update on tenure_locks execute function stall_once()");
+    session.run("create trigger stall before insert on tenure_locks execute function stall_once()");
     // The first renewal stalls. The client repeats it on a new connection.
     lock.renew_now().unwrap();
     let expiry = || session.number("select until_us from tenure_locks");

@@ -1,0 +1,179 @@
+//! Commands that use no queue: acquires, renews, releases and reads a lock with one holder.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use tenure_client::engine::{Action, AfterRelease, Command, Reply};
+use tenure_core::names::Token;
+use tokio_postgres::SimpleQueryRow;
+
+use crate::key_row::{PostgresKeyRow, state};
+use crate::message::{Message, bytes, flags, list, numbers};
+use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
+
+/// Replaces the tokens of different keys. Without an old token, the lock must be free. An old token also counts after its lease has ended,
+/// because no other client has replaced it. Selects the state before the change, whether the token was replaced, and the new fencing token.
+///
+/// The rows exist already. But unlike an update, an upsert needs no join, for which the planner might read the whole index.
+const REPLACE: &str = concat!(
+    "with c as materialized (select ", now!(), " us, current_setting('tenure.locked')::varbit locked),
+    r as materialized (select r.*, l.*, get_bit(c.locked, r.place::int) = 1
+        and case when r.old is null then l.until_us <= c.us else l.token = r.old end
+        and (r.floor is null or greatest(l.fence, r.floor) <= c.us + ", day!(), ") is_replaced
+      from c, unnest(KEYS, PLACES, OLD, NEW, TTLS, FLOORS, RELEASES) with ordinality r (k, place, old, new, ttl, floor, releases, n)
+      left join lateral (select * from tenure_locks where key = r.k limit 1) l on true),
+    f as materialized (select r.*, case when r.is_replaced and r.floor is not null then greatest(r.fence + 1, c.us, r.floor + 1)
+      else r.fence end new_fence from c, r),
+    w as (insert into tenure_locks (key, token, until_us, fence)
+      select k, new, case when new is null then 0 when old is null or releases then c.us + ttl else ", write_time!(), " + ttl end, new_fence
+      from c, f where is_replaced
+      on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence)
+    select ", state!("f"), ", is_replaced, new_fence, case when is_replaced and releases then pg_notify('tenure_released', encode(k, 'hex')) end,
+      case when is_replaced and not releases then ", durable!(), " end
+    from c, f order by n"
+);
+
+/// Reads the state of a key. If `OWN` is one of several holders, its lease is shown without an end, because it does not say when other
+/// requests can join.
+const READ: &str = concat!(
+    "with c as materialized (select ", now!(), " us),
+    s as (select coalesce(h.token, l.token) token, case when h.token is null then l.until_us else 9223372036854775807 end until_us,
+        l.fence, l.note, l.note_until_us
+      from tenure_locks l left join tenure_holders h on h.key = KEY and h.token = OWN and ", is_shared!("l"), " where l.key = KEY)
+    select ", state!("s"), " from c left join s on true"
+);
+
+/// One row of `REPLACE`.
+pub(crate) struct Replacement<'a> {
+    key: &'a [u8],
+    /// The place of the key in `tenure.locked`.
+    place: usize,
+    old: Option<Token>,
+    new: Option<Token>,
+    ttl: Duration,
+    floor: Option<u64>,
+    is_release: bool,
+}
+
+/// Returns the replacements that execute a command. A release has one for each token that the key may have.
+pub(crate) fn replacements<'a>(command: &Command<'a>, place: usize) -> Vec<Replacement<'a>> {
+    let (key, tokens) = (command.key, &command.tokens);
+    let grant = |old: Option<u32>, new: u32| Replacement {
+        key,
+        place,
+        old: old.map(|old| tokens.token(old)),
+        new: Some(tokens.token(new)),
+        ttl: command.ttl,
+        floor: command.fence,
+        is_release: false,
+    };
+    match command.action {
+        Action::Acquire { attempt, .. } => vec![grant(None, attempt)],
+        Action::Swap {
+            old_attempt,
+            new_attempt,
+        } => vec![grant(Some(old_attempt), new_attempt)],
+        Action::Read { .. } => Vec::new(),
+        Action::Release {
+            attempts,
+            holder_token_count,
+            after_release,
+        } => {
+            let rest = match after_release {
+                AfterRelease::KeepLocked(rest) => rest,
+                _ => Duration::ZERO,
+            };
+            let release = |(at, attempt): (usize, &u32)| Replacement {
+                key,
+                place,
+                old: Some(tokens.token(*attempt)),
+                // The placeholder keeps the lock taken until the minimum hold time ends.
+                new: (at < holder_token_count && !rest.is_zero()).then(|| tokens.placeholder()),
+                ttl: rest,
+                floor: None,
+                is_release: true,
+            };
+            let mut seen = HashSet::new();
+            let attempts = attempts.iter().enumerate();
+            attempts
+                .filter(|(_, attempt)| seen.insert(**attempt))
+                .map(release)
+                .collect()
+        }
+    }
+}
+
+/// Adds the statement for these replacements, and returns the position of its rows.
+pub(crate) fn add_replacements(message: &mut Message<'_>, all: &[Replacement<'_>]) -> usize {
+    let values = [
+        list("KEYS", all.iter().map(|one| Some(one.key))),
+        numbers("PLACES", all.iter().map(|one| Some(one.place as i64))),
+        list(
+            "OLD",
+            all.iter().map(|one| one.old.as_ref().map(Token::as_bytes)),
+        ),
+        list(
+            "NEW",
+            all.iter().map(|one| one.new.as_ref().map(Token::as_bytes)),
+        ),
+        numbers("TTLS", all.iter().map(|one| Some(micros(one.ttl)))),
+        numbers("FLOORS", all.iter().map(|one| one.floor.map(signed))),
+        flags("RELEASES", all.iter().map(|one| one.is_release)),
+    ];
+    message.add(REPLACE, &values)
+}
+
+/// Adds the statement that reads the key of a command, and returns the position of its row.
+pub(crate) fn add_read(message: &mut Message<'_>, command: &Command<'_>, attempt: u32) -> usize {
+    let own = command.tokens.token(attempt);
+    message.add(
+        READ,
+        &[
+            bytes("KEY", Some(command.key)),
+            bytes("OWN", Some(own.as_bytes())),
+        ],
+    )
+}
+
+/// Returns the reply to a command, from its rows of `REPLACE` or `READ`. `None` if the command needs the row, which was skipped.
+pub(crate) fn reply(
+    command: &Command<'_>,
+    rows: &[SimpleQueryRow],
+    is_locked: bool,
+) -> Option<Reply> {
+    let row = rows.first()?;
+    let state = PostgresKeyRow::of(row, 0);
+    let is_replaced = |row: &SimpleQueryRow| row.get(5) == Some("t");
+    let has_token_of = |attempt| state.has_token(&command.tokens.token(attempt));
+    Some(match command.action {
+        Action::Read { attempt } if has_token_of(attempt) => Reply::Refused(state.for_holder()),
+        Action::Read { .. } => Reply::Refused(state.for_former_holder(command)),
+        Action::Acquire { .. } if state.is_held() => Reply::Refused(state.for_other()),
+        _ if !is_locked => return None,
+        Action::Acquire { .. } | Action::Swap { .. } if is_replaced(row) => Reply::Granted {
+            fence: command
+                .fence
+                .and(row.get(6))
+                .and_then(|fence| fence.parse().ok()),
+        },
+        Action::Swap { old_attempt, .. } if !has_token_of(old_attempt) => {
+            Reply::Refused(state.for_former_holder(command))
+        }
+        Action::Acquire { .. } | Action::Swap { .. } => state.fence_error(command.fence)?,
+        Action::Release {
+            attempts,
+            holder_token_count,
+            after_release,
+        } => {
+            // An earlier message may have written the placeholder, and its reply was lost.
+            let is_kept = matches!(after_release, AfterRelease::KeepLocked(_))
+                && state.is_held()
+                && state.has_token(&command.tokens.placeholder());
+            let mut holds = attempts.iter().take(holder_token_count);
+            Reply::Released {
+                was_held: is_kept || holds.any(|attempt| has_token_of(*attempt)),
+                force_release_marker: state.note,
+            }
+        }
+    })
+}

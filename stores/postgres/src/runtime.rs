@@ -1,0 +1,144 @@
+//! Runs a connection, so that the store works with every runtime, and without one.
+//!
+//! A thread that waits for a reply reads it itself, because waking another thread takes longer than a short statement. Between
+//! statements, a thread of the connection receives notifications, and notices if the connection ends.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use tenure_client::StoreFault;
+use tenure_client::engine::StoreError;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+
+use crate::error;
+
+/// The thread of the connection takes over when no call has run for this long.
+const IDLE_AFTER: Duration = Duration::from_millis(1);
+
+/// The runtime of one connection. Dropping it ends its tasks.
+pub(crate) struct ConnectionRuntime {
+    shared: Arc<Shared>,
+    thread: Thread,
+}
+
+struct Shared {
+    /// `None` only while it is dropped.
+    runtime: Option<Runtime>,
+    /// Counts the starts and the ends of calls. So it is odd during a call.
+    calls: AtomicU64,
+    /// Whether the thread of the connection runs all calls.
+    never_pauses: AtomicBool,
+    is_stopped: AtomicBool,
+    /// Makes the thread of the connection check `calls` and `is_stopped`.
+    interrupt: Notify,
+    /// A task that must end before the runtime does.
+    last_task: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl ConnectionRuntime {
+    pub(crate) fn start() -> Result<ConnectionRuntime, StoreError> {
+        let failed = |error| {
+            let text = format!("raise the limit for threads; {error}");
+            StoreError::new(StoreFault::Io, text)
+        };
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let shared = Arc::new(Shared {
+            runtime: Some(runtime.map_err(failed)?),
+            calls: AtomicU64::new(0),
+            never_pauses: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
+            interrupt: Notify::new(),
+            last_task: Mutex::new(None),
+        });
+        let theirs = Arc::clone(&shared);
+        let builder = thread::Builder::new().name("tenure-postgres".to_owned());
+        let thread = builder.spawn(move || theirs.run_between_calls());
+        let thread = thread.map_err(failed)?.thread().clone();
+        Ok(ConnectionRuntime { shared, thread })
+    }
+
+    /// Runs a future, and waits for its result.
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let shared = &self.shared;
+        // Tokio does not let a thread of another runtime run this one.
+        let is_free = Handle::try_current().is_err_and(|error| error.is_missing_context());
+        if is_free && !shared.never_pauses.load(Ordering::Relaxed) {
+            shared.calls.fetch_add(1, Ordering::SeqCst);
+            shared.interrupt.notify_one();
+            let done = shared.runtime().block_on(work);
+            shared.calls.fetch_add(1, Ordering::SeqCst);
+            return Ok(done);
+        }
+        let (sender, receiver) = mpsc::channel();
+        self.spawn(async move { drop(sender.send(work.await)) });
+        self.thread.unpark();
+        receiver.recv().map_err(|_| error::closed())
+    }
+
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.shared.runtime().spawn(work);
+    }
+
+    /// Keeps the runtime running until this task has ended, even if the connection is dropped.
+    pub(crate) fn finish_before_stop(&self, task: JoinHandle<()>) {
+        let last_task = self.shared.last_task.lock();
+        *last_task.unwrap_or_else(PoisonError::into_inner) = Some(task);
+    }
+
+    /// Sets whether notifications must be received without a pause after each call.
+    pub(crate) fn set_never_pauses(&self, never_pauses: bool) {
+        let flag = &self.shared.never_pauses;
+        flag.store(never_pauses, Ordering::Relaxed);
+    }
+}
+
+impl Shared {
+    fn runtime(&self) -> &Runtime {
+        self.runtime.as_ref().expect("it is not being dropped")
+    }
+
+    fn run_between_calls(&self) {
+        let calls = || self.calls.load(Ordering::SeqCst);
+        let is_stopped = || self.is_stopped.load(Ordering::SeqCst);
+        let mut seen = 0;
+        while !is_stopped() {
+            if seen % 2 == 0 && calls() == seen {
+                self.runtime().block_on(async {
+                    while calls() == seen && !is_stopped() {
+                        self.interrupt.notified().await;
+                    }
+                });
+            }
+            seen = calls();
+            thread::park_timeout(IDLE_AFTER);
+        }
+        let last_task = self.last_task.lock();
+        if let Some(task) = last_task.unwrap_or_else(PoisonError::into_inner).take() {
+            let _ = self.runtime().block_on(task);
+        }
+    }
+}
+
+impl Drop for ConnectionRuntime {
+    fn drop(&mut self) {
+        self.shared.is_stopped.store(true, Ordering::SeqCst);
+        self.shared.interrupt.notify_one();
+        self.thread.unpark();
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        // Do not wait for the end of the runtime, because this may be a task of another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
