@@ -406,7 +406,7 @@ impl RedisClient {
                             if let Some(next_exchange) = next {
                                 self.submit_follow_up(next_exchange);
                             }
-                            self.check_notifications(was_tracking);
+                            self.check_notifications(now, was_tracking);
                         }
                         RequestTag::Query(exchange) => {
                             let (reply, queries) = (with_tag(exchange, reply), &mut self.queries);
@@ -442,7 +442,7 @@ impl RedisClient {
     }
 
     /// Switches to polling if the last reply has shown that notifications are unreliable or not permitted.
-    fn check_notifications(&mut self, was_tracking: bool) {
+    fn check_notifications(&mut self, now: Tick, was_tracking: bool) {
         let reason = if self.leases.take_missed_notification() {
             NoNotifications::MissedNotification
         } else if self.leases.take_tracking_overflow() {
@@ -453,6 +453,7 @@ impl RedisClient {
             return;
         };
         self.capabilities.set_tracking(false);
+        self.leases.handle_notifications_off(now);
         self.events.report_polling(reason);
     }
 

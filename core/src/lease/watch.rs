@@ -178,6 +178,15 @@ impl Lease {
         }
     }
 
+    /// Makes a waiter try again if it expects a notification.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn handle_notifications_off(&mut self, now: Tick) {
+        let detection = self.waiting().map(|wait| wait.holder.change_detection);
+        if detection != Some(super::waiting::ChangeDetection::Polling) {
+            self.handle_possible_release(now);
+        }
+    }
+
     /// Handles a new connection. If the request is waiting, it tries to acquire the lock. If it holds the lock, it renews the lease. If
     /// renewals are disabled or would exceed `max_hold`, the holder reads the key instead of renewing.
     pub fn handle_connection_up(&mut self, now: Tick) {

@@ -128,6 +128,15 @@ impl LeaseTable {
         }
     }
 
+    /// Makes the waiters that expect a notification try again. Call this when notifications turn out to be unreliable, because these
+    /// waiters may have missed one already.
+    #[cold]
+    pub(crate) fn handle_notifications_off(&mut self, now: Tick) {
+        for index in self.waiters_in_backoff.clone() {
+            self.update_lease(now, self.id(index), Lease::handle_notifications_off);
+        }
+    }
+
     /// Handles a notification about the key of this lease, like [`handle_key_changed`](LeaseTable::handle_key_changed).
     pub fn handle_key_changed_for_lease(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::handle_key_changed);

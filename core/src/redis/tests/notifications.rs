@@ -257,6 +257,27 @@ fn rule_s9_client_polls_more_often_after_a_missed_notification() {
 }
 
 #[test]
+fn rule_s9_all_waiters_try_again_when_the_client_switches_to_polling() {
+    let mut world = World::with_notifications(Server::redis(), 1);
+    let expires_at = (world.now + LEASE * 100).as_micros();
+    let keys = Vec::from_iter((0..20).map(|number| format!("lock:{number}")));
+    let mut ids = Vec::new();
+    for key in &keys {
+        world.server.put(key, &other_token(), Some(expires_at));
+        ids.push(world.acquire(&key["lock:".len()..], timing(LEASE), Wait::Forever));
+    }
+    world.run(ms(1_000));
+    // A server with a full tracking table drops subscriptions. With `NOLOOP`, it does not tell the client whose command caused this.
+    world.server.subscribed_keys.clear();
+    for key in &keys {
+        world.server.remove(key);
+    }
+    world.run(ms(11_000));
+    let times = || ids.iter().map(|id| acquired_at(&world, *id).unwrap());
+    assert!(times().max().unwrap() <= times().min().unwrap() + ms(10));
+}
+
+#[test]
 fn rule_s9_notification_that_arrives_during_a_poll_does_not_count_as_missed() {
     for seed in 0..200 {
         let mut world = World::with_notifications(Server::redis(), seed);
