@@ -25,9 +25,9 @@ use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{Attempt, BlockingLock};
-use tenure::{Error, Inspection, LockOptions, Lost, Released, Wait};
+use tenure::{Error, Holder, Inspection, LockOptions, Lost, Released};
 
-use crate::args::{RunArgs, WaitLimit};
+use crate::args::RunArgs;
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
@@ -35,7 +35,7 @@ use events::EventLog;
 use messages::Messages;
 use store_observer::StoreObserver;
 use supervise::Supervisor;
-use waiting::WaitResult;
+use waiting::{UnusedLocks, WaitResult};
 
 /// An event that the main thread handles.
 enum RunEvent {
@@ -43,6 +43,8 @@ enum RunEvent {
     Signal(i32),
     /// The result of the request for the lock.
     RequestFinished(Result<Attempt<BlockingLock>, Error>),
+    /// The result of the attempts for several locks: the locks before the first one that was not acquired, and the holder of that lock.
+    AttemptsFinished(UnusedLocks, Result<Option<Holder>, Error>),
     /// This process is waiting for a lock, and the store has reported who holds it.
     HolderFound(Inspection),
     /// Why the store cannot be reached, or why a renewal failed. `None` when the store works again.
@@ -169,6 +171,11 @@ fn run_once(
     let store_observer = Arc::new(StoreObserver(sender.clone()));
     let locks = store.connect_lazily(args.label.as_deref(), store_observer)?;
     let wait_result = waiting::acquire_all(args, &locks, sender, inbox, messages)?;
+    // A run with several locks may still have to release some of them after a failed wait.
+    let close_timeout = match args.also.is_empty() {
+        true => CLOSE_TIMEOUT,
+        false => RELEASE_TIMEOUT,
+    };
     let (result, timeout) = match wait_result {
         WaitResult::Granted(lock, extra_locks) => {
             for lock in extra_locks.iter().chain([&lock]) {
@@ -194,13 +201,13 @@ fn run_once(
         }
         WaitResult::Refused(name, refusal) => {
             let result = refusal.report(args, &name, &locks, messages, event_log);
-            (result, CLOSE_TIMEOUT)
+            (result, close_timeout)
         }
         WaitResult::HeldByParentProcess(name) => {
             let result = refusal::report_nested_run(args, &name, messages, event_log);
-            (Ok(result), CLOSE_TIMEOUT)
+            (Ok(result), close_timeout)
         }
-        WaitResult::Failed(error) => (Err(error.into()), CLOSE_TIMEOUT),
+        WaitResult::Failed(error) => (Err(error.into()), close_timeout),
         WaitResult::Interrupted(signal) => (Ok(RunResult::from_signal(signal)), RELEASE_TIMEOUT),
     };
     let cleanup = run_cleanup(sender, inbox, timeout, move || locks.close());
@@ -252,11 +259,6 @@ fn run_cleanup(
 
 fn lock_options(args: &RunArgs) -> LockOptions {
     let mut options = LockOptions::new().lease(args.lease);
-    options = match args.wait_limit() {
-        WaitLimit::NoWait => options,
-        WaitLimit::For(limit) => options.wait(limit),
-        WaitLimit::Forever => options.wait(Wait::Forever),
-    };
     if args.fair {
         options = options.fair();
     }

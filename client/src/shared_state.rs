@@ -16,6 +16,7 @@ pub(crate) mod machine;
 mod observer_events;
 pub(crate) mod watchers;
 
+use std::cell::Cell;
 use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
@@ -41,6 +42,24 @@ const MAX_JOB_TIME_PER_CALLER: Duration = Duration::from_millis(100);
 /// The maximum number of events that a thread delivers to the observers before it returns to its own work. The driver delivers the
 /// remaining events later. The limit also applies to the driver, so that a flood of events cannot keep it from renewing locks.
 const MAX_EVENTS_IN_A_ROW: u64 = 256;
+
+thread_local! {
+    /// Whether this thread is in [`without_blocking`].
+    static MUST_NOT_BLOCK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `calls`, and leaves their jobs to the worker thread, which executes many commands in one batch. A thread that executes its own jobs
+/// would wait for the reply to each command before it queues the next one.
+pub(crate) fn without_blocking(calls: impl FnOnce()) {
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            MUST_NOT_BLOCK.set(self.0);
+        }
+    }
+    let _restore = Restore(MUST_NOT_BLOCK.replace(true));
+    calls();
+}
 
 /// The parts of a client that callers and the driver share.
 pub(crate) struct Shared<M, R> {
@@ -148,11 +167,16 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     #[inline(always)] // Most stores have no jobs.
     fn run_jobs(&self, driver_ended: bool) {
         if let Some(job_runner) = &self.job_runner {
-            if driver_ended || self.runtime.may_block() {
+            if driver_ended || self.may_block() {
                 self.run_jobs_on_this_thread(driver_ended, driver_ended);
             }
             Arc::clone(job_runner).spawn_worker();
         }
+    }
+
+    /// Returns whether this thread may execute jobs.
+    fn may_block(&self) -> bool {
+        self.runtime.may_block() && !MUST_NOT_BLOCK.get()
     }
 
     /// Uses this thread to execute the queued calls to the store. If `all` is `false`, stops after [`MAX_JOBS_PER_CALLER`] calls or after

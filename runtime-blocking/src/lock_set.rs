@@ -4,10 +4,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_client::{Error, Held, LockOptions, Lost, Wait};
+use tenure_client::{Error, Held, Holder, LockOptions, Lost, Wait};
 
 use crate::client::SharedClient;
-use crate::lock::wait_for_loss;
+use crate::lock::{BlockingLock, wait_for_loss};
 use crate::locks::BlockingLocks;
 
 impl BlockingLocks {
@@ -83,6 +83,18 @@ impl BlockingRequestAll {
         client.check_may_wait()?;
         let attempt = client.wait_for(inner.try_acquire())?;
         Ok(attempt.map(|inner| BlockingLockSet { inner, client }))
+    }
+
+    /// See [`tenure_client::RequestAll::try_acquire_in_order`].
+    #[doc(hidden)]
+    pub fn try_acquire_in_order(self) -> (Vec<BlockingLock>, Result<Option<Holder>, Error>) {
+        let BlockingRequestAll { inner, client } = self;
+        if let Err(error) = client.check_may_wait() {
+            return (Vec::new(), Err(error));
+        }
+        let (locks, holder) = client.wait_for(inner.try_acquire_in_order());
+        let wrap = |lock| BlockingLock::new(lock, Arc::clone(&client));
+        (locks.into_iter().map(wrap).collect(), holder)
     }
 }
 

@@ -140,3 +140,74 @@ fn dropping_the_last_handle_waits_for_the_worker_thread() -> Result<(), Error> {
     assert!(LAST_IS_RELEASED.load(Ordering::Relaxed));
     Ok(())
 }
+
+#[test]
+fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
+    /// A store that grants every request. Each call takes a round trip.
+    struct DistantStore(Sender<usize>);
+
+    impl Engine for DistantStore {
+        fn open(&mut self, _: Duration) -> Result<(), StoreError> {
+            Ok(())
+        }
+
+        fn max_batch_size(&self) -> usize {
+            usize::MAX
+        }
+
+        fn execute(
+            &mut self,
+            commands: &[Command<'_>],
+            _: Duration,
+        ) -> Vec<Result<Reply, StoreError>> {
+            thread::sleep(Duration::from_millis(20));
+            let _ = self.0.send(commands.len());
+            let reply = |command: &Command<'_>| match command.action {
+                Action::Release { .. } => Ok(Reply::released(true)),
+                _ => Ok(Reply::Granted { fence: None }),
+            };
+            commands.iter().map(reply).collect()
+        }
+
+        fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+            Ok(Vec::new())
+        }
+
+        fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
+            Ok(Vec::new())
+        }
+
+        fn force_release(
+            &mut self,
+            _: &[u8],
+            _: &str,
+            _: Option<&[u8]>,
+            _: Duration,
+        ) -> Result<Option<Bytes>, StoreError> {
+            Ok(None)
+        }
+    }
+
+    let (sender, batch_sizes) = channel();
+    let locks = open_with(&Config::in_memory(), |runtime, config| {
+        open_engine(runtime, config, DistantStore(sender))
+    })?;
+    let request = locks.lock_all((0..100).map(|number| number.to_string()));
+    let expect_batches = || {
+        let sizes = Vec::from_iter(batch_sizes.try_iter());
+        assert!(
+            sizes.len() < 50 && sizes.iter().sum::<usize>() == 100,
+            "{sizes:?}"
+        );
+    };
+    for is_dropped in [false, true] {
+        let set = request.clone().try_acquire()?.acquired().unwrap();
+        expect_batches();
+        match is_dropped {
+            true => drop(set),
+            false => set.release()?,
+        }
+        expect_batches();
+    }
+    Ok(())
+}

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use signal_hook::low_level::emulate_default_handler;
-use tenure::Error;
-use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest};
+use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
+use tenure::{Error, Holder, Wait};
 
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
@@ -45,7 +45,8 @@ const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before `--wait forever` repeats a request that failed because the store was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Acquires all locks, one after the other. Every `tenure run` uses the same order, which prevents deadlocks.
+/// Acquires all locks, in the way of [`tenure::RequestAll::acquire`]: it waits for one lock at a time, and then tries all later ones at
+/// once. Every `tenure run` waits in the same order, which prevents deadlocks.
 pub(super) fn acquire_all(
     args: &RunArgs,
     locks: &BlockingLocks,
@@ -55,42 +56,111 @@ pub(super) fn acquire_all(
 ) -> Result<WaitResult, ExitError> {
     let deadline = match args.wait_limit() {
         WaitLimit::For(limit) => Instant::now().checked_add(limit),
-        WaitLimit::NoWait | WaitLimit::Forever => None,
+        WaitLimit::NoWait => Some(Instant::now()),
+        WaitLimit::Forever => None,
     };
-    let names = args.sorted_names();
-    loop {
-        let mut acquired = UnusedLocks(Vec::new());
-        for name in &names {
-            let mut options = lock_options(args);
-            if let Some(deadline) = deadline {
-                options = options.wait(deadline.saturating_duration_since(Instant::now()));
-            }
-            if names.len() > 1 && args.wait_limit() != WaitLimit::NoWait {
-                options = options.fair();
-            }
-            let request = locks.lock(name.as_bytes()).options(options);
-            match acquire_one(args, name, locks, request, sender, inbox, messages)? {
-                Ok(lock) => acquired.0.push(lock),
-                Err(wait_result) => return Ok(wait_result),
-            }
-        }
-        // While this process waited for one lock, it may have lost another. In that case, release all locks and start again.
-        if acquired.0.iter().all(|lock| lock.is_held())
-            && let Some(index) = names.iter().position(|name| **name == *args.name)
-        {
-            let lock = acquired.0.remove(index);
-            return Ok(WaitResult::Granted(lock, std::mem::take(&mut acquired.0)));
+    let time_left = || deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+    let names = Vec::from_iter(args.sorted_names());
+    let mut options = lock_options(args);
+    if names.len() > 1 {
+        // This makes a worker thread send the commands for a database, many at a time. Otherwise each release would wait for its reply.
+        drop(locks.clone().into_async());
+        if args.wait_limit() != WaitLimit::NoWait {
+            options = options.fair();
         }
     }
+    let (mut acquired, mut holder) = (UnusedLocks::default(), None);
+    while let Some(name) = names.get(acquired.0.len()) {
+        let request = locks.lock(name.as_bytes()).options(options.clone());
+        let request = request.wait(time_left().map_or(Wait::Forever, Wait::from));
+        match acquire_one(args, name, locks, request, sender, inbox, messages)? {
+            Ok(lock) => acquired.0.push(lock),
+            Err(WaitResult::Failed(error)) if args.wait_limit() != WaitLimit::NoWait => {
+                return Ok(match error.or_timed_out(holder) {
+                    Error::TimedOut { holder } => {
+                        WaitResult::Refused(name.into(), Refusal::TimedOut(holder))
+                    }
+                    error => WaitResult::Failed(error),
+                });
+            }
+            Err(wait_result) => return Ok(wait_result),
+        }
+        loop {
+            // While this process waited for one lock, it may have lost another. In that case, release all locks and start again.
+            if !acquired.0.iter().all(|lock| lock.is_held()) {
+                acquired = UnusedLocks::default();
+            }
+            let remaining = &names[acquired.0.len()..];
+            if remaining.is_empty() {
+                break;
+            }
+            let request = locks.lock_all(remaining.iter().map(|name| name.as_bytes()));
+            spawn_attempts(request.options(options.clone()), sender.clone())?;
+            holder = match wait_for_attempts(inbox, &mut acquired) {
+                Ok(None) => continue,
+                Ok(holder) => holder,
+                // If the error lasts, the wait for that lock reports it.
+                Err(WaitResult::Failed(_)) if time_left() != Some(Duration::ZERO) => None,
+                Err(wait_result) => return Ok(wait_result),
+            };
+            break;
+        }
+    }
+    let lock = acquired
+        .0
+        .remove(names.partition_point(|name| **name < *args.name));
+    Ok(WaitResult::Granted(lock, std::mem::take(&mut acquired.0)))
 }
 
 /// Locks that were acquired for a command that has not started yet. Dropping this value releases them at once, even with `--at-least`.
-struct UnusedLocks(Vec<BlockingLock>);
+#[derive(Default)]
+pub(super) struct UnusedLocks(Vec<BlockingLock>);
 
 impl Drop for UnusedLocks {
     fn drop(&mut self) {
         self.0.drain(..).for_each(BlockingLock::release_unused);
     }
+}
+
+/// Makes one attempt for each lock on a separate thread, which sends the result as an event.
+fn spawn_attempts(request: BlockingRequestAll, sender: Sender<RunEvent>) -> Result<(), ExitError> {
+    let thread = thread::Builder::new().name("tenure-request".to_owned());
+    let spawned = thread.spawn(move || {
+        let (locks, holder) = request.try_acquire_in_order();
+        let _ = sender.send(RunEvent::AttemptsFinished(UnusedLocks(locks), holder));
+    });
+    spawned
+        .map(drop)
+        .map_err(|error| process_or_thread_error(&error))
+}
+
+/// Waits for the result of [`spawn_attempts`], and adds its locks to `acquired`. Returns the holder of the first lock that is taken.
+fn wait_for_attempts(
+    inbox: &Receiver<RunEvent>,
+    acquired: &mut UnusedLocks,
+) -> Result<Option<Holder>, WaitResult> {
+    for event in inbox {
+        match event {
+            RunEvent::AttemptsFinished(mut locks, holder) => {
+                acquired.0.append(&mut locks.0);
+                return holder.map_err(WaitResult::Failed);
+            }
+            RunEvent::Signal(signal) => handle_signal(signal)?,
+            _ => {}
+        }
+    }
+    Err(WaitResult::Failed(Error::Closed))
+}
+
+/// Handles a signal that arrives during the wait. Fails if the signal ends the wait.
+fn handle_signal(signal: i32) -> Result<(), WaitResult> {
+    match signal {
+        // Suspend this process only if a shell can resume it.
+        SIGTSTP if shell_can_resume_this_process() => drop(emulate_default_handler(SIGTSTP)),
+        SIGTSTP | SIGCHLD | SIGCONT => {}
+        _ => return Err(WaitResult::Interrupted(signal)),
+    }
+    Ok(())
 }
 
 /// Acquires one lock. If the lock cannot be acquired, returns the reason as a [`WaitResult`].
@@ -163,14 +233,11 @@ fn acquire_one(
                 };
                 return Ok(Err(WaitResult::Refused(name.to_owned(), refusal)));
             }
-            Ok(RunEvent::Signal(SIGCHLD | SIGCONT)) => {}
-            Ok(RunEvent::Signal(SIGTSTP)) => {
-                // Suspend this process only if a shell can resume it.
-                if shell_can_resume_this_process() {
-                    let _ = emulate_default_handler(SIGTSTP);
+            Ok(RunEvent::Signal(signal)) => {
+                if let Err(wait_result) = handle_signal(signal) {
+                    return Ok(Err(wait_result));
                 }
             }
-            Ok(RunEvent::Signal(signal)) => return Ok(Err(WaitResult::Interrupted(signal))),
             Ok(RunEvent::StoreProblem(None)) => store_problem = None,
             Ok(RunEvent::StoreProblem(Some(why))) if store_problem.as_ref() != Some(&why) => {
                 if reports_store_problem {
@@ -185,7 +252,12 @@ fn acquire_one(
                 (reason_not_granted, last_holder) = (Some(why), None);
             }
             Ok(RunEvent::StoreProblem(_) | RunEvent::NotGranted(_)) => {}
-            Ok(RunEvent::Lost(..) | RunEvent::Released(..) | RunEvent::CleanupDone) => {}
+            Ok(
+                RunEvent::Lost(..)
+                | RunEvent::Released(..)
+                | RunEvent::CleanupDone
+                | RunEvent::AttemptsFinished(..),
+            ) => {}
         }
     }
 }

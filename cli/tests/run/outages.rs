@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use tenure_tests::{Proxy, Side};
@@ -76,6 +77,30 @@ fn wait_without_limit_continues_after_too_many_unanswered_attempts() {
     for run in runs {
         assert_eq!(run.wait_for_all().code(), Some(0));
     }
+}
+
+/// The wait is shorter than one round trip for each lock.
+#[test]
+fn each_of_many_locks_gets_a_full_attempt_on_a_distant_server() {
+    let store = Redis::start();
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    proxy.delay(Side::ToClient, Duration::from_millis(20));
+    let names = Vec::from_iter((100..300).map(|number| number.to_string()));
+    let run = |wait| {
+        let mut arguments = vec!["a", "--wait", wait];
+        arguments.extend(names.iter().flat_map(|name| ["--also", name]));
+        arguments.push("true");
+        Tenure::with_url(&proxy.url(), &arguments).code()
+    };
+    let key_count = || store.0.client().unwrap().keys().unwrap().len();
+    for wait in ["0", "2s"] {
+        let before = proxy.counts().round_trips;
+        assert_eq!((run(wait), key_count()), (Some(0), 0), "{wait}");
+        assert!(proxy.counts().round_trips - before < 200, "{wait}");
+    }
+    let _holder = Tenure::run(&store, &["250", "sleep", "100"]).start();
+    assert!(eventually(TIMEOUT, || key_count() == 1));
+    assert_eq!((run("1s"), key_count()), (Some(75), 1));
 }
 
 /// Starts a run that holds the locks `a`, `b` and `c` through the proxy, and waits until its command runs.

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
+use std::mem::take;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use tenure_core::config::Wait;
+use tenure_core::leases::Holder;
 
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Attempt, Locks, Request};
 use crate::error::{Error, Lost};
 use crate::options::LockOptions;
+use crate::shared_state::without_blocking;
 
 impl Locks {
     /// Waits until all these locks are acquired.
@@ -76,34 +80,47 @@ impl RequestAll {
     /// Waits until all these locks are acquired. The limit set by [`wait`](RequestAll::wait) applies to the whole request, not to each
     /// lock.
     ///
-    /// The client acquires the locks one after the other. It always uses the option [`fair`](LockOptions::fair), so that requests for
-    /// single locks cannot starve this request. If the client loses one lock while it still waits for another, it releases all the locks
-    /// and starts again.
+    /// The client waits for one lock at a time, in the order of the names. Whenever it gets a lock, it tries all the later ones at once,
+    /// and keeps those that come before the first taken lock. So a set of free locks costs two round trips. The limit does not cut these
+    /// attempts short.
+    ///
+    /// The client always uses the option [`fair`](LockOptions::fair), so that requests for single locks cannot starve this request. If the
+    /// client loses one lock while it still waits for another, it releases all the locks and starts again.
     ///
     /// # Errors
     /// See [`Request::acquire`]. After an error, none of the locks is held.
     ///
     /// # Cancellation
     /// Dropping the future releases the locks that were acquired so far.
-    pub async fn acquire(self) -> Result<LockSet, Error> {
+    pub async fn acquire(mut self) -> Result<LockSet, Error> {
+        self.options = self.options.fair();
         let deadline = match self.options.wait {
             Wait::Forever => None,
             Wait::For(limit) => Some(self.locks.now() + limit),
             Wait::Now => Some(self.locks.now()),
         };
-        loop {
-            let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
-            for name in &self.names {
-                let wait = deadline.map_or(Wait::Forever, |deadline| {
-                    deadline.saturating_since(self.locks.now()).into()
-                });
-                let lock = self.request(name).fair().wait(wait).acquire().await?;
-                locks.0.push(lock);
-            }
-            if locks.0.iter().all(|lock| lock.is_held()) {
-                return Ok(locks.into_lock_set());
+        let time_left = || deadline.map(|deadline| deadline.saturating_since(self.locks.now()));
+        let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
+        let mut holder = None;
+        while let Some(name) = self.names.iter().nth(locks.0.len()) {
+            let wait = time_left().map_or(Wait::Forever, Wait::from);
+            let lock = self.request(name).wait(wait).acquire().await;
+            locks
+                .0
+                .push(lock.map_err(|error| error.or_timed_out(holder))?);
+            loop {
+                holder = match self.try_remaining(&mut locks).await {
+                    Err(error) if time_left() == Some(Duration::ZERO) => return Err(error),
+                    // If the error lasts, the wait for that lock reports it.
+                    result => result.unwrap_or(None),
+                };
+                if locks.0.len() < self.names.len() || locks.0.iter().all(|lock| lock.is_held()) {
+                    break;
+                }
+                locks.keep_first(0);
             }
         }
+        Ok(locks.into_lock_set())
     }
 
     /// Makes one attempt for each lock, all at the same time. If any lock is taken, the client releases the locks that it has just
@@ -126,30 +143,45 @@ impl RequestAll {
     /// # Errors
     /// See [`Request::try_acquire`].
     pub async fn try_acquire(self) -> Result<Attempt<LockSet>, Error> {
-        let names = self.names.iter();
-        let mut attempts: Vec<_> = names
-            .map(|name| Some(self.request(name).try_acquire()))
-            .collect();
-        let mut locks = AcquiredSoFar(Vec::with_capacity(attempts.len()));
-        let holder = poll_fn(|cx| {
-            for slot in &mut attempts {
-                let Some(attempt) = slot else { continue };
-                match Pin::new(attempt).poll(cx)? {
-                    Poll::Ready(Attempt::Acquired(lock)) => locks.0.push(lock),
-                    Poll::Ready(Attempt::Held(holder)) => return Poll::Ready(Ok(Some(holder))),
-                    Poll::Pending => continue,
-                }
-                *slot = None;
-            }
-            match attempts.iter().all(Option::is_none) {
-                true => Poll::Ready(Ok::<_, Error>(None)),
-                false => Poll::Pending,
-            }
-        });
-        Ok(match holder.await? {
+        let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
+        Ok(match self.try_remaining(&mut locks).await? {
             Some(holder) => Attempt::Held(holder),
             None => Attempt::Acquired(locks.into_lock_set()),
         })
+    }
+
+    /// Makes one attempt for each lock, all at the same time. Returns the locks that come before the first one that was not acquired, and
+    /// the holder of that lock or the error. The command `tenure` uses this method, because it reports on each lock for which it waits.
+    #[doc(hidden)]
+    pub async fn try_acquire_in_order(self) -> (Vec<Lock>, Result<Option<Holder>, Error>) {
+        let mut locks = AcquiredSoFar(Vec::new());
+        let holder = self.try_remaining(&mut locks).await;
+        (take(&mut locks.0), holder)
+    }
+
+    /// Makes one attempt for each name that comes after those in `locks`, all at the same time. Adds the locks that come before the first
+    /// one that was not acquired, and returns the holder of that lock.
+    ///
+    /// The later locks are released, because holding one of them during a wait for an earlier lock could cause a deadlock.
+    async fn try_remaining(&self, locks: &mut AcquiredSoFar) -> Result<Option<Holder>, Error> {
+        let names = self.names.iter().skip(locks.0.len());
+        let attempts = Vec::from_iter(names.map(|name| self.request(name).try_acquire()));
+        let (held_before, mut acquired_count, mut holder) =
+            (locks.0.len(), attempts.len(), Ok(None));
+        join_all(attempts, |index, attempt| {
+            let refusal = match attempt {
+                Ok(Attempt::Acquired(lock)) => return locks.0.push(lock),
+                Ok(Attempt::Held(holder)) => Ok(Some(holder)),
+                Err(error) => Err(error),
+            };
+            if index < acquired_count {
+                (acquired_count, holder) = (index, refusal);
+            }
+        })
+        .await;
+        locks.0.sort_by(|left, right| left.name().cmp(right.name()));
+        locks.keep_first(held_before + acquired_count);
+        holder
     }
 
     fn request(&self, name: &[u8]) -> Request {
@@ -157,20 +189,52 @@ impl RequestAll {
     }
 }
 
+/// Runs all futures at the same time. Passes the output of each one to `on_output`, with the future's index.
+async fn join_all<F: Future + Unpin>(futures: Vec<F>, mut on_output: impl FnMut(usize, F::Output)) {
+    let mut futures = Vec::from_iter(futures.into_iter().enumerate());
+    poll_fn(|cx| {
+        without_blocking(|| {
+            futures.retain_mut(|(index, future)| {
+                let polled = Pin::new(future).poll(cx);
+                polled.map(|output| on_output(*index, output)).is_pending()
+            });
+        });
+        match futures.is_empty() {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    })
+    .await;
+}
+
+/// Ends these locks together, so that a database gets their releases in few round trips.
+fn end_all(locks: Vec<Lock>, end: fn(Lock)) {
+    let Some(handle) = locks.first().map(|lock| Arc::clone(&lock.handle)) else {
+        return;
+    };
+    without_blocking(|| locks.into_iter().for_each(end));
+    if let Ok(store) = handle.store() {
+        store.complete_releases();
+    }
+}
+
 /// The locks that a [`RequestAll`] has acquired so far. Dropping this value releases them at once, ignoring the minimum hold time.
 struct AcquiredSoFar(Vec<Lock>);
 
 impl AcquiredSoFar {
+    /// Releases all locks but the first `count`.
+    fn keep_first(&mut self, count: usize) {
+        end_all(self.0.split_off(count), Lock::release_unused);
+    }
+
     fn into_lock_set(mut self) -> LockSet {
-        let mut locks = std::mem::take(&mut self.0);
-        locks.sort_by(|left, right| left.name().cmp(right.name()));
-        LockSet(locks)
+        LockSet(take(&mut self.0))
     }
 }
 
 impl Drop for AcquiredSoFar {
     fn drop(&mut self) {
-        self.0.drain(..).for_each(Lock::release_unused);
+        self.keep_first(0);
     }
 }
 
@@ -224,23 +288,19 @@ impl LockSet {
     /// # Errors
     /// Fails like [`Lock::release`] if a lock was lost. If several releases fail, returns the first error. The client still releases the
     /// other locks.
-    pub async fn release(self) -> Result<(), Error> {
-        let mut releases: Vec<_> = self.0.into_iter().map(Lock::release).map(Some).collect();
-        let mut result = Ok(());
-        poll_fn(|cx| {
-            for slot in &mut releases {
-                let Some(release) = slot else { continue };
-                if let Poll::Ready(released) = Pin::new(release).poll(cx) {
-                    *slot = None;
-                    result = std::mem::replace(&mut result, Ok(())).and(released.map(drop));
-                }
-            }
-            match releases.iter().all(Option::is_none) {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
-            }
+    pub async fn release(mut self) -> Result<(), Error> {
+        let releases = Vec::from_iter(self.0.drain(..).map(Lock::release));
+        let mut first_error = None;
+        join_all(releases, |_, released| {
+            first_error = first_error.take().or(released.err());
         })
         .await;
-        result
+        first_error.map_or(Ok(()), Err)
+    }
+}
+
+impl Drop for LockSet {
+    fn drop(&mut self) {
+        end_all(take(&mut self.0), drop);
     }
 }

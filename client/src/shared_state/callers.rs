@@ -79,7 +79,13 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         // Do not leave the command to the driver, because the process could exit before the driver runs.
         self.change_and_send(|state, now| state.end(lock_state, end_action, now));
         // For the same reason, try to complete the release of a dropped guard on this thread, even if that means waiting for the store.
-        if end_action == EndAction::Drop && self.runtime.may_block() {
+        if end_action == EndAction::Drop {
+            self.complete_releases();
+        }
+    }
+
+    fn complete_releases(&self) {
+        if self.may_block() {
             self.run_jobs_on_this_thread(true, false);
         }
     }

@@ -56,6 +56,9 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Ends a request or a lock for a caller that does not await the reply.
     fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction);
 
+    /// Executes the queued releases on this thread, even if that means waiting for the store. Does nothing if the thread must not block.
+    fn complete_releases(&self);
+
     /// Sends all queued commands now, without waiting for the driver. An unfinished `release` future calls this when it is dropped, because
     /// the process could exit right after the drop.
     fn flush(&self);

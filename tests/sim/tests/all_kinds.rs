@@ -17,6 +17,34 @@ const CLIENTS: usize = 5;
 const ROUNDS: usize = 6;
 
 #[test]
+fn each_lock_of_a_set_gets_a_full_attempt_however_little_time_is_left() {
+    const ONE_WAY: Duration = Duration::from_millis(10);
+    let mut sim = Sim::new(1);
+    let world = sim.world();
+    let server = world.server("db", ServerModel::Redis8);
+    let (near, far) = (world.client(), world.client());
+    far.link(&server, |link| link.latency = (ONE_WAY, ONE_WAY));
+    sim.block_on(async move {
+        let other = near.connect(&server).await.unwrap();
+        let locks = far.connect(&server).await.unwrap();
+        let names = Vec::from_iter((10..71).map(|number| number.to_string()));
+        for wait in (3..12).map(|trips| ONE_WAY * trips) {
+            let request = locks.lock_all(&names).wait(wait);
+            let set = request.clone().acquire().await.unwrap();
+            set.release().await.unwrap();
+            let taken = other.acquire("40").await.unwrap();
+            let refused = request.acquire().await;
+            assert!(
+                matches!(refused, Err(Error::TimedOut { .. })),
+                "{refused:?}"
+            );
+            world.sleep(LEASE).await;
+            taken.release().await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn rule_s20_all_kinds_of_locks_exclude_each_other_without_deadlocks() {
     for (seed, server_model) in (0..100).zip(ServerModel::ALL.into_iter().cycle()) {
         println!("seed {seed}");
