@@ -422,14 +422,16 @@ impl LeaseTable {
 
     /// Does everything that is due at `now`. It does no harm to call this too early or twice.
     ///
-    /// Renewals are batched to save round trips: when one renewal is due, the table also starts those that are due
-    /// [soon](Lease::renew_early).
+    /// Renewals and the reads that follow them are batched to save round trips: when one of them is due, the table also starts those that
+    /// are due [soon](Lease::renew_early).
     pub fn handle_timeout(&mut self, now: Tick) {
         let now = self.advance_clock(now);
-        let mut has_renewed = false;
+        let mut is_batching = false;
         while let Some((tick, index, _)) = self.deadlines.first() {
             if tick > now {
-                if !(has_renewed && self.slots[index as usize].lease.renew_early(now)) {
+                let starts_early =
+                    |lease: &mut Lease| lease.renew_early(now) || lease.read_early(now);
+                if !(is_batching && starts_early(&mut self.slots[index as usize].lease)) {
                     break;
                 }
                 self.update_table(now, index);
@@ -446,7 +448,7 @@ impl LeaseTable {
             }
             let lease = &mut *self.slots[index as usize].lease;
             lease.handle_timeout(now);
-            has_renewed |= lease.state() == State::Renewing;
+            is_batching |= matches!(lease.state(), State::Renewing | State::Checking);
             self.update_table(now, index);
         }
     }

@@ -22,6 +22,11 @@ pub(super) struct HoldState {
 }
 
 impl HoldState {
+    #[cfg(feature = "alloc")]
+    pub(super) fn was_renewed(&self) -> bool {
+        self.granted_at.is_some_and(|at| self.validity_start > at)
+    }
+
     pub(super) const fn new(validity_start: Tick, granted_at: Tick) -> HoldState {
         HoldState {
             validity_start,

@@ -118,6 +118,20 @@ impl Lease {
         self.watch.key_read_schedule = KeyReadSchedule::DueAfterWrite;
     }
 
+    /// Starts the read that follows a renewal now, if it is due within a quarter of its delay. Returns whether this call has started it.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn read_early(&mut self, now: Tick) -> bool {
+        let is_due_soon = |at| at <= now + FIRST_READ_DELAY / 4;
+        let reads = self.state == State::Held
+            && self.watch.read_due_at().is_some_and(is_due_soon)
+            && self.watch.notification.is_none()
+            && self.hold().is_some_and(super::HoldState::was_renewed);
+        if reads {
+            self.apply(Input::KeyChanged, now);
+        }
+        reads
+    }
+
     /// Handles a notification that the key has probably changed. If the request is waiting, it tries to acquire the lock. If the request
     /// holds the lock, it reads the key.
     ///

@@ -442,6 +442,24 @@ fn holder_subscribes_again_shortly_after_its_last_renewal() {
 }
 
 #[test]
+fn renewals_and_the_reads_after_them_are_sent_in_batches() {
+    let mut world = World::with_notifications(Server::redis(), 1);
+    world.latency = Duration::from_micros(50);
+    // Each lock is renewed about once a second, at another moment than the others.
+    for number in 0..200 {
+        world.acquire(&format!("{number}"), timing(ms(5_000)), Wait::Forever);
+        world.run(ms(5));
+    }
+    world.run(ms(200));
+    world.server.log.clear();
+    world.run(ms(1_000));
+    assert!(world.server.count_commands_containing("CACHING") >= 200);
+    let mut arrival_times = Vec::from_iter(world.server.log.iter().map(|(at, _)| at));
+    arrival_times.dedup();
+    assert!(arrival_times.len() <= 70, "{}", arrival_times.len());
+}
+
+#[test]
 fn notification_about_an_unchanged_token_does_not_end_the_lock() {
     let mut world = World::with_notifications(Server::valkey(), 1);
     let id = hold_and_subscribe(&mut world, timing(LEASE));
