@@ -149,10 +149,10 @@ impl WorkloadClient for ByHand {
     }
 
     /// Each lock has a task that renews it.
-    fn hold_renewed(&mut self, count: usize) -> BenchResult<()> {
+    fn hold_renewed(&mut self, count: usize, spread: Duration) -> BenchResult<()> {
         self.hold(count)?;
         for (at, (key, token)) in self.held.clone().into_iter().enumerate() {
-            let first = Instant::now() + RENEW_EVERY.mul_f64(at as f64 / count as f64);
+            let first = Instant::now() + spread.mul_f64(at as f64 / count as f64);
             let (mut connection, renewals) = (self.connection.clone(), self.renewals.clone());
             self.runtime.spawn(async move {
                 let mut due = interval_at(first, RENEW_EVERY);

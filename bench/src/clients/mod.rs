@@ -67,8 +67,8 @@ pub(crate) trait WorkloadClient {
     /// Renews all held locks at the same time, `times` times each.
     fn renew_all(&mut self, times: usize) -> BenchResult<()>;
 
-    /// Acquires locks that are renewed every [`RENEW_EVERY`], each at another moment.
-    fn hold_renewed(&mut self, _count: usize) -> BenchResult<()> {
+    /// Acquires locks that are renewed every [`RENEW_EVERY`]. Their first renewals are spread evenly over `spread`.
+    fn hold_renewed(&mut self, _count: usize, _spread: Duration) -> BenchResult<()> {
         Err("this client does not renew by itself".into())
     }
 

@@ -102,7 +102,7 @@ impl WorkloadClient for Raw {
         Ok(())
     }
 
-    fn hold_renewed(&mut self, count: usize) -> BenchResult<()> {
+    fn hold_renewed(&mut self, count: usize, _spread: Duration) -> BenchResult<()> {
         self.hold(count)
     }
 

@@ -111,12 +111,12 @@ impl WorkloadClient for Tenure {
         Ok(())
     }
 
-    fn hold_renewed(&mut self, count: usize) -> BenchResult<()> {
+    fn hold_renewed(&mut self, count: usize, spread: Duration) -> BenchResult<()> {
         self.held = run_all(&self.runtime, count, |at| {
             // By default a lock is renewed at every fifth of its lease.
             let request = self.locks.lock(held_name(at)).lease(RENEW_EVERY * 5);
             async move {
-                sleep(RENEW_EVERY.mul_f64(at as f64 / count as f64)).await;
+                sleep(spread.mul_f64(at as f64 / count as f64)).await;
                 Ok(request.acquire().await?)
             }
         })?;
