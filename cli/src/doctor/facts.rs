@@ -84,6 +84,13 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         ),
         None => Check::ok("schema", schema),
     }));
+    if info.fact("synchronous_standby") == Some("missing") {
+        checks.push(Check::fail(
+            "standby",
+            "no synchronous standby confirms commits, so the server grants and renews no locks",
+            "start the standby, or remove it from synchronous_standby_names",
+        ));
+    }
     checks.extend(check_publication(info));
     if number(info, "other_tables").is_some_and(|count| count > 0) {
         checks.push(Check::warn(
@@ -97,6 +104,11 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
             "notifications",
             "a pooler drops notifications, so waiting clients poll",
             "connect directly to the database",
+        ));
+        checks.push(Check::warn(
+            "pooler",
+            "after a restart of the server, PgBouncer may wait 15 s before it connects again, and holders can lose their locks",
+            "make sure that pgbouncer.ini has server_login_retry = 1",
         ));
     }
     checks
@@ -453,7 +465,11 @@ mod tests {
         ];
         assert_eq!(problems(&healthy), Vec::<&str>::new());
         assert_eq!(problems(&[("synchronous_commit", "off")]), ["persistence"]);
-        assert_eq!(problems(&[("notifications", "no")]), ["notifications"]);
+        assert_eq!(
+            problems(&[("notifications", "no")]),
+            ["notifications", "pooler"]
+        );
+        assert_eq!(problems(&[("synchronous_standby", "missing")]), ["standby"]);
         assert_eq!(problems(&[("other_tables", "0")]), Vec::<&str>::new());
         assert_eq!(problems(&[("other_tables", "3")]), ["backups"]);
         let with_used = |used| problems(&[("max_connections", "20"), ("used_connections", used)]);

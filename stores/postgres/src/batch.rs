@@ -12,10 +12,13 @@ use tenure_client::engine::{Action, AfterRelease, Command, Reply, StoreError};
 use crate::message::{self, Message, Rows, integer};
 use crate::row_locks::{self, Waiting};
 use crate::table::PostgresTable;
-use crate::{fair, plain, shared};
+use crate::{error, fair, plain, shared};
 
 /// The wait for locked rows when a longer one would delay other commands for no good reason.
 pub(crate) const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A key of this many bytes fits into an index entry together with any token. A longer key fits only because the server compresses it.
+const ALWAYS_FITS: usize = 2_400;
 
 /// The last statement of a message. The commit waits for the disk only if a statement has granted or renewed a lock. At worst, a crash
 /// undoes a release, and the lock is free when its lease ends.
@@ -59,7 +62,7 @@ pub(crate) fn execute(
                     Ok(rows) => table
                         .clock
                         .handle_reply(layout.read(commands, &rows, replies)),
-                    Err(error) if error == crate::error::locked() => has_timed_out = true,
+                    Err(error) if error == error::locked() => has_timed_out = true,
                     Err(error) => {
                         let positions = layout.keys.iter().flat_map(|(_, positions)| positions);
                         positions.for_each(|at| replies[*at] = Some(Err(error.clone())));
@@ -83,10 +86,15 @@ pub(crate) fn execute(
         // Releases get a transaction of their own. From its first notification to its commit, a transaction blocks all others that notify.
         // So it should not wait for the disk.
         let is_release = |at: &usize| matches!(commands[*at].action, Action::Release { .. });
-        let (releases, others) = keys
+        let (long_keys, short_keys): (Vec<_>, Vec<_>) = keys
+            .into_iter()
+            .partition(|(key, _)| key.len() > ALWAYS_FITS);
+        let (releases, others) = short_keys
             .into_iter()
             .partition(|(_, positions)| positions.iter().all(is_release));
-        let parts: [Vec<_>; 2] = [releases, others];
+        let mut parts: Vec<Vec<_>> = vec![releases, others];
+        // The server may refuse a very long key. This must not fail the other commands.
+        parts.extend(long_keys.into_iter().map(|key| vec![key]));
         send(
             &parts,
             Waiting::Skip,

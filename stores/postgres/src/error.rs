@@ -82,10 +82,17 @@ pub(crate) const INCOMPLETE_TABLES: &str =
 
 /// Returns the error for a missing reply. The server may still execute the statement.
 pub(crate) fn no_answer(timeout: Duration) -> StoreError {
-    let text = format!("check whether the server is overloaded; no reply within {timeout:?}");
+    let text = format!("{OVERLOADED}; no reply within {timeout:?}");
     StoreError {
         maybe_executed: true,
         ..StoreError::new(StoreFault::Io, text)
+    }
+}
+
+/// Adds a likely cause to the error for a missing reply. PgBouncer keeps its clients waiting while it has no connection to the server.
+pub(crate) fn explain_for_pooler(error: &mut StoreError) {
+    if let Some(cause) = error.text.strip_prefix(OVERLOADED) {
+        error.text = format!("{POOLER_PAUSES}{cause}");
     }
 }
 
@@ -112,7 +119,11 @@ pub(crate) fn read_only() -> StoreError {
     StoreError::new(StoreFault::Io, READ_ONLY)
 }
 
+const OVERLOADED: &str = "check whether the server is overloaded";
+
 const READ_ONLY: &str = "connect to the primary: this server is read-only";
+
+const POOLER_PAUSES: &str = "check that the server is running, and set server_login_retry = 1 in PgBouncer, which waits 15 s after a failed login";
 
 const NEEDS_TLS: &str =
     "add sslmode=require or tls=encrypt-only to the URL, or allow this client in pg_hba.conf";
@@ -155,6 +166,13 @@ fn of_server(error: &DbError) -> StoreError {
         b"08P01" if error.message().starts_with("SSL required") => {
             (StoreFault::WrongSettings, NEEDS_TLS)
         }
+        b"08P01"
+            if ["cannot connect to server", "server_login_retry"]
+                .iter()
+                .any(|words| error.message().contains(words)) =>
+        {
+            (StoreFault::Io, POOLER_PAUSES)
+        }
         _ if is(&SqlState::INSUFFICIENT_PRIVILEGE) => (
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue",
@@ -178,6 +196,10 @@ fn of_server(error: &DbError) -> StoreError {
         _ if is(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) => {
             (StoreFault::Io, "check that the database allows connections")
         }
+        _ if is(&SqlState::PROGRAM_LIMIT_EXCEEDED) => (
+            StoreFault::Unsupported,
+            "use a shorter name, or one with fewer of the characters %, { and }",
+        ),
         _ if is(&SqlState::DISK_FULL) => (StoreFault::Full, "make room on the disk of the server"),
         _ if is(&SqlState::TOO_MANY_CONNECTIONS) => {
             (StoreFault::Io, "raise max_connections, or use a pooler")

@@ -147,6 +147,9 @@ impl Postgres {
     /// Closes the connection after most errors. The client opens the store again, and commands before that fail at once instead of after a
     /// timeout.
     fn handle_error(&mut self, error: &mut StoreError) {
+        if self.is_pooled {
+            error::explain_for_pooler(error);
+        }
         if error.text.starts_with(error::INCOMPLETE_TABLES) {
             self.incomplete_since.get_or_insert_with(Instant::now);
         } else if error.fault == StoreFault::Denied
@@ -156,7 +159,12 @@ impl Postgres {
             // A restore grants the privileges last.
             error.fault = StoreFault::Io;
         }
-        if self.connection.is_ok() && !matches!(error.fault, StoreFault::Busy | StoreFault::Full) {
+        if self.connection.is_ok()
+            && !matches!(
+                error.fault,
+                StoreFault::Busy | StoreFault::Full | StoreFault::Unsupported
+            )
+        {
             self.connection = Err(error.clone());
         }
     }
@@ -246,6 +254,9 @@ impl Engine for Postgres {
         // Close the old connection first.
         self.connection = Err(error::closed());
         self.connection = self.connect(timeout);
+        if let (Err(error), true) = (&mut self.connection, self.is_pooled) {
+            error::explain_for_pooler(error);
+        }
         self.table(timeout).map(drop)
     }
 

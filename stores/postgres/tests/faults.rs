@@ -389,3 +389,54 @@ fn tls_settings_outside_the_url_are_refused() {
     .unwrap_err();
     assert_error(&error, false, "add tls=verify-full");
 }
+
+/// The steps are those of a script from `pg_dump --clean`.
+#[test]
+fn client_survives_a_restore_and_does_not_disturb_it() {
+    let database = Server::shared().database();
+    let admin = database.session();
+    let grant = "grant all on tenure_locks, tenure_holders, tenure_queue to restored";
+    admin.run(tenure_postgres::CREATE_TABLES);
+    admin.run(&format!(
+        "create role restored login; grant create on schema public to restored; {grant}"
+    ));
+    let locks = connect(&database.url_of("restored"), FAST_RECONNECT).unwrap();
+    let held = locks.lock("a").lease(10 * LONG).acquire().unwrap();
+    let waiting = spawn_waiter(&locks, "a");
+    admin.run("create table dump as table tenure_locks");
+    for (step, expected) in [
+        ("alter table tenure_locks drop constraint tenure_locks_pkey", "restore"),
+        ("drop table tenure_queue, tenure_locks, tenure_holders", "they are missing"),
+        (
+            "create table tenure_locks (like dump); insert into tenure_locks table dump;
+            alter table tenure_locks alter slot set default 0, alter until_us set default 0, alter fence set default 0,
+              alter note_until_us set default 0",
+            "they are missing",
+        ),
+        (
+            &format!("alter table tenure_locks add primary key (key, slot); {}", tenure_postgres::CREATE_TABLES),
+            "permission denied",
+        ),
+    ] {
+        admin.run(step);
+        wait_until(step, || {
+            let error = locks.try_acquire("b").unwrap_err();
+            assert!(error.is_retryable(), "{step}: {error}");
+            error.to_string().contains(expected)
+        });
+    }
+    admin.run(grant);
+    assert!(spawn_waiter(&locks, "b").join().unwrap().unwrap());
+    assert!(held.release().unwrap().confirmed);
+    assert!(waiting.join().unwrap().unwrap());
+}
+
+#[test]
+fn new_client_creates_no_tables_while_pg_restore_runs() {
+    let database = Server::shared().database();
+    let restore = database.session();
+    restore.run("set application_name = pg_restore");
+    assert_error(&database.connect_with("").unwrap_err(), true, "restore");
+    restore.run("reset application_name");
+    database.connect();
+}

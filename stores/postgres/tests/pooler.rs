@@ -178,3 +178,79 @@ fn rule_s10_wrong_password_or_database_is_a_permanent_error() {
     let error = connect(&unknown_database, "").unwrap_err();
     assert!(matches!(error, Error::Misconfigured(_)), "{error}");
 }
+
+#[test]
+fn no_statement_scans_tables_that_have_grown_since_it_was_planned() {
+    const ROWS: i64 = 50_000;
+    for is_analyzed in [false, true] {
+        let database = Server::shared().database();
+        let (pooler, admin) = (Pooler::start(&database), database.session());
+        let clients = [database.connect(), pooler.connect()];
+        let tables = ["tenure_locks", "tenure_holders", "tenure_queue"];
+        for table in tables {
+            admin.run(&format!(
+                "alter table {table} set (autovacuum_enabled = off)"
+            ));
+        }
+        if is_analyzed {
+            admin.run("vacuum analyze tenure_locks, tenure_holders, tenure_queue");
+        }
+        let use_every_statement = || {
+            for locks in &clients {
+                for request in [|it| it, BlockingRequest::fair, BlockingRequest::shared] {
+                    let lock = request(locks.lock("a")).acquire().unwrap();
+                    lock.renew_now().unwrap();
+                    assert!(locks.inspect("a").unwrap().is_some());
+                    assert_eq!(locks.list("a").unwrap().names.len(), 1);
+                    lock.release().unwrap();
+                }
+                let _lock = locks.lock("b").shared().acquire().unwrap();
+                let wait = Duration::from_millis(80);
+                clients[1].lock("b").wait(wait).acquire().unwrap_err();
+                assert!(locks.force_release("b").unwrap().is_some());
+            }
+        };
+        (0..3).for_each(|_| use_every_statement());
+        admin.run(&format!(
+            "insert into tenure_locks (key, until_us) select ('other' || n)::bytea, 9e15 from generate_series(1, {ROWS}) n;
+            insert into tenure_holders select ('other' || n)::bytea, 't', 9e15, 1 from generate_series(1, {ROWS}) n;
+            insert into tenure_queue select ('other' || n)::bytea, 't', 0, 9e15, 1 from generate_series(1, {ROWS}) n"
+        ));
+        use_every_statement();
+        // A process reports its statistics when it ends.
+        drop((clients, pooler));
+        let others = "select count(*) from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()";
+        wait_until("the sessions have ended", || admin.number(others) == 0);
+        for table in tables {
+            let read = admin.number(&format!(
+                "select seq_tup_read + (select sum(idx_tup_read) from pg_stat_user_indexes where relid = t.relid)
+                from pg_stat_user_tables t where relname = '{table}'"
+            ));
+            // A sweep may have read a part of the table.
+            assert!(
+                read < ROWS,
+                "{read} rows of {table}, analyzed: {is_analyzed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn error_behind_a_pooler_names_its_pause_after_a_restart() {
+    let mut server = Server::start(&[]);
+    let pooler = Pooler::start(&server.database());
+    let parameters = "connect_timeout=500ms&reply_timeout=500ms";
+    let mut locks = None;
+    wait_until("it is connected", || {
+        locks = connect(&pooler.url, parameters).ok();
+        locks.is_some()
+    });
+    let locks = locks.unwrap();
+    server.kill();
+    wait_until("the error names the setting", || {
+        let error = locks.try_acquire("a").unwrap_err();
+        assert!(error.is_retryable(), "{error}");
+        println!("{error}");
+        error.to_string().contains("server_login_retry")
+    });
+}

@@ -1,0 +1,313 @@
+//! Tests of batches with commands of all kinds, which are passed directly to the engine.
+
+use std::thread;
+use std::time::Duration;
+
+use tenure_client::engine::{
+    Action, AfterRelease, Command, Engine, QueueOptions, Reply, TokenFactory, Waiter,
+};
+use tenure_client::{Config, StoreFault};
+use tenure_core::config::Sharing;
+use tenure_core::names::Names;
+use tenure_databases::postgres::{Database, LONG, Server, wait_until};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    Plain,
+    Fair,
+    Shared,
+}
+
+const KINDS: [Kind; 3] = [Kind::Plain, Kind::Fair, Kind::Shared];
+
+/// Creates the commands of one request.
+struct Request {
+    key: Vec<u8>,
+    kind: Kind,
+    names: Names,
+    secret: [u8; 16],
+}
+
+impl Request {
+    fn new(key: impl Into<Vec<u8>>, kind: Kind, number: usize) -> Request {
+        Request {
+            key: key.into(),
+            kind,
+            names: Names::new("", &"x".repeat(128)).unwrap(),
+            secret: (number as u128).to_le_bytes(),
+        }
+    }
+
+    fn command<'a>(&'a self, action: Action<'a>) -> Command<'a> {
+        Command {
+            key: &self.key,
+            tokens: TokenFactory::new(&self.names, &self.secret, 1),
+            ttl: 10 * LONG,
+            fence: None,
+            sharing: self.sharing(),
+            unanswered_attempts: &[],
+            action,
+        }
+    }
+
+    fn sharing(&self) -> Sharing {
+        match self.kind {
+            Kind::Shared => Sharing::Unlimited,
+            Kind::Plain | Kind::Fair => Sharing::Exclusive,
+        }
+    }
+
+    fn acquire(&self) -> Command<'_> {
+        let waiter = Some(Waiter {
+            lease: LONG,
+            waited: Duration::ZERO,
+            sharing: self.sharing(),
+        });
+        let queue = (self.kind != Kind::Plain).then_some(QueueOptions {
+            waiter,
+            max_waiters: None,
+        });
+        self.command(Action::Acquire { attempt: 1, queue })
+    }
+
+    fn renew(&self) -> Command<'_> {
+        self.command(Action::Swap {
+            old_attempt: 1,
+            new_attempt: 1,
+        })
+    }
+
+    fn release(&self) -> Command<'_> {
+        let after_release = match self.kind {
+            Kind::Plain => AfterRelease::Delete,
+            Kind::Fair | Kind::Shared => AfterRelease::HandOver {
+                waiter_lease: LONG,
+                next_request: None,
+            },
+        };
+        self.command(Action::Release {
+            attempts: &[1],
+            holder_token_count: 1,
+            after_release,
+        })
+    }
+
+    fn whole_life(&self) -> [Command<'_>; 3] {
+        [self.acquire(), self.renew(), self.release()]
+    }
+}
+
+const GRANTED: Reply = Reply::Granted { fence: None };
+const WHOLE_LIFE: [Reply; 3] = [GRANTED, GRANTED, Reply::released(true)];
+
+fn open(database: &Database<'_>) -> impl Engine + use<> {
+    let config = Config::from_url(&database.url()).unwrap();
+    let mut engine = tenure_postgres::engine(&config).unwrap();
+    engine.open(LONG).unwrap();
+    engine
+}
+
+fn execute(engine: &mut impl Engine, commands: &[Command<'_>]) -> Vec<Reply> {
+    let replies = engine.execute(commands, LONG);
+    replies.into_iter().map(Result::unwrap).collect()
+}
+
+/// Returns requests of all kinds, for this many keys.
+fn requests(count: usize) -> Vec<Request> {
+    let request = |number: usize| Request::new(number.to_string(), KINDS[number % 3], number);
+    (0..count).map(request).collect()
+}
+
+#[test]
+fn rule_s7_locked_rows_fail_only_their_own_commands() {
+    let database = Server::shared().database();
+    let (mut engine, program, requests) = (open(&database), database.session(), requests(8));
+    let commands: Vec<_> = requests.iter().flat_map(Request::whole_life).collect();
+    execute(&mut engine, &commands[..3 * 6]);
+    // The row of the last key is being created.
+    program.run("begin; select 1 from tenure_locks where key < '3' for update; insert into tenure_locks (key) values ('7')");
+    let replies = engine.execute(&commands, LONG);
+    for (number, replies) in replies.chunks(3).enumerate() {
+        match number {
+            3..=6 => assert_eq!(replies, WHOLE_LIFE.map(Ok)),
+            _ => assert!(
+                replies
+                    .iter()
+                    .all(|reply| reply.as_ref().unwrap_err().fault == StoreFault::Busy)
+            ),
+        }
+    }
+    program.run("rollback");
+    assert_eq!(engine.list(b"", LONG).unwrap(), []);
+}
+
+#[test]
+fn batches_with_the_same_keys_in_different_orders_do_not_deadlock() {
+    let database = Server::shared().database();
+    thread::scope(|scope| {
+        for client in 0..3 {
+            let mut engine = open(&database);
+            scope.spawn(move || {
+                let mut requests = requests(9);
+                for _ in 0..20 {
+                    requests.rotate_left(client + 1);
+                    let commands: Vec<_> = requests.iter().flat_map(Request::whole_life).collect();
+                    for replies in engine.execute(&commands, LONG).chunks(3) {
+                        // On a slow machine, the wait for a row may time out.
+                        assert!(
+                            replies == WHOLE_LIFE.map(Ok) || replies.iter().all(Result::is_err),
+                            "{replies:?}"
+                        );
+                    }
+                }
+            });
+        }
+    });
+    assert_eq!(database.statements(0, "deadlock detected"), 0);
+}
+
+#[test]
+fn rule_s1_commit_waits_for_the_disk_exactly_if_it_grants_or_renews_a_lock() {
+    let database = Server::shared().database();
+    let (mut engine, admin) = (open(&database), database.session());
+    admin.run(
+        "create table commits (setting text);
+        create function record() returns trigger language plpgsql as $$ begin
+          insert into commits values (current_setting('synchronous_commit')); return null; end $$;
+        create constraint trigger record after update on tenure_locks initially deferred for each row execute function record()",
+    );
+    let mut settings = |commands: &[Command<'_>]| {
+        execute(&mut engine, commands);
+        admin.run(
+            "with old as (delete from commits returning setting) select distinct setting from old",
+        )
+    };
+    for kind in KINDS {
+        let [holder, other] = [1, 2].map(|number| Request::new("a", kind, number));
+        let writer = Request::new("a", Kind::Fair, 3);
+        assert_eq!(
+            settings(&[holder.acquire(), writer.acquire(), writer.release()]),
+            ["on"],
+            "{kind:?}"
+        );
+        assert_eq!(
+            settings(&[other.release(), holder.renew(), holder.release()]),
+            ["on"],
+            "{kind:?}"
+        );
+        assert_eq!(settings(&[holder.acquire()]), ["on"], "{kind:?}");
+        assert_eq!(settings(&[holder.release()]), ["off"], "{kind:?}");
+    }
+}
+
+#[test]
+fn missing_standby_is_named_and_leaves_no_waiting_process() {
+    let server = Server::start(&[
+        "synchronous_standby_names=nobody",
+        "synchronous_commit=local",
+    ]);
+    let database = server.database();
+    let (mut engine, admin, requests) = (open(&database), database.session(), requests(2));
+    execute(&mut engine, &[requests[0].acquire()]);
+    admin.run("alter role tenure set synchronous_commit = on");
+    engine.open(LONG).unwrap();
+    let replies = engine.execute(
+        &[requests[1].acquire(), requests[0].release()],
+        Duration::from_secs(2),
+    );
+    assert_eq!(replies[1], Ok(Reply::released(true)));
+    let error = replies[0].as_ref().unwrap_err();
+    assert!(
+        error.maybe_executed && error.text.contains("synchronous standby"),
+        "{error:?}"
+    );
+    let waiting = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'";
+    wait_until("no process waits", || admin.number(waiting) == 0);
+    // The commit of another client would keep its row locked like this.
+    engine.open(LONG).unwrap();
+    admin.run("begin; select 1 from tenure_locks for update");
+    let error = engine
+        .execute(&[requests[0].acquire()], LONG)
+        .remove(0)
+        .unwrap_err();
+    assert!(error.text.contains("synchronous standby"), "{error:?}");
+}
+
+#[test]
+fn sweep_deletes_old_rows_of_a_large_table_in_small_steps() {
+    let database = Server::shared().database();
+    let (mut engine, admin) = (open(&database), database.session());
+    admin.run("insert into tenure_locks (key, until_us) select ('old' || n)::bytea, n % 2 * 9e15 from generate_series(1, 40000) n");
+    let request = Request::new("a", Kind::Plain, 0);
+    let count = |condition| {
+        admin.number(&format!(
+            "select count(*) from tenure_locks where key > 'o' and {condition}"
+        ))
+    };
+    execute(&mut engine, &[request.acquire(); 1_001]);
+    wait_until("old rows are deleted", || count("until_us = 0") < 20_000);
+    assert!(count("until_us = 0") > 10_000);
+    assert_eq!(count("until_us > 0"), 20_000);
+}
+
+/// Returns the key of a name of 1,024 bytes after a random prefix of 256 bytes. `is_escaped` says which bytes are `%`, `{` or `}`.
+fn long_key(mut is_escaped: impl FnMut(usize, u64) -> bool) -> Vec<u8> {
+    let mut state = 1_u64;
+    let mut random = || {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        state >> 33
+    };
+    let mut key: Vec<u8> = (0..256).map(|_| b'&' + (random() % 80) as u8).collect();
+    for at in 0..1_024 {
+        match is_escaped(at, random()) {
+            true => key.extend([b"%25", b"%7B", b"%7D"][random() as usize % 3]),
+            false => key.push((at / 2) as u8),
+        }
+    }
+    key
+}
+
+#[test]
+fn rule_s13_longest_keys_work_for_every_kind_of_lock() {
+    let mut engine = open(&Server::shared().database());
+    for percent in (50..=100).step_by(5) {
+        let key = long_key(|_, random| random % 100 < percent);
+        for kind in KINDS {
+            let (holder, waiter) = (
+                Request::new(&*key, kind, 1),
+                Request::new(&*key, Kind::Fair, 2),
+            );
+            let replies = execute(
+                &mut engine,
+                &[holder.acquire(), waiter.acquire(), waiter.release()],
+            );
+            assert_eq!(replies[0], GRANTED);
+            assert_eq!(engine.list(b"", LONG).unwrap(), [key.clone().into()]);
+            assert_eq!(
+                execute(&mut engine, &[holder.release()]),
+                [Reply::released(true)]
+            );
+        }
+    }
+}
+
+#[test]
+fn key_that_the_server_cannot_compress_fails_alone() {
+    let mut engine = open(&Server::shared().database());
+    // The server gives up if the first kilobyte has no repetition.
+    let long = Request::new(long_key(|at, _| at % 2 == 0 || at > 400), Kind::Plain, 0);
+    let other = Request::new("a", Kind::Plain, 1);
+    let replies = engine.execute(&[long.acquire(), other.acquire()], LONG);
+    assert!(
+        replies[0]
+            .as_ref()
+            .unwrap_err()
+            .text
+            .contains("shorter name"),
+        "{replies:?}"
+    );
+    assert_eq!(replies[1], Ok(GRANTED));
+    assert_eq!(execute(&mut engine, &[other.renew()]), [GRANTED]);
+}
