@@ -120,8 +120,8 @@ pub(crate) fn execute(
 /// Says where the reply to a message has the rows of each command.
 struct Layout<'a> {
     keys: &'a [KeyCommands<'a>],
-    /// The statement that says which rows are locked.
-    marks: usize,
+    /// The statement that says which rows are locked. `None` if the message locks none.
+    marks: Option<usize>,
     /// For each key, the rows of each of its commands.
     outputs: Vec<Vec<Output>>,
 }
@@ -152,7 +152,11 @@ impl<'a> Layout<'a> {
         let needs = keys
             .iter()
             .map(|(key, positions)| (*key, !positions.iter().all(only_reads_held_lock)));
-        let marks = row_locks::add(message, &needs.collect::<Vec<_>>(), waiting);
+        // One statement is atomic without locks, and takes half the time.
+        let is_one_statement =
+            matches!(commands, [command] if plain::is_plain(command)) && waiting == Waiting::OrFail;
+        let marks = (!is_one_statement)
+            .then(|| row_locks::add(message, &needs.collect::<Vec<_>>(), waiting));
         let mut outputs: Vec<Vec<Output>> = keys.iter().map(|_| Vec::new()).collect();
         let mut places: Vec<usize> = (0..keys.len()).collect();
         while !places.is_empty() {
@@ -223,9 +227,13 @@ impl<'a> Layout<'a> {
 
     /// Stores the replies for each key whose commands all have one. Returns the time of the server.
     fn read(&self, commands: &[Command<'_>], rows: &[Rows], replies: &mut Replies) -> i64 {
-        let marks = &rows[self.marks][0];
-        let bits = marks.get(0).unwrap_or_default().bytes();
-        for (((_, positions), outputs), bit) in self.keys.iter().zip(&self.outputs).zip(bits) {
+        let (bits, time) = match self.marks.map(|statement| &rows[statement][0]) {
+            Some(marks) => (marks.get(0).unwrap_or_default(), integer(marks.get(1))),
+            None => ("0", plain::time(&rows[0][0])),
+        };
+        for (((_, positions), outputs), bit) in
+            self.keys.iter().zip(&self.outputs).zip(bits.bytes())
+        {
             let reply = |(at, output): (&usize, &Output)| {
                 let command = &commands[*at];
                 match output {
@@ -247,6 +255,6 @@ impl<'a> Layout<'a> {
                 replies[*at] = Some(Ok(reply));
             }
         }
-        integer(marks.get(1))
+        time
     }
 }

@@ -17,12 +17,21 @@ use crate::connection::PostgresConnection;
 /// too.
 pub(crate) const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The start of each message.
+/// The settings for all messages. Behind a pooler, each message begins with them.
 ///
 /// The statistics of these tables are often missing or old, and a plan outlives the small table for which it was made. So the planner
 /// may only use indexes. It also overestimates the statements, and would compile them for seconds while rows are locked.
 const SETTINGS: &str = "set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; \
     set local enable_bitmapscan = off; set local plan_cache_mode = force_generic_plan";
+
+/// Returns the statements that apply the settings to the whole session.
+pub(crate) fn session_settings() -> String {
+    let settings = SETTINGS.replace(
+        "set transaction",
+        "set session characteristics as transaction",
+    );
+    settings.replace("set local", "set")
+}
 
 /// A placeholder in capitals, its SQL type, and the value that replaces it.
 pub(crate) type Parameter = (&'static str, &'static str, String);
@@ -120,14 +129,19 @@ impl<'a> Message<'a> {
     }
 
     fn sql(&self) -> String {
-        let ms = self.lock_timeout.as_millis().max(1);
-        let (preparations, body) = (&self.preparations, &self.body);
-        match preparations.is_empty() {
-            true => format!("{SETTINGS}; set local lock_timeout = {ms}{body}"),
-            false => format!(
-                "{SETTINGS}; set local lock_timeout = {ms}; do $p$ begin {preparations} end $p${body}"
-            ),
+        let mut sql = match self.connection.prepared {
+            Some(_) => String::new(),
+            None => format!("{SETTINGS};"),
+        };
+        let _ = write!(
+            sql,
+            "set local lock_timeout = {}",
+            self.lock_timeout.as_millis().max(1)
+        );
+        if !self.preparations.is_empty() {
+            let _ = write!(sql, "; do $p$ begin {} end $p$", self.preparations);
         }
+        sql + &self.body
     }
 
     /// Returns the rows of each statement that was added.

@@ -8,29 +8,32 @@ use tenure_core::names::Token;
 use tokio_postgres::SimpleQueryRow;
 
 use crate::key_row::{PostgresKeyRow, state};
-use crate::message::{Message, bytes, flags, list, numbers};
+use crate::message::{Message, bytes, flags, integer, list, numbers};
 use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 
 /// Replaces the tokens of different keys. Without an old token, the lock must be free. An old token also counts after its lease has ended,
 /// because no other client has replaced it. Selects the state before the change, whether the token was replaced, and the new fencing token.
 ///
-/// The rows exist already. But unlike an update, an upsert needs no join, for which the planner might read the whole index.
+/// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is replaced only if its row has not changed
+/// since the statement began. Unlike an update, an upsert needs no join, for which the planner might read the whole index.
 const REPLACE: &str = concat!(
-    "with c as materialized (select ", now!(), " us, current_setting('tenure.locked')::varbit locked),
-    r as materialized (select r.*, l.*, get_bit(c.locked, r.place::int) = 1
-        and case when r.old is null then l.until_us <= c.us else l.token = r.old end
-        and (r.floor is null or greatest(l.fence, r.floor) <= c.us + ", day!(), ") is_replaced
+    "with c as materialized (select ", now!(), " us, nullif(current_setting('tenure.locked', true), '')::varbit locked),
+    r as materialized (select r.*, l.*, coalesce(get_bit(c.locked, r.place::int), 1) = 1
+        and case when r.old is null then coalesce(l.until_us, 0) <= c.us else l.token = r.old end
+        and (r.floor is null or greatest(l.fence, r.floor) <= c.us + ", day!(), ") matches,
+        case when r.floor is null then coalesce(l.fence, 0) else greatest(least(coalesce(l.fence, 0), c.us + ", day!(), ") + 1, c.us, r.floor + 1) end new_fence
       from c, unnest(KEYS, PLACES, OLD, NEW, TTLS, FLOORS, RELEASES) with ordinality r (k, place, old, new, ttl, floor, releases, n)
       left join lateral (select * from tenure_locks where key = r.k limit 1) l on true),
-    f as materialized (select r.*, case when r.is_replaced and r.floor is not null then greatest(r.fence + 1, c.us, r.floor + 1)
-      else r.fence end new_fence from c, r),
-    w as (insert into tenure_locks (key, token, until_us, fence)
+    w as (insert into tenure_locks as l (key, token, until_us, fence)
       select k, new, case when new is null then 0 when old is null or releases then c.us + ttl else ", write_time!(), " + ttl end, new_fence
-      from c, f where is_replaced
-      on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence)
-    select ", state!("f"), ", is_replaced, new_fence, case when is_replaced and releases then pg_notify('tenure_released', encode(k, 'hex')) end,
-      case when is_replaced and not releases then ", durable!(), " end
-    from c, f order by n"
+      from c, r where matches
+      on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence
+      where nullif(current_setting('tenure.locked', true), '') is not null
+        or exists (select from r where (r.token, r.until_us, r.fence) is not distinct from (l.token, l.until_us, l.fence))
+      returning 1)
+    select ", state!("r"), ", matches and has_written, new_fence, case when matches and has_written then
+      case when releases then pg_notify('tenure_released', encode(k, 'hex'))::text else ", durable!(), " end end
+    from c, (select count(*) > 0 has_written from w) w, r order by n"
 );
 
 /// Reads the state of a key. If `OWN` is one of several holders, its lease is shown without an end, because it does not say when other
@@ -42,6 +45,23 @@ const READ: &str = concat!(
       from tenure_locks l left join tenure_holders h on h.key = KEY and h.token = OWN and ", is_shared!("l"), " where l.key = KEY)
     select ", state!("s"), " from c left join s on true"
 );
+
+/// Returns whether a command is one of this module.
+pub(crate) fn is_plain(command: &Command<'_>) -> bool {
+    match command.action {
+        Action::Acquire { queue, .. } => queue.is_none(),
+        Action::Swap { .. } => !command.sharing.is_shared(),
+        Action::Read { .. } => true,
+        Action::Release { after_release, .. } => {
+            !matches!(after_release, AfterRelease::HandOver { .. })
+        }
+    }
+}
+
+/// Returns the time of the server from a row of `REPLACE` or `READ`.
+pub(crate) fn time(row: &SimpleQueryRow) -> i64 {
+    integer(row.get(4))
+}
 
 /// One row of `REPLACE`.
 pub(crate) struct Replacement<'a> {
@@ -135,7 +155,7 @@ pub(crate) fn add_read(message: &mut Message<'_>, command: &Command<'_>, attempt
     )
 }
 
-/// Returns the reply to a command, from its rows of `REPLACE` or `READ`. `None` if the command needs the row, which was skipped.
+/// Returns the reply to a command, from its rows of `REPLACE` or `READ`. `None` if the command must be repeated with its row locked.
 pub(crate) fn reply(
     command: &Command<'_>,
     rows: &[SimpleQueryRow],
@@ -143,14 +163,16 @@ pub(crate) fn reply(
 ) -> Option<Reply> {
     let row = rows.first()?;
     let state = PostgresKeyRow::of(row, 0);
-    let is_replaced = |row: &SimpleQueryRow| row.get(5) == Some("t");
+    let is_replaced = rows
+        .iter()
+        .any(|row| row.try_get(5).is_ok_and(|flag| flag == Some("t")));
     let has_token_of = |attempt| state.has_token(&command.tokens.token(attempt));
     Some(match command.action {
         Action::Read { attempt } if has_token_of(attempt) => Reply::Refused(state.for_holder()),
         Action::Read { .. } => Reply::Refused(state.for_former_holder(command)),
         Action::Acquire { .. } if state.is_held() => Reply::Refused(state.for_other()),
-        _ if !is_locked => return None,
-        Action::Acquire { .. } | Action::Swap { .. } if is_replaced(row) => Reply::Granted {
+        _ if !is_locked && !is_replaced => return None,
+        Action::Acquire { .. } | Action::Swap { .. } if is_replaced => Reply::Granted {
             fence: command
                 .fence
                 .and(row.get(6))

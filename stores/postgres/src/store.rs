@@ -138,7 +138,7 @@ impl Postgres {
         }
         self.had_tables |= self.creates_tables;
         if !self.is_pooled {
-            table.listen()?;
+            table.set_up_session()?;
             connection.prepared = Some(Default::default());
         }
         Ok(connection)

@@ -157,10 +157,13 @@ impl PostgresTable<'_> {
         })
     }
 
-    /// Subscribes to notifications of forced releases.
-    pub(crate) fn listen(&self) -> Result<(), StoreError> {
+    /// Sets up a session that belongs to this client alone.
+    pub(crate) fn set_up_session(&self) -> Result<(), StoreError> {
         self.connection
-            .message(self.timeout, LISTEN.to_owned())
+            .message(
+                self.timeout,
+                format!("{LISTEN}; {}", message::session_settings()),
+            )
             .map(drop)
     }
 
