@@ -211,3 +211,39 @@ fn reading_commands_and_doctor_create_no_tables_under_a_publication() {
     assert!(out.contains("warn  publication    feed publishes"), "{out}");
     assert!(out.contains("  connections  "), "{out}");
 }
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn instances_of_the_migration_recipe_leave_connections_for_the_migration() {
+    let server = postgres::Server::start(&["max_connections=20"]);
+    let database = server.database();
+    let administrator = database.session();
+    let recipe = include_str!("../../../docs/recipes.md")
+        .split("-- PostgreSQL\n")
+        .nth(1)
+        .unwrap();
+    for statement in recipe.lines().take_while(|line| *line != "```") {
+        administrator.run(statement);
+    }
+    let url = database.url_of("locks").replace(&database.name, "locks");
+    let holder = postgres::connect(&url, "").unwrap();
+    let lock = holder.acquire("migrate").unwrap();
+    let start = |_| {
+        tenure_on(&url, &["run", "migrate", "--wait", "2m", "true"])
+            .spawn()
+            .unwrap()
+    };
+    let instances: Vec<_> = (0..25).map(start).collect();
+    postgres::wait_until("the limit is reached", || {
+        server.log().contains("too many connections for role")
+    });
+    postgres::wait_until("doctor finds a free connection", || {
+        output_of(&mut tenure_on(&database.url(), &["doctor"]))
+            .1
+            .contains("  connections  ")
+    });
+    lock.release().unwrap();
+    for mut instance in instances {
+        assert!(instance.wait().unwrap().success());
+    }
+}
