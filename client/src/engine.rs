@@ -52,6 +52,7 @@
 mod client;
 mod engine_trait;
 mod local_waiters;
+mod pending;
 mod queue;
 #[cfg(feature = "system")]
 mod server_clock;

@@ -309,6 +309,30 @@ async fn queued_commands_are_executed_in_batches() -> Result<(), Error> {
 }
 
 #[tokio::test]
+async fn rule_s7_renewal_overtakes_other_commands() -> Result<(), Error> {
+    let store = TestStore::default();
+    let locks = store.connect().await?;
+    let held = locks.acquire("held").await?;
+    store.take_log();
+    store.set_blocked(true);
+    let tasks = (0..20).map(|number| tokio::spawn(locks.acquire(format!("{number}"))));
+    let _tasks: Vec<_> = tasks.collect();
+    let renewal = tokio::spawn(async move { held.renew_now().await });
+    tokio::task::yield_now().await;
+    store.set_blocked(false);
+    renewal.await.unwrap()?;
+    // One batch of up to three commands may have started before the renewal was queued.
+    assert!(
+        store
+            .take_log()
+            .iter()
+            .take(4)
+            .any(|entry| entry == "renew lock:held")
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn rule_s5_request_replaces_its_own_token_after_an_unconfirmed_commit() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store.connect().await?;

@@ -16,7 +16,8 @@ use tenure_core::store::Reply;
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
 use super::engine_trait::{Engine, PollingSettings, StoreError};
-use super::queue::{FinishedJob, Job, JobQueue, JobResult, SHORT_JOB_TIMEOUT};
+use super::pending::Job;
+use super::queue::{FinishedJob, JobQueue, JobResult, SHORT_JOB_TIMEOUT};
 use crate::api::locks::Locks;
 use crate::clock_comparison::ClockComparison;
 use crate::config::Config;
@@ -157,6 +158,9 @@ impl<E: Engine> EngineClient<E> {
                 self.jobs.push(Job::Query(id, step), self.job_timeout());
             }
         }
+        let waits_until = self.leases.has_waiters_in_backoff();
+        let waits_until = waits_until.then(|| self.leases.timer().at(now).unwrap_or(Tick::MAX));
+        self.jobs.set_waits_until(waits_until);
         if self.change_poll_due_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
             self.jobs.push(Job::CheckForChanges, self.job_timeout());
@@ -185,7 +189,7 @@ impl<E: Engine> EngineClient<E> {
     fn remove_cancelled_jobs(&mut self, now: Tick) {
         while let Some(op) = self.leases.poll_cancelled_op() {
             let is_cancelled = |job: &Job| matches!(job, Job::Execute(queued, _) if queued.id == op.id && queued.seq == op.seq);
-            if !self.jobs.withdraw(is_cancelled).is_empty() {
+            if self.jobs.withdraw(is_cancelled) {
                 self.leases.handle_unsent_op(now, op);
             }
         }
@@ -246,35 +250,54 @@ impl<E: Engine> EngineClient<E> {
                 }
             }
             JobResult::Executed(replies) => {
+                let mut errors = Vec::new();
                 for (op, reply) in replies {
                     match reply {
                         Ok(reply) => self.handle_reply(now, &op, sent_at, reply),
-                        Err(error) => self.handle_error(now, &op, sent_at, error),
+                        Err(error) => {
+                            self.handle_error(now, &op, sent_at, &error);
+                            errors.push(error);
+                        }
+                    }
+                }
+                // A fault concerns all leases, so handle it only once for a batch.
+                errors.dedup_by_key(|error| error.fault);
+                for error in errors {
+                    self.handle_fault(now, error);
+                }
+            }
+            JobResult::QueriesFinished(replies) => {
+                for (id, step, reply) in replies {
+                    match reply {
+                        Ok(reply) => self.handle_query_reply(now, id, step, reply),
+                        Err(error) => self.handle_query_error(now, id, error),
                     }
                 }
             }
-            JobResult::QueryFinished(id, step, Ok(reply)) => {
-                self.consecutive_failures = 0;
-                if let (QueryStep::ForceRelease(release), QueryReply::ForceRelease(Some(_))) =
-                    (step, &reply)
-                {
-                    // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
-                    self.leases.handle_key_changed(now, &release.key);
-                }
-                self.queries.handle_reply(now, id, reply);
-            }
-            JobResult::QueryFinished(id, _, Err(error)) => {
-                let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
-                let queries = &mut self.queries;
-                match error.fault {
-                    // The client reopens the store and retries the query. It does not retry a forced release that the store may already
-                    // have executed.
-                    StoreFault::Io => queries.handle_no_reply(id, error.maybe_executed, fault),
-                    _ => queries.finish_with_error(id, Failure::Connection(fault), text),
-                }
-                self.handle_fault(now, error);
-            }
         }
+    }
+
+    fn handle_query_reply(&mut self, now: Tick, id: QueryId, step: QueryStep, reply: QueryReply) {
+        self.consecutive_failures = 0;
+        if let (QueryStep::ForceRelease(release), QueryReply::ForceRelease(Some(_))) =
+            (step, &reply)
+        {
+            // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
+            self.leases.handle_key_changed(now, &release.key);
+        }
+        self.queries.handle_reply(now, id, reply);
+    }
+
+    fn handle_query_error(&mut self, now: Tick, id: QueryId, error: StoreError) {
+        let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
+        let queries = &mut self.queries;
+        match error.fault {
+            // The client reopens the store and retries the query. It does not retry a forced release that the store may already have
+            // executed.
+            StoreFault::Io => queries.handle_no_reply(id, error.maybe_executed, fault),
+            _ => queries.finish_with_error(id, Failure::Connection(fault), text),
+        }
+        self.handle_fault(now, error);
     }
 
     fn report(&mut self, event: MachineEvent) {
@@ -299,7 +322,7 @@ impl<E: Engine> EngineClient<E> {
         self.leases.handle_reply(now, op, sent_at, reply);
     }
 
-    fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: StoreError) {
+    fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: &StoreError) {
         // `op_timeout` cuts off an attempt when the wait ends. If that is the only failure since the lock was last seen taken, leave the
         // request to `handle_timeout`. The result is then the same, whether the attempt or the wait times out first.
         let got_no_reply = error.fault == StoreFault::Io
@@ -308,7 +331,7 @@ impl<E: Engine> EngineClient<E> {
             lease.last_failure().is_none() && wait_end(lease).is_some_and(|end| now >= end)
         });
         if got_no_reply && was_taken_until_wait_end {
-            return self.handle_fault(now, error);
+            return;
         }
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let (text, maybe_executed) = (Some(error.text.as_str().into()), error.maybe_executed);
@@ -328,7 +351,6 @@ impl<E: Engine> EngineClient<E> {
             },
         };
         self.leases.handle_reply(now, op, sent_at, reply);
-        self.handle_fault(now, error);
     }
 
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
@@ -355,8 +377,7 @@ impl<E: Engine> EngineClient<E> {
         let delay = delay.min(FIRST_REOPEN_DELAY.max(self.leases.shortest_reply_timeout() / 4));
         self.consecutive_failures += 1;
         self.connection = EngineState::Closed(now + delay.min(self.settings.max_reconnect_delay));
-        let is_command_or_query = |job: &Job| matches!(job, Job::Execute(..) | Job::Query(..));
-        for (job, _) in self.jobs.withdraw(is_command_or_query) {
+        for job in self.jobs.withdraw_requests() {
             match job {
                 Job::Execute(op, _) => {
                     let reply = Reply::Unanswered {
@@ -410,7 +431,7 @@ fn wait_end(lease: &Lease) -> Option<Tick> {
 /// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
 fn withdraw_query<E: Engine>(jobs: &JobQueue<E>, id: QueryId) -> bool {
     let is_job_of_query = |job: &Job| matches!(job, Job::Query(queued, _) if *queued == id);
-    !jobs.withdraw(is_job_of_query).is_empty()
+    jobs.withdraw(is_job_of_query)
 }
 
 impl<E: Engine> Machine for EngineClient<E> {

@@ -27,13 +27,14 @@ pub trait Engine: Send + 'static {
     /// Returns an error if the store cannot be opened. The error message should tell the user what to do.
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError>;
 
-    /// Returns the maximum number of commands that the client passes to one call of [`execute`](Engine::execute). Default: 1.
+    /// Returns the maximum number of commands that the client passes to one call of [`execute`](Engine::execute). If it is higher than 1,
+    /// the client also combines several reads in one call of [`inspect`](Engine::inspect). Default: 1.
     fn max_batch_size(&self) -> usize {
         1
     }
 
     /// Executes the commands in the given order, each as one atomic step. Returns one result for each command. `timeout` is the approximate
-    /// timeout for each command.
+    /// timeout for all of them. Several commands can have the same key.
     ///
     /// An error means that the command was not executed, unless [`maybe_executed`](StoreError::maybe_executed) is set.
     fn execute(
@@ -42,7 +43,7 @@ pub trait Engine: Send + 'static {
         timeout: Duration,
     ) -> Vec<Result<Reply, StoreError>>;
 
-    /// Returns the state of each key, in the order of `keys`.
+    /// Returns the state of each key, in the order of `keys`. A key can occur more than once.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
@@ -95,6 +96,13 @@ pub trait Engine: Send + 'static {
     fn changes(&mut self, _timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         Ok(None)
     }
+
+    /// Lets the store start a statement that waits in the server until a lock is released. The client calls this after
+    /// [`changes`](Engine::changes) has returned `None` while a request waits. Default: does nothing.
+    ///
+    /// This method must not block: call the [`ChangeNotifier`] when the statement ends. The client has no command scheduled for `idle_time`,
+    /// but the program can make a new request at any time.
+    fn start_waiting(&mut self, _idle_time: Duration) {}
 
     /// Returns how often the client should call [`changes`](Engine::changes). The client calls this method after each use of the store, so
     /// a store can return different settings each time.

@@ -1,7 +1,7 @@
 //! A queue of jobs. A job is a blocking call to a store, such as a database. A worker thread executes the jobs. A thread that uses the
 //! blocking API can also execute jobs while it waits for its reply.
 //!
-//! The calls to the store run one at a time, in the order in which they were queued. This keeps the commands for each lock in order.
+//! The calls to the store run one at a time. [`PendingJobs`] decides their order.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,10 +14,11 @@ use tenure_core::error::StoreFault;
 use tenure_core::leases::Op;
 use tenure_core::names::Names;
 use tenure_core::queries::{QueryId, QueryReply, QueryStep, StoreFacts};
-use tenure_core::store::{Command, OwnedCommand, Reply};
+use tenure_core::store::{Command, Reply};
 use tenure_core::time::Tick;
 
-use super::engine_trait::{Bytes, ChangeNotifier, Engine, PollingSettings, StoreError};
+use super::engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, StoreError};
+use super::pending::{Job, PendingJobs};
 use crate::process::OwnerProcess;
 use crate::shared_state::machine::JobRunner;
 use crate::shared_state::watchers;
@@ -30,24 +31,12 @@ pub(super) const SHORT_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
-/// A blocking call to the store. The store can be a file or a database, for example.
-pub(super) enum Job {
-    Open,
-    /// Check whether other clients have changed anything.
-    CheckForChanges,
-    Execute(Op, Box<OwnedCommand>),
-    Query(QueryId, QueryStep),
-}
-
-/// A lease operation, and the command that performs it.
-type OpWithCommand = (Op, Box<OwnedCommand>);
-
 /// The result of a call to the store. There is one variant for each variant of `Job`.
 pub(super) enum JobResult {
     Opened(Result<(), StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
     Executed(Vec<(Op, Result<Reply, StoreError>)>),
-    QueryFinished(QueryId, QueryStep, Result<QueryReply, StoreError>),
+    QueriesFinished(Vec<(QueryId, QueryStep, Result<QueryReply, StoreError>)>),
 }
 
 /// The result of a call to the store, and the clock readings that were taken just before the call.
@@ -72,13 +61,12 @@ pub(super) struct JobQueue<E> {
     owner_process: OwnerProcess,
 }
 
-/// Calls to the store, in the order in which they will run. Each call has its own timeout.
-type Jobs = VecDeque<(Job, Duration)>;
-
 /// The state of the queue. A thread locks this state only for a short time, and never keeps it locked during a call to the store.
 #[derive(Default)]
 struct QueueState {
-    jobs: Jobs,
+    jobs: PendingJobs,
+    /// While a request waits for a lock: when the client's next command is due.
+    waits_until: Option<Tick>,
     finished: VecDeque<FinishedJob>,
     driver_waker: Option<Waker>,
     /// Whether the store has reported a change since the last call of [`Engine::changes`].
@@ -106,16 +94,22 @@ impl<E: Engine> JobQueue<E> {
     }
 
     pub(super) fn push(&self, job: Job, timeout: Duration) {
-        lock(&self.state).jobs.push_back((job, timeout));
+        lock(&self.state).jobs.push(job, timeout);
     }
 
-    /// Removes and returns every queued store call for which `matches` returns `true`. Calls that have started are not affected.
-    pub(super) fn withdraw(&self, matches: impl Fn(&Job) -> bool) -> Jobs {
-        let mut state = lock(&self.state);
-        let jobs = std::mem::take(&mut state.jobs).into_iter();
-        let (withdrawn, kept) = jobs.partition(|(job, _)| matches(job));
-        state.jobs = kept;
-        withdrawn
+    /// Removes the first job for which `matches` returns `true`, unless it has started. Returns whether there was one.
+    pub(super) fn withdraw(&self, matches: impl Fn(&Job) -> bool) -> bool {
+        lock(&self.state).jobs.withdraw(matches)
+    }
+
+    /// Removes and returns all commands and queries that have not started.
+    pub(super) fn withdraw_requests(&self) -> Vec<Job> {
+        lock(&self.state).jobs.withdraw_requests()
+    }
+
+    /// Sets when the client's next command is due. `None` if no request waits for a lock.
+    pub(super) fn set_waits_until(&self, until: Option<Tick>) {
+        lock(&self.state).waits_until = until;
     }
 
     pub(super) fn next_finished(&self) -> Option<FinishedJob> {
@@ -175,21 +169,18 @@ impl<E: Engine> JobQueue<E> {
             Err(_) => lock(&self.engine),
         };
         let engine = engine.as_mut()?;
-        let (job, timeout) = lock(&self.state).jobs.pop_front()?;
+        let max_size = engine.max_batch_size().max(1);
+        let (jobs, timeout) = lock(&self.state).jobs.next_batch(max_size)?;
         // Read the clocks before calling the store, because the client treats this time as the start of the lease. With a later start time,
         // the client might keep using a lock that has already expired in the store.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
-        let result = match job {
+        let result = match jobs[0] {
             Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),
             Job::CheckForChanges => {
-                lock(&self.state).was_notified = false;
-                JobResult::ChangesChecked(catch_panic(|| engine.changes(timeout)))
+                JobResult::ChangesChecked(catch_panic(|| self.check_for_changes(engine, timeout)))
             }
-            Job::Execute(op, command) => self.execute_batch(engine, (op, command), timeout),
-            Job::Query(id, step) => {
-                let reply = catch_panic(|| execute_query_step(engine, &step, timeout));
-                JobResult::QueryFinished(id, step, reply)
-            }
+            Job::Execute(..) => self.execute_commands(engine, &jobs, timeout),
+            Job::Query(..) => execute_queries(engine, jobs, timeout),
         };
         let job = FinishedJob {
             result,
@@ -200,25 +191,29 @@ impl<E: Engine> JobQueue<E> {
         Some(())
     }
 
-    /// Removes and returns the job at the front of the queue, if it is a command whose timeout is at least `timeout`.
-    fn pop_command(&self, timeout: Duration) -> Option<OpWithCommand> {
-        let jobs = &mut lock(&self.state).jobs;
-        match jobs.pop_front()? {
-            (Job::Execute(op, command), job_timeout) if job_timeout >= timeout => {
-                return Some((op, command));
-            }
-            job => jobs.push_front(job),
+    fn check_for_changes(
+        &self,
+        engine: &mut E,
+        timeout: Duration,
+    ) -> Result<Option<Vec<Bytes>>, StoreError> {
+        lock(&self.state).was_notified = false;
+        let changed = engine.changes(timeout)?;
+        let state = lock(&self.state);
+        let (waits_until, is_idle) = (state.waits_until, state.jobs.is_empty());
+        drop(state);
+        if let (Some(until), None) = (waits_until, &changed) {
+            let idle_time = is_idle.then(|| until.saturating_since(self.now()));
+            engine.start_waiting(idle_time.unwrap_or_default());
         }
-        None
+        Ok(changed)
     }
 
-    /// Executes `first`, together with as many of the commands at the front of the queue as fit into one batch.
-    fn execute_batch(&self, engine: &mut E, first: OpWithCommand, timeout: Duration) -> JobResult {
-        let following = iter::from_fn(|| self.pop_command(timeout));
-        let batch = iter::once(first).chain(following);
-        let (ops, commands): (Vec<_>, Vec<_>) = batch.take(engine.max_batch_size().max(1)).unzip();
-        let commands = commands.iter().map(|command| command.borrow(&self.names));
-        let commands: Vec<Command<'_>> = commands.collect();
+    fn execute_commands(&self, engine: &mut E, jobs: &[Job], timeout: Duration) -> JobResult {
+        let commands = jobs.iter().filter_map(|job| match job {
+            Job::Execute(op, command) => Some((*op, command.borrow(&self.names))),
+            _ => None,
+        });
+        let (ops, commands): (Vec<Op>, Vec<Command<'_>>) = commands.unzip();
         let replies = catch_panic(|| Ok(engine.execute(&commands, timeout)));
         let replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
         let missing_replies = iter::repeat_with(|| Err(engine_bug_error("it has not answered")));
@@ -270,8 +265,7 @@ fn create_change_notifier(state: Arc<Mutex<QueueState>>) -> ChangeNotifier {
     ChangeNotifier::new(move || {
         let mut state = lock(&state);
         if !std::mem::replace(&mut state.was_notified, true) {
-            let job = (Job::CheckForChanges, SHORT_JOB_TIMEOUT);
-            state.jobs.push_back(job);
+            state.jobs.push(Job::CheckForChanges, SHORT_JOB_TIMEOUT);
             wake_driver(state);
         }
     })
@@ -284,14 +278,41 @@ fn wake_driver(state: MutexGuard<'_, QueueState>) {
     driver_waker.into_iter().for_each(Waker::wake);
 }
 
+/// Executes one query, or several reads with one call.
+fn execute_queries(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Duration) -> JobResult {
+    let queries = jobs.into_iter().filter_map(|job| match job {
+        Job::Query(id, step) => Some((id, step)),
+        _ => None,
+    });
+    let queries: Vec<(QueryId, QueryStep)> = queries.collect();
+    let keys = queries.iter().flat_map(|(_, step)| match step {
+        QueryStep::Read { keys } => &keys[..],
+        _ => &[],
+    });
+    let keys: Vec<Bytes> = keys.cloned().collect();
+    let found = match keys.is_empty() {
+        true => Ok(Vec::new()),
+        false => catch_panic(|| engine.inspect(&keys, timeout)),
+    };
+    let mut found = found.map(Vec::into_iter);
+    let finished = queries.into_iter().map(|(id, step)| {
+        let found = found.as_mut().map_err(|error| error.clone());
+        let reply = catch_panic(|| execute_query_step(engine, &step, found?, timeout));
+        (id, step, reply)
+    });
+    JobResult::QueriesFinished(finished.collect())
+}
+
+/// `found` yields the states of the keys, if the step is a read.
 fn execute_query_step(
     engine: &mut impl Engine,
     step: &QueryStep,
+    found: impl Iterator<Item = KeyInfo>,
     timeout: Duration,
 ) -> Result<QueryReply, StoreError> {
     Ok(match step {
         QueryStep::Read { keys } => {
-            QueryReply::of_keys(engine.inspect(keys, timeout)?, engine.has_session_locks())
+            QueryReply::of_keys(found.take(keys.len()), engine.has_session_locks())
         }
         QueryStep::Scan { start, .. } => {
             let keys = engine.list(start, timeout)?;
@@ -336,7 +357,6 @@ mod tests {
 
     use tenure_core::queries::{Queries, Query};
 
-    use super::super::engine_trait::KeyInfo;
     use super::*;
 
     /// Simulates a slow store: each call to `inspect` advances the test's clock by one second.

@@ -33,8 +33,8 @@ pub trait Session: Send + 'static {
     /// Converts a key to the name that the server uses for the lock. Tenure calls this only after it has opened a session.
     fn name(&self, key: &[u8]) -> Self::Name;
 
-    /// Sets how long the session can be idle before the server ends it. The new limit takes effect with the next statement. `None` removes
-    /// the limit.
+    /// Sets how long the session can be idle before the server ends it. The new limit takes effect with the next statement, except that
+    /// [`unlock`](Session::unlock) may leave this to the call of [`owners`](Session::owners) that follows it. `None` removes the limit.
     fn set_idle_timeout(&mut self, timeout: Option<Duration>);
 
     /// Tries to lock each name, without waiting. Returns one value per name: `true` if this call has locked it.

@@ -39,6 +39,10 @@ pub struct SessionLocks<S: Session> {
     session_error: Option<StoreError>,
     /// The names that the session has locked, or may have locked.
     locked: HashMap<S::Name, LockedName>,
+    /// The idle timeout of the session. No lease in `locked` is longer.
+    longest_lease: Option<Duration>,
+    /// Whether a name was unlocked since the last check. The session may apply its new idle timeout only with that check.
+    has_unlocked: bool,
     /// The keys that requests are waiting for, each with the time of the last refused attempt.
     awaited_keys: HashMap<Bytes, Tick>,
     /// The keys whose locks were lost when the session ended. [`Engine::changes`] reports these keys until `lost_keys_expire_at`. A key
@@ -78,6 +82,8 @@ impl<S: Session> SessionLocks<S> {
             session,
             session_error: Some(StoreError::new(StoreFault::Io, "the session is not open")),
             locked: HashMap::new(),
+            longest_lease: None,
+            has_unlocked: false,
             awaited_keys: HashMap::new(),
             lost_keys: HashSet::new(),
             lost_keys_expire_at: Tick::ZERO,
@@ -160,6 +166,7 @@ impl<S: Session> SessionLocks<S> {
                 lease: command.ttl,
                 held_until: now,
             };
+            self.longest_lease = self.longest_lease.max(Some(command.ttl));
             self.locked.insert(name.clone(), locked);
         }
         self.set_idle_timeout();
@@ -252,8 +259,11 @@ impl<S: Session> SessionLocks<S> {
     fn unlock(&mut self, names: &[S::Name], timeout: Duration) -> Result<(), StoreError> {
         let remove = |name| self.locked.remove_entry(name);
         let unlocked: Vec<(S::Name, LockedName)> = names.iter().filter_map(remove).collect();
+        let longest_lease = self.longest_lease;
         self.set_idle_timeout();
+        self.has_unlocked = true;
         if let Err(error) = self.session.unlock(names, timeout) {
+            self.longest_lease = longest_lease;
             self.locked.extend(unlocked);
             return Err(error);
         }
@@ -322,8 +332,15 @@ impl<S: Session> SessionLocks<S> {
     /// All leases end before the idle timeout closes the session. This is because a lease starts when the client sends a statement, but the
     /// server's idle timer starts only after that statement has arrived.
     fn set_idle_timeout(&mut self) {
-        let longest_lease = self.locked.values().map(|locked| locked.lease).max();
-        self.session.set_idle_timeout(longest_lease);
+        let leases = self.locked.values().map(|locked| locked.lease);
+        // Most locks have the same lease, so this search usually ends at once.
+        if !leases
+            .clone()
+            .any(|lease| Some(lease) == self.longest_lease)
+        {
+            self.longest_lease = leases.max();
+        }
+        self.session.set_idle_timeout(self.longest_lease);
     }
 
     /// Releases the locks whose leases have ended. Returns the keys whose waiters should try again. These are the keys in
@@ -336,7 +353,12 @@ impl<S: Session> SessionLocks<S> {
         if !expired.is_empty() {
             self.unlock(&expired, timeout)?;
         }
+        let has_unlocked = std::mem::take(&mut self.has_unlocked);
         if self.awaited_keys.is_empty() && self.locked.is_empty() {
+            if has_unlocked {
+                // If the session has ended, the next attempt opens a new one.
+                let _ = self.session.owners(&[], timeout);
+            }
             return Ok(Vec::new());
         }
         let keys: Vec<Bytes> = self.awaited_keys.keys().cloned().collect();
@@ -481,7 +503,9 @@ impl<S: Session> Engine for SessionLocks<S> {
         PollingSettings {
             reports_all_changed_keys: true,
             interval_while_held: S::CHECK_INTERVAL,
-            poll_while_idle: self.session_error.is_some() || !self.locked.is_empty(),
+            poll_while_idle: self.session_error.is_some()
+                || !self.locked.is_empty()
+                || self.has_unlocked,
             ..PollingSettings::default()
         }
     }

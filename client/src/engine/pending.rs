@@ -1,0 +1,116 @@
+//! The order in which queued jobs run, and which of them share a call to the store.
+//!
+//! Renewals go first, so a renewal waits for at most one call. All other commands keep their order. A command can overtake a query, but a
+//! query never overtakes a command.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::time::Duration;
+
+use tenure_core::lease::OpKind;
+use tenure_core::leases::Op;
+use tenure_core::queries::{QueryId, QueryStep};
+use tenure_core::store::OwnedCommand;
+
+/// The largest batch of other jobs than renewals. This limits how long a renewal has to wait.
+const MAX_OTHER_JOBS: usize = 256;
+
+/// A blocking call to the store. The store can be a file or a database, for example.
+pub(super) enum Job {
+    Open,
+    /// Check whether other clients have changed anything.
+    CheckForChanges,
+    Execute(Op, Box<OwnedCommand>),
+    Query(QueryId, QueryStep),
+}
+
+impl Job {
+    fn is_renewal(&self) -> bool {
+        let Job::Execute(op, _) = self else {
+            return false;
+        };
+        matches!(op.kind, OpKind::Renew { .. } | OpKind::RotateToken { .. })
+    }
+
+    fn is_command(&self) -> bool {
+        matches!(self, Job::Execute(..))
+    }
+
+    fn is_read(&self) -> bool {
+        matches!(self, Job::Query(_, QueryStep::Read { .. }))
+    }
+}
+
+/// The jobs that have not started, each with its timeout.
+#[derive(Default)]
+pub(super) struct PendingJobs {
+    renewals: VecDeque<(Job, Duration)>,
+    others: VecDeque<(Job, Duration)>,
+    /// Whether the last batch contained all renewals that were due. With many locks, the next one is due before the reply arrives, so the
+    /// other jobs need a turn.
+    is_turn_of_others: bool,
+}
+
+impl PendingJobs {
+    pub(super) fn is_empty(&self) -> bool {
+        self.renewals.is_empty() && self.others.is_empty()
+    }
+
+    pub(super) fn push(&mut self, job: Job, timeout: Duration) {
+        match job.is_renewal() {
+            true => self.renewals.push_back((job, timeout)),
+            false => self.others.push_back((job, timeout)),
+        }
+    }
+
+    /// Removes the first job for which `matches` returns `true`. Returns whether there was one.
+    pub(super) fn withdraw(&mut self, matches: impl Fn(&Job) -> bool) -> bool {
+        [&mut self.renewals, &mut self.others]
+            .into_iter()
+            .any(|jobs| {
+                let index = jobs.iter().position(|(job, _)| matches(job));
+                index.and_then(|index| jobs.remove(index)).is_some()
+            })
+    }
+
+    /// Removes and returns all commands and queries.
+    pub(super) fn withdraw_requests(&mut self) -> Vec<Job> {
+        let jobs = self.renewals.drain(..).chain(mem::take(&mut self.others));
+        let (requests, kept): (VecDeque<_>, _) =
+            jobs.partition(|(job, _)| matches!(job, Job::Execute(..) | Job::Query(..)));
+        self.others = kept;
+        requests.into_iter().map(|(job, _)| job).collect()
+    }
+
+    /// Removes the jobs for the next call to the store: up to `max_size` commands or reads, or one other job. Returns them with the longest
+    /// of their timeouts, so that a request at the end of its wait cannot make the others fail.
+    pub(super) fn next_batch(&mut self, max_size: usize) -> Option<(Vec<Job>, Duration)> {
+        let others_go_first = mem::take(&mut self.is_turn_of_others) && !self.others.is_empty();
+        let batch: Vec<_> = if self.renewals.is_empty() || others_go_first {
+            self.next_others(max_size.min(MAX_OTHER_JOBS))
+        } else {
+            self.is_turn_of_others = self.renewals.len() <= max_size;
+            let size = self.renewals.len().min(max_size);
+            self.renewals.drain(..size).collect()
+        };
+        let timeout = batch.iter().map(|(_, timeout)| *timeout).max()?;
+        Some((batch.into_iter().map(|(job, _)| job).collect(), timeout))
+    }
+
+    fn next_others(&mut self, max_size: usize) -> Vec<(Job, Duration)> {
+        let (mut batch, mut overtaken) = (Vec::from_iter(self.others.pop_front()), Vec::new());
+        while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
+            let joins =
+                first.is_command() && next.is_command() || first.is_read() && next.is_read();
+            match joins {
+                _ if batch.len() == max_size => break,
+                true => batch.extend(self.others.pop_front()),
+                false if first.is_command() => overtaken.extend(self.others.pop_front()),
+                false => break,
+            }
+        }
+        let overtaken = overtaken.into_iter().rev();
+        overtaken.for_each(|job| self.others.push_front(job));
+        batch
+    }
+}
