@@ -13,6 +13,7 @@ use crate::error;
 const MAX_MESSAGE: usize = 16 << 20;
 
 /// Where the database is.
+#[derive(Clone)]
 pub(crate) struct Address {
     plain: Opts,
     /// The same settings with TLS. `None` if it is not used.

@@ -1,9 +1,10 @@
 //! The connection to the server. The thread that currently uses the store runs it, on a small Tokio runtime of its own. So the store works
 //! with every runtime, and without one.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::mem;
 use std::pin::Pin;
+use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,12 +13,14 @@ use mysql_async::{Conn, Row};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::oneshot;
 use tokio::time;
 
 use crate::address::Address;
 use crate::error;
+use crate::signal::Signals;
 
-/// The first statement of a message that is a single transaction.
+/// The first statement of a message that writes in a single transaction.
 pub(crate) const BEGIN: &str = "start transaction;";
 
 /// If a statement fails, its transaction stays open until the client rolls it back. The client may be frozen or cut off by then. With this
@@ -50,6 +53,11 @@ pub(crate) struct MySqlConnection {
     blocked_at: Option<Instant>,
     /// `tls`, `none` or `socket`.
     pub(crate) encryption: &'static str,
+    pub(crate) signals: Signals,
+    /// When its sender is dropped, [`query`](MySqlConnection::query) gives up as after a timeout, and removes this receiver.
+    pub(crate) interrupt: Option<oneshot::Receiver<()>>,
+    /// The id of the session that the server sent when the client connected.
+    announced_id: u32,
 }
 
 enum SessionState {
@@ -83,11 +91,15 @@ impl MySqlConnection {
             used_at: Instant::now(),
             blocked_at: None,
             encryption: "none",
+            signals: Signals::default(),
+            interrupt: None,
+            announced_id: 0,
         };
         let (conn, encryption) = login.map_err(|error| StoreError {
             maybe_executed: false,
             ..error
         })?;
+        connection.announced_id = conn.id();
         (connection.session, connection.encryption) = (SessionState::Idle(conn), encryption);
         Ok(connection)
     }
@@ -112,15 +124,23 @@ impl MySqlConnection {
         !matches!(self.session, SessionState::Closed)
     }
 
-    /// Returns the id of the session that the server sent when the client connected.
-    pub(crate) fn id(&self) -> Option<u32> {
-        match &self.session {
-            SessionState::Idle(conn) => Some(conn.id()),
-            _ => None,
-        }
+    /// Returns whether `connection_id()` has selected the session that the client has connected to. A proxy announces ids of its own.
+    pub(crate) fn is_session(&self, id: i64) -> bool {
+        // The greeting of the server contains only the lower 32 bits of the id.
+        self.announced_id == id as u32
     }
 
-    /// Executes the statements of a message. Returns the rows of the last statement that has any.
+    /// Takes and frees the signals that would otherwise wait for the next command.
+    pub(crate) fn send_signals(&mut self, timeout: Duration) -> Result<(), StoreError> {
+        let sql = self.signals.statement();
+        if !sql.is_empty() {
+            self.query(timeout, sql)?;
+            self.signals.confirm();
+        }
+        Ok(())
+    }
+
+    /// Executes the statements of a message, and returns all their rows.
     pub(crate) fn query(&mut self, timeout: Duration, sql: String) -> RowsResult {
         let until = Instant::now() + timeout;
         if let SessionState::Busy(_) = self.session {
@@ -150,7 +170,18 @@ impl MySqlConnection {
             return None;
         };
         let left = until.saturating_duration_since(Instant::now());
-        let (conn, answer) = drive(runtime, async { time::timeout(left, exchange).await }).ok()?;
+        let reply = poll_fn(|cx| match exchange.as_mut().poll(cx) {
+            Poll::Pending
+                if self
+                    .interrupt
+                    .take_if(|stop| Pin::new(stop).poll(cx).is_ready())
+                    .is_some() =>
+            {
+                Poll::Ready(None)
+            }
+            reply => reply.map(Some),
+        });
+        let (conn, answer) = drive(runtime, async { time::timeout(left, reply).await }).ok()??;
         self.used_at = Instant::now();
         if answer.as_ref().is_err_and(error::is_lock_timeout) {
             self.blocked_at = Some(self.used_at);
@@ -196,9 +227,15 @@ fn drive<T: Send>(runtime: &Runtime, work: impl Future<Output = T> + Send) -> T 
 /// Executes a message.
 async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, RowsResult) {
     let mut was_executed = false;
-    let transaction = sql
-        .strip_prefix(BEGIN)
-        .map(|statements| [BEGIN, LIMIT_IDLE_TIME, statements, RESTORE_IDLE_TIME].concat());
+    let transaction = sql.strip_prefix(BEGIN).map(|statements| {
+        [
+            BEGIN,
+            LIMIT_IDLE_TIME,
+            statements.trim_end_matches(';'),
+            RESTORE_IDLE_TIME,
+        ]
+        .concat()
+    });
     let message = transaction.as_deref().unwrap_or(&sql);
     let error = match read(&mut conn, message, &mut was_executed).await {
         Ok(rows) => return (Some(conn), Ok(rows)),
@@ -211,8 +248,7 @@ async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, RowsResult) {
         is_usable = conn.query_drop(rollback).await.is_ok();
     }
     let error = error::of(&error);
-    let is_one_transaction = sql.starts_with(BEGIN) && sql.ends_with("commit");
-    let maybe_executed = error.maybe_executed || (was_executed && !is_one_transaction);
+    let maybe_executed = error.maybe_executed || (was_executed && !sql.starts_with(BEGIN));
     let error = StoreError {
         maybe_executed,
         ..error
@@ -228,16 +264,13 @@ async fn read(
 ) -> Result<Vec<Row>, mysql_async::Error> {
     let mut result = conn.query_iter(sql).await?;
     *was_executed = true;
-    let mut last = Vec::new();
+    let mut rows = Vec::new();
     while !result.is_empty() {
-        let rows: Vec<Row> = result.collect().await?;
-        if !rows.is_empty() {
-            last = rows;
-        }
+        rows.extend(result.collect::<Row>().await?);
     }
     // Only `drop_result` returns errors of statements after the first one.
     result.drop_result().await?;
-    Ok(last)
+    Ok(rows)
 }
 
 #[cfg(test)]

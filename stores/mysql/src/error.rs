@@ -81,8 +81,15 @@ fn of_server(error: &ServerError) -> StoreError {
             StoreFault::WrongSettings,
             "check the name of the database in the URL",
         ),
-        // The client connects again at once, and then creates the tables.
-        1146 => (StoreFault::Io, "create the tables again"),
+        // The client connects again, and then creates the tables.
+        1146 => (
+            StoreFault::Io,
+            "create the tables, or wait until their restore has ended",
+        ),
+        1412 => (
+            StoreFault::Busy,
+            "try again: a table has just been replaced",
+        ),
         1060 => (
             StoreFault::Io,
             "try again: another client has just upgraded the tables",
@@ -133,7 +140,11 @@ fn ends_session(code: u16) -> bool {
 /// The error code for a killed statement. The session can still be used.
 const INTERRUPTED: u16 = 1317;
 
-const LOCKED: &str = "end the transaction that holds the row of this lock";
+/// The server reports a locked row and a locked table in the same way.
+const LOCKED: &str =
+    "end the transaction that holds the row of this lock, or the backup that has locked the tables";
+const LOCKED_ROW: &str = "end the transaction that holds the row of this lock";
+const LOCKED_TABLE: &str = "end the backup or the statement that has locked the tables of Tenure; run mariadb-dump and mysqldump with --single-transaction";
 const READ_ONLY: &str = "connect to the primary: this server is read-only";
 
 /// Returns the error for a read-only server. An administrator may write there anyway, but other clients would not see these locks.
@@ -151,9 +162,48 @@ pub(crate) fn is_lock_timeout(error: &StoreError) -> bool {
     error.text.ends_with("(1205)")
 }
 
-/// Returns the error for a command that was not sent, because another transaction has locked its row.
+/// Returns whether the server refuses a function. Some Galera clusters refuse user-level locks.
+pub(crate) fn is_unsupported(error: &StoreError) -> bool {
+    error.text.ends_with("(1105)") || error.text.ends_with("(1235)")
+}
+
+/// Returns whether a table is missing.
+pub(crate) fn is_missing_table(error: &StoreError) -> bool {
+    error.text.ends_with("(1146)")
+}
+
+/// Returns whether the database, a table or a column is missing.
+pub(crate) fn is_about_tables(error: &StoreError) -> bool {
+    let codes = ["(1049)", "(1054)", "(1146)", "(1932)"];
+    codes.iter().any(|code| error.text.ends_with(code))
+}
+
+/// Makes an error [about the tables](is_about_tables) temporary.
+pub(crate) fn while_restoring(error: StoreError) -> StoreError {
+    StoreError {
+        fault: StoreFault::Io,
+        ..error
+    }
+}
+
+/// Returns the error for a command that was not executed, because another transaction has locked its row.
 pub(crate) fn locked_row() -> StoreError {
-    StoreError::new(StoreFault::Busy, LOCKED)
+    StoreError::new(StoreFault::Busy, LOCKED_ROW)
+}
+
+/// Returns the error for a command that was repeated too often.
+pub(crate) fn too_many_changes() -> StoreError {
+    let text = "too many clients are changing this lock; try again";
+    StoreError {
+        maybe_executed: true,
+        ..StoreError::new(StoreFault::Busy, text)
+    }
+}
+
+/// Changes the advice of a lock timeout to that for a locked table.
+pub(crate) fn locked_table(error: StoreError) -> StoreError {
+    let text = error.text.replacen(LOCKED, LOCKED_TABLE, 1);
+    StoreError::new(error.fault, text)
 }
 
 /// Returns the error for a missing reply. The server may still execute the statement.

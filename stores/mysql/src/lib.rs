@@ -71,16 +71,25 @@
 #![forbid(unsafe_code)]
 
 mod address;
+mod batch;
 mod connection;
 mod error;
 mod fair;
+mod link;
+mod long_key;
+mod plain;
+mod reply;
+mod retry;
+mod schema;
 mod session;
 mod shared;
+mod signal;
 mod store;
 mod table;
 #[cfg(feature = "tls")]
 mod tls;
 pub mod transaction;
+mod wait;
 mod watch;
 
 use tenure_client::engine::{Engine, SessionLocks, open_with};
@@ -88,10 +97,10 @@ use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 
 use address::Address;
+pub use schema::CREATE_TABLES;
 use session::MySqlSession;
 pub use session::lock_name;
 use store::MySql;
-pub use table::CREATE_TABLES;
 
 /// Creates locks that are stored in the database that `config` names. The caller must run the returned driver.
 ///
@@ -125,7 +134,7 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
 /// Same as [`open`].
 #[doc(hidden)]
 pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
-    address(config).map(MySql::new)
+    Ok(MySql::new(address(config)?, config.creates_tables()))
 }
 
 /// Returns the database that the settings name.

@@ -84,7 +84,10 @@ pub(crate) struct MySqlSession {
     connection: Result<MySqlConnection, StoreError>,
     /// Whether the server ignores the case of a name. MySQL does, MariaDB does not.
     ignores_case: bool,
-    idle_timeout: Option<Duration>,
+    /// The idle timeout that the session should have, in seconds.
+    idle_timeout: u128,
+    /// The idle timeout that the session is known to have.
+    applied_idle_timeout: Option<u128>,
     clock: Clock,
 }
 
@@ -94,35 +97,41 @@ impl MySqlSession {
             server,
             connection: Err(error::closed()),
             ignores_case: false,
-            idle_timeout: None,
+            idle_timeout: IDLE_TIMEOUT,
+            applied_idle_timeout: None,
             clock: Clock::new(),
         }
     }
 
-    /// Evaluates an expression for each name. The result is one row, which begins with the id of the session.
+    /// Evaluates an expression for each name. The result is one row, which begins with the id of the session. If `sets_idle_timeout`
+    /// is `false`, the session keeps its idle timeout, which saves two statements if the next lock follows soon.
     fn query(
         &mut self,
         timeout: Duration,
         names: &[SessionLockName],
+        sets_idle_timeout: bool,
         expression: impl Fn(&str) -> String,
     ) -> Result<Row, StoreError> {
-        let idle_timeout = self
-            .idle_timeout
-            .map(|timeout| timeout.as_millis().div_ceil(1_000));
-        let idle_timeout = idle_timeout.unwrap_or(IDLE_TIMEOUT);
         let columns = names.iter().map(|name| {
             let name = format!("_utf8mb4 {}", Hex(name.text.as_bytes()));
             format!(", {}", expression(&name))
         });
         let columns: String = columns.collect();
-        let sql = format!(
-            "set session wait_timeout = {idle_timeout}; select connection_id(){columns}, {IS_READ_ONLY}"
-        );
+        let mut sql = format!("select connection_id(){columns}, {IS_READ_ONLY}");
+        let sets_idle_timeout =
+            sets_idle_timeout && self.applied_idle_timeout != Some(self.idle_timeout);
+        if sets_idle_timeout {
+            sql = format!("set session wait_timeout = {}; {sql}", self.idle_timeout);
+            self.applied_idle_timeout = None;
+        }
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
         let mut row = connection
             .query(timeout, sql)?
             .pop()
             .ok_or_else(error::closed)?;
+        if sets_idle_timeout {
+            self.applied_idle_timeout = Some(self.idle_timeout);
+        }
         if number(&mut row, 1 + names.len()) != 0 {
             // Another server may be the primary now. Its clients do not see the locks of this session.
             self.close();
@@ -141,15 +150,13 @@ impl Session for MySqlSession {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let until = Instant::now() + timeout;
         let mut connection = MySqlConnection::open(&mut self.server, timeout)?;
-        let announced = connection.id();
         let left = until.saturating_duration_since(Instant::now());
         let mut greeting = connection.query(
             left,
             format!("select connection_id(), {IS_READ_ONLY}, version()"),
         )?;
         let greeting = greeting.first_mut().ok_or_else(error::closed)?;
-        // The greeting of the server contains only the lower 32 bits of the id.
-        if announced != Some(number(greeting, 0) as u32) {
+        if !connection.is_session(number(greeting, 0)) {
             let text = "connect to the database server itself: session locks do not work through a proxy such as ProxySQL. Or use leases, without mode=session";
             return Err(StoreError::new(StoreFault::Unusable, text));
         }
@@ -158,7 +165,7 @@ impl Session for MySqlSession {
         }
         let version: Option<String> = value(greeting, 2);
         self.ignores_case = !version.unwrap_or_default().contains("MariaDB");
-        self.connection = Ok(connection);
+        (self.connection, self.applied_idle_timeout) = (Ok(connection), None);
         Ok(())
     }
 
@@ -180,7 +187,8 @@ impl Session for MySqlSession {
     }
 
     fn set_idle_timeout(&mut self, timeout: Option<Duration>) {
-        self.idle_timeout = timeout;
+        self.idle_timeout =
+            timeout.map_or(IDLE_TIMEOUT, |timeout| timeout.as_millis().div_ceil(1_000));
     }
 
     fn try_lock(
@@ -189,7 +197,7 @@ impl Session for MySqlSession {
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
         // The server would grant a lock to the same session twice, and it may treat two names as the same.
-        let mut row = self.query(timeout, names, |name| {
+        let mut row = self.query(timeout, names, true, |name| {
             format!("if(is_used_lock({name}) = connection_id(), 0, get_lock({name}, 0))")
         })?;
         Ok((1..=names.len())
@@ -198,7 +206,9 @@ impl Session for MySqlSession {
     }
 
     fn unlock(&mut self, names: &[SessionLockName], timeout: Duration) -> Result<(), StoreError> {
-        let unlocked = self.query(timeout, names, |name| format!("release_lock({name})"));
+        let unlocked = self.query(timeout, names, false, |name| {
+            format!("release_lock({name})")
+        });
         unlocked.map(drop)
     }
 
@@ -207,7 +217,7 @@ impl Session for MySqlSession {
         names: &[SessionLockName],
         timeout: Duration,
     ) -> Result<Vec<Owner>, StoreError> {
-        let mut row = self.query(timeout, names, |name| format!("is_used_lock({name})"))?;
+        let mut row = self.query(timeout, names, true, |name| format!("is_used_lock({name})"))?;
         let own = number(&mut row, 0);
         let owner = |at| match number(&mut row, at) {
             0 => Owner::Nobody,

@@ -4,35 +4,28 @@
 //! token of the holders, and the latest end of their leases. So a request for an exclusive lock finds it taken. If that row has another
 //! token, or none, the rows in `tenure_holders` are old and have no meaning.
 //!
-//! As for a [fair lock](crate::fair), each step is one message and one transaction. If there are waiters, a second message grants the lock
-//! to those that can share it. If that message is lost, the first waiter detects this itself.
+//! As for a [fair lock](crate::fair), the statements run in a transaction. If there are waiters, a second message grants the lock to those
+//! that can share it. If that message is lost, the first waiter detects this itself.
 
-use std::collections::HashSet;
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::{Action, Bytes, Command, StoreError};
 use tenure_core::store::Waiter;
 
-use crate::fair::{AttemptParameters, MySqlAttemptOutcome, first, join, lock};
-use crate::table::{
-    DAY_US, Hex, MySqlKeyRow, MySqlRenewal, MySqlTable, NOW, begin_renewal, bytes, clamp, column,
-    columns, list, micros, ttl_by_token,
-};
+use crate::fair::{AttemptParameters, first, join};
+use crate::plain::{new_token, ttl_by_token};
+use crate::table::{DAY_US, Hex, MySqlTable, NOW, Select, begin, bytes, clamp, column, list};
 
-/// Acquires a share of the lock if there is room and no earlier waiter, or if the request was already admitted. Otherwise the request can
-/// join the queue. Rows that its `earlier` attempts have written are removed.
+/// Returns statements that acquire a share of the lock if there is room and no earlier waiter, or if the request was already admitted.
+/// Otherwise the request can join the queue. Rows that its `earlier` attempts have written are removed.
 ///
 /// If this attempt already holds a share, the message was sent twice, and the share is kept. The first copy may be executed last, after the
 /// lock was granted for the second one.
-pub(crate) fn acquire(
-    table: &mut MySqlTable<'_>,
-    request: &AttemptParameters<'_>,
-    earlier: &[Bytes],
-) -> Result<MySqlAttemptOutcome, StoreError> {
-    let (name, token, ttl) = (Hex(request.key), Hex(request.token), request.ttl_us);
+pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> String {
+    let (name, token, ttl) = (Hex(request.key), Hex(&request.token), request.ttl_us);
     let most = request.sharing.max_holders();
     let waiting = request.waiting();
-    let earlier = list(earlier.iter().map(|token| &**token));
+    let earlier = list(earlier.to_vec());
     // All holders have the same fencing token. With different ones, the protected resource would accept only the newest holder.
     let (fence, fence_ok, shared) = match request.floor.map(clamp) {
         None => (
@@ -51,72 +44,68 @@ pub(crate) fn acquire(
     };
     let came = request.came();
     let full = request.full("@waiters - @passes");
-    let sql = format!(
-        "{lock}
-        select l.token, l.fence, l.until_us > @us and left(l.token, 1) = '*', l.until_us > @us and left(l.token, 1) <> '*',
+    let select = Select {
+        now: "@us",
+        is_own: "@grants",
+        is_turn: "@turn",
+        is_full: &full,
+        admits: &format!("@grants and {}", is_awaited(request.key)),
+        ahead: &request.ahead(),
+    };
+    let locked = format!("if(@joins, null, {name})");
+    format!(
+        "select l.token, l.fence, l.until_us > @us and left(l.token, 1) = '*', l.until_us > @us and left(l.token, 1) <> '*',
             f.token, f.came_us, f.lease_us, m.came_us, (select count(*) from tenure_queue where name = {name} and alive_us > @us)
           into @token, @fence, @shared, @alone, @first, @first_came, @first_lease, @since, @waiters
           from tenure_locks l left join {first} f on true
           left join tenure_queue m on m.name = {name} and m.token = {waiting} and m.alive_us > @us
           where l.name = {name};
         {remove_ended}
-        delete from tenure_holders where name = {name} and token in ({earlier});
+        delete from tenure_holders where name = {locked} and token in ({earlier});
         select count(*), ifnull(min(most), {most}), ifnull(sum(token in ({token}, {waiting})), 0) into @holders, @most, @has_place
           from tenure_holders where name = {name};
-        set @turn = ifnull(if(@alone, @token = {waiting}, @has_place or (@holders < least(@most, {most})
+        set @turn = not @joins and ifnull(if(@alone, @token = {waiting}, @has_place or (@holders < least(@most, {most})
           and (@first is null or @first = {waiting} or ({waiting} is not null and {came} < @first_came)))), false);
         set @grants = @turn and {fence_ok};
         set @passes = not @turn and not @alone and @holders = 0;
         delete from tenure_holders where name = if(@grants, {name}, null) and token in ({token}, {waiting});
         insert into tenure_holders (name, token, until_us, most) select {name}, {token}, @us + {ttl}, {most} from dual where @grants;
-        delete from tenure_queue where name = {name} and (alive_us <= @us or token = if(@grants, {waiting}, if(@passes, @first, null)));
+        delete from tenure_queue where name = {locked} and (alive_us <= @us or token = if(@grants, {waiting}, if(@passes, @first, null)));
         update tenure_locks set fence = if(@grants, {fence}, fence),
             token = case when @grants then {shared} when @passes then @first when @alone or @holders > 0 then token else '' end,
             until_us = case when @passes then @us + @first_lease when @alone and not @grants then until_us else {last} end
-          where name = {name};
-        {join}
-        select {full}, @turn, @grants, @grants and {is_awaited}, {columns} from tenure_locks l where l.name = {name};
-        commit",
-        lock = lock(request.key),
+          where name = {locked};
+        {join}{select}",
         first = first(request.key),
-        remove_ended = remove_ended(request.key, "if(@shared, @us, 9223372036854775807)"),
+        remove_ended = remove_ended(request.key, "if(@joins, 0, if(@shared, @us, 9223372036854775807))"),
         last = last(request.key),
         join = request.join(&full),
-        is_awaited = is_awaited(request.key),
-        columns = columns("@us"),
-    );
-    let (state, [is_full, is_turn, is_granted, is_awaited]) = table.flags(sql)?;
-    if is_awaited {
-        let _ = admit(table, request.key);
-    }
-    Ok(MySqlAttemptOutcome {
-        state,
-        is_turn,
-        is_granted,
-        is_full,
-    })
+        select = select.of([request.key]),
+    )
 }
 
-/// Removes the shares of the tokens `own`. The first `holder_token_count` of them may belong to a holder, the others to attempts. The
-/// request `leaving` leaves the queue, and `next` joins it. Then the next waiters get the free shares.
-///
-/// Returns the state of the lock, and whether the request held it.
+/// Returns statements that remove the shares of the tokens `own`. The first `holder_token_count` of them may belong to a holder, the others
+/// to attempts. The request `leaving` leaves the queue, and `next` joins it.
 pub(crate) fn release(
-    table: &mut MySqlTable<'_>,
     key: &[u8],
     (own, holder_token_count): (&[Bytes], usize),
     leaving: &[u8],
-    next: Option<(&[u8], Waiter)>,
-) -> Result<(MySqlKeyRow, bool), StoreError> {
+    next: Option<&(Bytes, Waiter)>,
+) -> String {
     let (name, leaving) = (Hex(key), Hex(leaving));
     let held = &own[..holder_token_count.min(own.len())];
-    let [own, held] = [own, held].map(|tokens| list(tokens.iter().map(|token| &**token)));
+    let [own, held] = [own, held].map(|tokens| list(tokens.to_vec()));
     let places = format!(
         "from tenure_holders where name = if(@shared, {name}, null) and token in ({own}, {leaving}) and (token <> {leaving} or until_us > @us)"
     );
-    let sql = format!(
-        "{lock}
-        delete from tenure_queue where name = {name} and (alive_us <= @us or token = {leaving});
+    let select = Select {
+        now: "@us",
+        is_own: "@was_held",
+        admits: &format!("@last > @us and {}", is_awaited(key)),
+        ..Select::ROW
+    };
+    format!(
+        "delete from tenure_queue where name = {name} and (alive_us <= @us or token = {leaving});
         {join}
         select l.token, l.until_us > @us, left(l.token, 1) = '*', f.token, f.lease_us into @token, @taken, @shared, @first, @first_lease
           from tenure_locks l left join {first} f on true where l.name = {name};
@@ -129,21 +118,13 @@ pub(crate) fn release(
         update tenure_locks set token = if(@passes, ifnull(@first, ''), token),
             until_us = if(@passes, ifnull(@us + @first_lease, 0), @last)
           where name = if(@passes or @shared, {name}, null);
-        select @was_held, @last > @us and {is_awaited}, {columns} from tenure_locks l where l.name = {name};
-        commit",
-        lock = lock(key),
-        join = next.map_or_else(String::new, |next| join(key, next, "true")),
+        {select}",
+        join = join(key, next, "true"),
         first = first(key),
         remove_ended = remove_ended(key, "if(@taken, @us, 0)"),
         last = last(key),
-        is_awaited = is_awaited(key),
-        columns = columns("@us"),
-    );
-    let (state, [was_held, is_awaited]) = table.flags(sql)?;
-    if is_awaited {
-        let _ = admit(table, key);
-    }
-    Ok((state, was_held))
+        select = select.of([key]),
+    )
 }
 
 /// Returns statements that remove holders whose leases have ended before `until`. If there are none, no row is locked.
@@ -167,17 +148,16 @@ fn is_awaited(key: &[u8]) -> String {
     format!("ifnull((select most > 1 from {} f), false)", first(key))
 }
 
-/// Grants the lock to the next waiters that can share it, up to 100 at once. In rare cases a waiter already holds a share. It does not get
-/// a second one.
-pub(crate) fn admit(table: &mut MySqlTable<'_>, key: &[u8]) -> Result<(), StoreError> {
+/// Returns statements that grant the lock to the next waiters that can share it, up to 100 at once, if `condition` is true. In rare cases a
+/// waiter already holds a share. It does not get a second one.
+pub(crate) fn admit(key: &[u8], condition: &str) -> String {
     let name = Hex(key);
     let admitted = format!(
         "tenure_queue where name = if(@last is null, null, {name}) and alive_us > @us and (came_us, token) <= (@last_came, @last)"
     );
-    let sql = format!(
-        "{lock}
-        set @last = null;
-        set @shared = (select until_us > @us and left(token, 1) = '*' from tenure_locks where name = {name});
+    format!(
+        "set @us = {NOW}, @last = null;
+        set @shared = {condition} and (select until_us > @us and left(token, 1) = '*' from tenure_locks where name = {name});
         {remove_ended}
         select count(*), min(most) into @holders, @most from tenure_holders where name = {name};
         select came_us, token into @last_came, @last from (
@@ -188,104 +168,87 @@ pub(crate) fn admit(table: &mut MySqlTable<'_>, key: &[u8]) -> Result<(), StoreE
         insert into tenure_holders (name, token, until_us, most) select name, token, @us + lease_us, most from {admitted}
           on duplicate key update until_us = values(until_us);
         delete from {admitted};
-        update tenure_locks set until_us = {last} where name = if(@shared, {name}, null);
-        commit",
-        lock = lock(key),
+        update tenure_locks set until_us = {last} where name = if(@shared, {name}, null);",
         remove_ended = remove_ended(key, "if(@shared, @us, 0)"),
         last = last(key),
-    );
-    table.query(sql).map(drop)
+    )
 }
 
-/// Renews each of these shares. Returns the tokens of those that still exist.
-pub(crate) fn renew(
-    table: &mut MySqlTable<'_>,
-    places: &[MySqlRenewal],
-) -> Result<HashSet<Bytes>, StoreError> {
-    let keys = || places.iter().map(|place| &*place.key);
-    let (begin, names) = (begin_renewal(keys()), list(keys()));
-    // With pairs, the server looks up each row directly, however many other holders a lock has.
-    let pair = |place: &MySqlRenewal| {
-        format!(
-            "name = {} and token = {}",
-            Hex(&place.key),
-            Hex(&place.token)
-        )
-    };
-    let pairs = places.iter().map(pair).collect::<Vec<_>>().join(" or ");
-    let among = format!(
-        "({pairs}) and (select left(l.token, 1) = '*' from tenure_locks l where l.name = tenure_holders.name)"
-    );
+/// Returns statements that renew the shares of these commands, and replace their tokens if necessary.
+pub(crate) fn renew(commands: &[&Command<'_>]) -> String {
+    let mut sql = String::new();
+    for command in commands {
+        if let Action::Swap {
+            old_attempt,
+            new_attempt,
+        } = command.action
+            && old_attempt != new_attempt
+        {
+            let place = place(command.key, command.tokens.token(old_attempt).as_bytes());
+            sql += &format!(
+                "update tenure_holders set token = {} where {place} and {IS_SHARED};",
+                Hex(&new_token(command))
+            );
+        }
+    }
     // Each lock has its own subquery, because the server finds a maximum in the index only if the name is a constant.
-    let last_ends = keys().map(|key| format!("when {} then {} ", Hex(key), last(key)));
-    let last_ends: String = last_ends.collect();
-    let rows = table.query(format!(
-        "{begin}update tenure_holders set until_us = {NOW} + {ttl} where {among};
-        update tenure_locks set until_us = case name {last_ends}end where name in ({names}) and left(token, 1) = '*';
-        select token from tenure_holders where {among};commit",
-        ttl = ttl_by_token(places),
-    ))?;
-    Ok(column(rows).collect())
-}
-
-/// Replaces the token `old` by `new`. Returns the state of the lock, and whether `new` holds a share.
-pub(crate) fn swap(
-    table: &mut MySqlTable<'_>,
-    key: &[u8],
-    tokens: [&[u8]; 2],
-    ttl: Duration,
-) -> Result<(MySqlKeyRow, bool), StoreError> {
-    let change = begin_renewal([key].into_iter()) + &change(key, tokens, ttl);
-    let (state, [has_place]) = table.flags(change + &place(key, tokens[1]) + ";commit")?;
-    Ok((state, has_place))
-}
-
-/// Returns the state of the lock, and whether this token holds a share.
-pub(crate) fn read(
-    table: &mut MySqlTable<'_>,
-    key: &[u8],
-    token: &[u8],
-) -> Result<(MySqlKeyRow, bool), StoreError> {
-    let (state, [has_place]) = table.flags(place(key, token))?;
-    Ok((state, has_place))
-}
-
-/// Returns statements that renew a share and replace its token. They must follow [`begin_renewal`].
-fn change(key: &[u8], [old, new]: [&[u8]; 2], ttl: Duration) -> String {
-    let (name, old, new, ttl) = (Hex(key), Hex(old), Hex(new), micros(ttl));
+    let keys = BTreeSet::from_iter(commands.iter().map(|command| command.key));
+    let last_ends = keys
+        .iter()
+        .map(|key| format!("when {} then {} ", Hex(key), last(key)));
     format!(
-        "update tenure_holders set token = {new}, until_us = {NOW} + {ttl} where name = {name} and token = {old}
-          and (select left(token, 1) = '*' from tenure_locks where name = {name});
-        update tenure_locks set until_us = {last} where name = {name} and left(token, 1) = '*';",
-        last = last(key),
+        "{sql}update tenure_holders set until_us = {NOW} + {} where {};
+        update tenure_locks set until_us = case name {}end where name in ({}) and left(token, 1) = '*';",
+        ttl_by_token(commands),
+        places(commands),
+        String::from_iter(last_ends),
+        list(keys.iter().copied()),
     )
 }
 
-/// Returns the statement that reads whether a token holds a share, and the state of the lock.
+/// The condition that the lock of a row in `tenure_holders` is still shared.
+const IS_SHARED: &str =
+    "(select left(l.token, 1) = '*' from tenure_locks l where l.name = tenure_holders.name)";
+
+/// Returns the condition, as SQL, that a row of `tenure_holders` is the valid share of one of these commands.
+pub(crate) fn places(commands: &[&Command<'_>]) -> String {
+    // With pairs, the server looks up each row directly, however many other holders a lock has.
+    let pairs = commands
+        .iter()
+        .map(|command| place(command.key, &new_token(command)));
+    format!("({}) and {IS_SHARED}", Vec::from_iter(pairs).join(" or "))
+}
+
 fn place(key: &[u8], token: &[u8]) -> String {
-    let (name, token, columns) = (Hex(key), Hex(token), columns("c.us"));
-    format!(
-        "select h.token is not null, {columns} from (select {NOW} us) c left join tenure_locks l on l.name = {name}
-          left join tenure_holders h on h.name = if(left(l.token, 1) = '*', l.name, null) and h.token = {token}"
-    )
+    format!("name = {} and token = {}", Hex(key), Hex(token))
+}
+
+/// Returns the statement that selects the state of the lock, and whether the request of this command holds a share.
+pub(crate) fn read(command: &Command<'_>) -> String {
+    let is_own = &has_place(&list([new_token(command)]));
+    Select {
+        is_own,
+        ..Select::ROW
+    }
+    .of([command.key])
 }
 
 /// Returns the keys and tokens of all holders of these shared locks.
 pub(crate) fn holders(
     table: &mut MySqlTable<'_>,
-    keys: &[&[u8]],
+    keys: &[Bytes],
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     let rows = table.query(format!(
         "select l.name, h.token from tenure_locks l join tenure_holders h on h.name = l.name
           where l.name in ({}) and left(l.token, 1) = '*' and h.until_us > {NOW}",
-        list(keys.iter().copied())
+        list(keys.to_vec())
     ))?;
     let read = |mut row| Some((bytes(&mut row, 0)?, bytes(&mut row, 1)?));
     Ok(rows.into_iter().filter_map(read).collect())
 }
 
 /// Returns the condition, as SQL, that one of these waiters holds a share of the lock `l`.
-pub(crate) fn has_place(waiting: &str) -> String {
+fn has_place(waiting: &str) -> String {
     format!(
         "left(l.token, 1) = '*' and exists (select 1 from tenure_holders h where h.name = l.name and h.token in ({waiting}))"
     )
@@ -320,8 +283,8 @@ pub(crate) fn force_release(
         expected_token.map(|expected_token| format!("and token = {}", Hex(expected_token)));
     let expected_token = expected_token.unwrap_or_default();
     let rows = table.query(format!(
-        "{lock}
-        set @removed = null;
+        "{begin}
+        set @us = {NOW}, @removed = null;
         set @shared = (select until_us > @us and left(token, 1) = '*' from tenure_locks where name = {name});
         select token into @removed from tenure_holders where name = if(@shared, {name}, null) {expected_token} order by until_us desc limit 1;
         delete from tenure_holders where name = if(@removed is null, null, {name}) {expected_token};
@@ -331,7 +294,7 @@ pub(crate) fn force_release(
           where name = if(@removed is null, null, {name});
         select @removed;
         commit",
-        lock = lock(key),
+        begin = begin([key]),
         last = last(key),
     ))?;
     Ok(column(rows).next())
@@ -340,8 +303,8 @@ pub(crate) fn force_release(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::MySqlConnection;
-    use tenure_client::engine::ServerClock;
+    use crate::table::{micros, with_table};
+    use std::time::Duration;
     use tenure_core::config::Sharing;
     use tenure_databases::mysql::{Server, on_both};
 
@@ -356,17 +319,6 @@ mod tests {
         sharing: Sharing::Limited(2),
     };
 
-    fn with_table(server: &Server, test: impl Fn(&mut MySqlTable<'_>)) {
-        let mut url = crate::Address::parse(&server.url());
-        let mut table = MySqlTable {
-            connection: &mut MySqlConnection::open(&mut url, TIMEOUT).unwrap(),
-            clock: &ServerClock::default(),
-            timeout: TIMEOUT,
-        };
-        table.prepare().unwrap();
-        test(&mut table);
-    }
-
     fn holders(server: &Server) -> Vec<String> {
         server.sql("select cast(token as char) from tenure_holders order by token")
     }
@@ -377,7 +329,7 @@ mod tests {
             with_table(server, |table| {
                 table.query(ONE_HOLDER.to_owned()).unwrap();
                 server.sql("insert into tenure_queue values ('lock', 'dead', 1, 1, 1000000, 2), ('lock', 'alive', 2, 1 << 60, 1000000, 2)");
-                admit(table, b"lock").unwrap();
+                table.query(admit(b"lock", "true")).unwrap();
                 assert_eq!(holders(server), ["alive", "holder"]);
             });
         });
@@ -391,14 +343,20 @@ mod tests {
                 let mut attempt = |token: &[u8], waiting: &[u8]| {
                     let request = AttemptParameters {
                         key: b"lock",
-                        token,
+                        token: token.into(),
                         ttl_us: micros(TIMEOUT),
                         floor: None,
                         sharing: WAITER.sharing,
-                        waiter: Some((waiting, WAITER)),
+                        waiter: Some((waiting.into(), WAITER)),
                         max_waiters: None,
                     };
-                    acquire(table, &request, &[]).unwrap().is_granted
+                    table
+                        .states(format!(
+                            "set @us = {NOW}, @joins = false;{}",
+                            acquire(&request, &[])
+                        ))
+                        .unwrap()[0]
+                        .is_own
                 };
                 assert!(attempt(b"second", b"waiting 2"));
                 assert!(!attempt(b"third", b"waiting 3"));

@@ -1,312 +1,168 @@
-//! The engine: leases in a table. A command is normally one message, which can contain many statements.
+//! The engine: leases in a table. A batch of commands is normally one message, which contains many statements.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{iter, thread};
 
-use tenure_client::StoreFault;
 use tenure_client::engine::{
-    Bytes, Command, Engine, KeyInfo, PollingSettings, Reply, ServerClock, StoreError,
+    Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Reply, StoreError,
 };
-use tenure_core::fence;
-use tenure_core::store::{Action, AfterRelease, KeyHolder, KeyState, QueueOptions};
 
 use crate::address::Address;
-use crate::connection::{MAX_ROW_WAIT, MySqlConnection};
+use crate::batch;
 use crate::error;
-use crate::fair::{self, MySqlAttemptOutcome};
+use crate::link::Link;
+use crate::long_key::{original, stored, stored_start};
+use crate::reply::Answer;
+use crate::retry::{self, Message};
 use crate::shared;
-use crate::table::{MySqlKeyRow, MySqlRenewal, MySqlTable, micros};
-use crate::watch::WatchedKeys;
+use crate::table::{MySqlTable, Select, unsigned};
+use crate::wait::WaitEnd;
+use crate::watch::{INTERVAL_WITH_SIGNAL, MIN_INTERVAL, WatchedKeys};
 
-/// The largest number of commands in one round trip.
+/// The largest number of commands in one call.
 const BATCH: usize = 1_000;
-/// How often a command is repeated if the server has rolled it back, or if another client changed the lock at the same time.
-const TRIES: usize = 20;
-/// How many calls are executed between two deletions of old rows.
+/// The largest total size of the keys in one message. Statements repeat a key many times, and servers accept 16 MiB by default.
+const MAX_KEY_BYTES: usize = 128 << 10;
+/// How many commands are executed between two deletions of old rows.
 const SWEEP_EVERY: usize = 10_000;
+/// The shortest time between two deletions of old rows, each of which reads the whole table.
+const MIN_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the connection must have been unused before a check for changes sends an empty statement.
 const KEEP_ALIVE_AFTER: Duration = Duration::from_millis(250);
-/// After a command has timed out on a locked row, other commands do not wait for their rows for this long. Otherwise, each locked row would
-/// delay all renewals by another second.
-const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
-/// How long a command still waits for its row in that time. Other clients of Tenure lock a row only for a moment.
-const SHORT_ROW_WAIT: Duration = Duration::from_millis(20);
 
 /// The store in a MySQL or MariaDB database.
 pub(crate) struct MySql {
-    server: Address,
-    /// The connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
-    connection: Result<MySqlConnection, StoreError>,
-    clock: ServerClock,
+    link: Link,
     watch: WatchedKeys,
-    /// How many calls remain until old rows are deleted again.
+    /// When the client should check for changes again while a request waits.
+    check_interval: Duration,
+    /// Whether a signal must be freed before the next command.
+    has_urgent_signal: bool,
+    /// How many commands remain until old rows are deleted again.
     until_sweep: usize,
+    swept_at: Option<Instant>,
 }
 
 impl MySql {
-    pub(crate) fn new(server: Address) -> MySql {
+    pub(crate) fn new(server: Address, creates_tables: bool) -> MySql {
         // Start with a random value. So if 10,000 processes send one command each, about one of them deletes old rows.
         let random = RandomState::new().hash_one(());
         MySql {
-            server,
-            connection: Err(error::closed()),
-            clock: ServerClock::default(),
+            link: Link::new(server, creates_tables),
             watch: WatchedKeys::default(),
+            check_interval: MIN_INTERVAL,
+            has_urgent_signal: false,
             until_sweep: random as usize % SWEEP_EVERY,
+            swept_at: None,
         }
     }
 
-    fn table(&mut self, timeout: Duration) -> Result<MySqlTable<'_>, StoreError> {
-        Ok(MySqlTable {
-            connection: open_connection(&mut self.connection)?,
-            clock: &self.clock,
-            timeout,
-        })
-    }
-
-    /// Executes statements, and closes the connection if it has failed.
-    fn query<T>(
-        &mut self,
-        timeout: Duration,
-        is_repeatable: bool,
-        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
-        let result = self.query_or_reconnect(timeout, is_repeatable, query);
-        result.inspect_err(|error| self.handle_error(error))
-    }
-
-    /// Closes a connection that has failed, so that the next commands fail at once instead of waiting for their own timeouts.
-    fn handle_error(&mut self, error: &StoreError) {
-        if error.fault == StoreFault::Io {
-            self.connection = Err(error.clone());
+    /// Deletes old rows from time to time. This has its own connection, so that renewals do not wait for it.
+    fn sweep_if_due(&mut self, commands: usize) {
+        self.until_sweep = self.until_sweep.saturating_sub(commands);
+        if self.until_sweep == 0
+            && self
+                .swept_at
+                .is_none_or(|at| at.elapsed() > MIN_SWEEP_INTERVAL)
+        {
+            (self.until_sweep, self.swept_at) = (SWEEP_EVERY, Some(Instant::now()));
+            let mut link = Link::new(self.link.address.clone(), false);
+            // If this fails, a later call deletes the rows.
+            let sweep = move || {
+                link.open(MIN_SWEEP_INTERVAL)
+                    .and_then(|()| link.check(MIN_SWEEP_INTERVAL, |table| table.sweep()))
+            };
+            let _ = thread::Builder::new()
+                .name("tenure-sweep".to_owned())
+                .spawn(sweep);
         }
     }
 
-    /// Executes statements. If the connection ended while it was idle, uses a new one.
-    ///
-    /// The database driver notices the end of a connection only when it sends something. Statements that may be executed twice are sent at
-    /// once, and repeated if necessary. Before other statements, an empty one tests the connection.
-    fn query_or_reconnect<T>(
-        &mut self,
-        timeout: Duration,
-        is_repeatable: bool,
-        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
-        let until = Instant::now() + timeout;
-        let left = || until.saturating_duration_since(Instant::now());
-        let is_idle = self.connection.as_ref().is_ok_and(MySqlConnection::is_idle);
-        let mut table = self.table(timeout)?;
-        if is_repeatable || !is_idle {
-            let answer = query(&mut table);
-            if answer.is_ok() || !is_idle || table.connection.is_open() {
-                return answer;
-            }
-        } else {
-            // The result does not matter, only whether the connection is still open.
-            let _ = table.query("do 0".to_owned());
-        }
-        let connected = match table.connection.is_open() {
-            true => Ok(()),
-            false => self.open(left()),
-        };
-        let answer = connected.and_then(|()| query(&mut self.table(left())?));
-        // The server may have executed the statements once before it closed the first connection.
-        answer.map_err(|error| StoreError {
-            maybe_executed: error.maybe_executed || is_repeatable,
-            ..error
-        })
-    }
-
-    /// Sends an empty statement, unless the connection was used recently. A client with only shared locks then notices a broken connection
-    /// soon, and does not have to test the connection before a release.
-    fn keep_alive(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        let mut table = self.table(timeout)?;
-        if table.connection.idle_time() < KEEP_ALIVE_AFTER {
-            return Ok(());
-        }
-        let result = table.query("do 0".to_owned()).map(drop);
-        result.inspect_err(|error| self.handle_error(error))
-    }
-
-    /// Returns whether a command should fail at once, because its row is locked and another command has just waited in vain.
-    fn should_skip(&mut self, command: &Command<'_>, timeout: Duration) -> bool {
-        let connection = self.connection.as_ref().ok();
-        let blocked_at = connection.and_then(MySqlConnection::blocked_at);
-        let was_blocked = blocked_at.is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
-        // A holder depends on its renewals, and a read does not wait for the row.
-        if !was_blocked || matches!(command.action, Action::Swap { .. } | Action::Read { .. }) {
-            return false;
-        }
-        let is_locked = self.query(timeout, true, |table| {
-            if !table.is_row_locked(command.key)? {
-                return Ok(false);
-            }
-            thread::sleep(SHORT_ROW_WAIT);
-            table.is_row_locked(command.key)
-        });
-        // `Busy` means that the whole table is locked, or that an earlier statement is still waiting.
-        is_locked.unwrap_or_else(|error| error.fault == StoreFault::Busy)
-    }
-
-    fn execute_one(
-        &mut self,
-        command: &Command<'_>,
-        timeout: Duration,
-    ) -> Result<Reply, StoreError> {
-        let until = Instant::now() + timeout;
-        if self.should_skip(command, timeout) {
-            return Err(error::locked_row());
-        }
-        // A release that is executed twice would report that the lock was lost.
-        let is_repeatable = !matches!(command.action, Action::Release { .. });
-        let mut maybe_executed = false;
-        for _ in 0..TRIES {
-            let left = until.saturating_duration_since(Instant::now());
-            match self.query(left, is_repeatable, |table| try_to_execute(table, command)) {
-                Ok(Some(reply)) => {
-                    self.watch.handle_reply(command, &reply);
-                    return Ok(reply);
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    maybe_executed |= error.maybe_executed;
-                    if !error::is_undone(&error) || left.is_zero() {
-                        return Err(StoreError {
-                            maybe_executed,
-                            ..error
-                        });
-                    }
-                }
-            }
-        }
-        let text = "too many clients are changing this lock; try again";
-        Err(StoreError {
-            maybe_executed,
-            ..StoreError::new(StoreFault::Busy, text)
-        })
-    }
-
-    /// Renews several locks, which are either all shared or all exclusive. Returns the tokens of those that are still held.
-    fn renew(
+    fn execute_batch(
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Result<HashSet<Bytes>, StoreError> {
-        let renewals = commands.iter().map(|command| MySqlRenewal {
-            key: command.key.into(),
-            token: new_token(command),
-            ttl: command.ttl,
+    ) -> Vec<Result<Reply, StoreError>> {
+        let is_share_renewal = |command: &Command<'_>| {
+            command.sharing.is_shared() && matches!(command.action, Action::Swap { .. })
+        };
+        // A command can go ahead of the batch if that does not change the order of different commands for its key.
+        let mut others = HashMap::<&[u8], usize>::new();
+        for command in commands.iter().filter(|command| !is_share_renewal(command)) {
+            *others.entry(command.key).or_default() += 1;
+        }
+        let renews_share = |command: &Command<'_>| !others.contains_key(command.key);
+        let keeps_place = |command: &Command<'_>| {
+            others.get(command.key) == Some(&1) && self.watch.only_keeps_place(command)
+        };
+        // Shared locks have their own message, so that a problem with their table does not cost exclusive locks.
+        let first: [(Message, &dyn Fn(&Command<'_>) -> bool); 2] = [
+            (batch::renew_shares, &renews_share),
+            (batch::keep_places, &keeps_place),
+        ];
+        let messages = first.into_iter().chain(iter::repeat_n(
+            (batch::execute as Message, &(|_: &Command<'_>| true) as _),
+            retry::TRIES,
+        ));
+        let mut answers = vec![None; commands.len()];
+        for (message, is_for) in messages {
+            let chosen = commands
+                .iter()
+                .zip(&mut answers)
+                .filter(|(command, answer)| answer.is_none() && is_for(command));
+            retry::execute(&mut self.link, message, chosen.collect(), timeout);
+        }
+        let replies = commands.iter().zip(answers).map(|(command, answer)| {
+            let answer = answer.unwrap_or_else(|| Err(error::too_many_changes()))?;
+            self.handle_answer(command, &answer);
+            Ok(answer.reply)
         });
-        let renewals: Vec<MySqlRenewal> = renewals.collect();
-        let is_shared = commands.iter().any(|command| command.sharing.is_shared());
-        self.query(timeout, true, |table| match is_shared {
-            true => shared::renew(table, &renewals),
-            false => table.renew(&renewals),
-        })
+        replies.collect()
     }
 
-    fn execute_group(
-        &mut self,
-        group: &[Command<'_>],
-        timeout: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
-        // A renewal must wait long enough to tell a locked row from a broken connection, even if its lease is short.
-        let timeout = match group.iter().all(is_renewal) {
-            true => timeout.max(MAX_ROW_WAIT),
-            false => timeout,
+    fn handle_answer(&mut self, command: &Command<'_>, answer: &Answer) {
+        self.link.has_used_tables = true;
+        self.watch.handle_answer(command, answer);
+        self.check_interval = match answer.reply {
+            // Start to wait for the signal at once.
+            Reply::Refused(_) => Duration::ZERO,
+            _ => self.check_interval.min(MIN_INTERVAL),
         };
-        let renewed = match group.len() {
-            0 | 1 => Ok(HashSet::new()),
-            _ => self.renew(group, timeout),
-        };
-        match renewed {
-            Ok(renewed) => {
-                let reply = |command| self.reply_after_batch(command, &renewed, timeout);
-                group.iter().map(reply).collect()
-            }
-            Err(error) if error.fault == StoreFault::Busy => {
-                self.renew_unlocked_rows(group, timeout, &error)
-            }
-            Err(error) => vec![Err(error); group.len()],
+        let connection = self.link.connection();
+        if connection
+            .is_some_and(|connection| connection.signals.handle_reply(command, &answer.reply))
+        {
+            self.has_urgent_signal = true;
+            self.link.notifier.notify();
         }
     }
 
-    /// One locked row makes all renewals of a group fail with `error`. Renews the other locks, without waiting for the locked rows again.
-    fn renew_unlocked_rows(
+    /// Executes statements for a query. If the client does not create the tables and they are missing, finds nothing.
+    fn query<T: Default>(
         &mut self,
-        group: &[Command<'_>],
         timeout: Duration,
-        error: &StoreError,
-    ) -> Vec<Result<Reply, StoreError>> {
-        let keys: Vec<&[u8]> = group.iter().map(|command| command.key).collect();
-        let unlocked = match self.query(timeout, true, |table| table.unlocked_rows(&keys)) {
-            // The whole table is locked, for example by a backup.
-            Err(error) if error.fault == StoreFault::Busy => Some(HashSet::new()),
-            // After a deadlock, rows are locked only for a moment.
-            unlocked => unlocked.ok().filter(|_| !error::is_undone(error)),
-        };
-        let is_unlocked = |command: &Command<'_>| {
-            unlocked
-                .as_ref()
-                .is_none_or(|keys| keys.contains(command.key))
-        };
-        let retried: Vec<Command<'_>> = group.iter().copied().filter(is_unlocked).collect();
-        let renewed = match retried.len() {
-            0 | 1 => HashSet::new(),
-            _ => match self.renew(&retried, timeout) {
-                // The rows are free, so another table is locked. Renewing the locks one by one would not help.
-                Err(error) if unlocked.is_some() && !error::is_undone(&error) => {
-                    return vec![Err(error); group.len()];
-                }
-                renewed => renewed.unwrap_or_default(),
-            },
-        };
-        let reply = |command| match is_unlocked(command) {
-            true => self.reply_after_batch(command, &renewed, timeout),
-            false => Err(error.clone()),
-        };
-        group.iter().map(reply).collect()
+        is_repeatable: bool,
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let needs_tables = self.link.creates_tables;
+        self.link
+            .query(timeout, is_repeatable, |table| match query(table) {
+                Err(error) if !needs_tables && error::is_missing_table(&error) => Ok(T::default()),
+                result => result,
+            })
     }
 
-    /// Returns the reply to a command. If its token is not in `renewed`, executes the command alone.
-    fn reply_after_batch(
-        &mut self,
-        command: &Command<'_>,
-        renewed: &HashSet<Bytes>,
-        timeout: Duration,
-    ) -> Result<Reply, StoreError> {
-        if !renewed.contains(&new_token(command)) {
-            return self.execute_one(command, timeout);
-        }
-        let reply = Reply::Granted { fence: None };
-        self.watch.handle_reply(command, &reply);
-        Ok(reply)
+    fn set_check_interval(&mut self) {
+        let interval = self.watch.time_to_check(self.link.awaited_signal());
+        self.check_interval = interval.unwrap_or_default().max(MIN_INTERVAL);
     }
-}
-
-/// Returns the connection, or why there is none. In that case, nothing was executed.
-fn open_connection(
-    connection: &mut Result<MySqlConnection, StoreError>,
-) -> Result<&mut MySqlConnection, StoreError> {
-    connection.as_mut().map_err(|error| StoreError {
-        maybe_executed: false,
-        ..error.clone()
-    })
 }
 
 impl Engine for MySql {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        let started_at = Instant::now();
-        self.connection = Err(error::closed());
-        self.connection = MySqlConnection::open(&mut self.server, timeout);
-        let left = timeout.saturating_sub(started_at.elapsed());
-        let prepared = self.table(left)?.prepare();
-        if let Err(error) = &prepared {
-            self.connection = Err(error.clone());
-        }
-        prepared
+        self.link.open(timeout)
     }
 
     fn max_batch_size(&self) -> usize {
@@ -318,65 +174,67 @@ impl Engine for MySql {
         commands: &[Command<'_>],
         timeout: Duration,
     ) -> Vec<Result<Reply, StoreError>> {
-        self.until_sweep = self.until_sweep.checked_sub(1).unwrap_or(SWEEP_EVERY);
-        if self.until_sweep == 0 {
-            // If this fails, a later call deletes the rows.
-            let _ = self.query(timeout, true, |table| table.sweep());
-        }
-        let mut replies = Vec::with_capacity(commands.len());
-        // Commands for the same key must be executed one after the other.
-        let mut keys = HashSet::new();
-        let joins = |one: &Command<'_>, other: &Command<'_>| {
-            keys.insert(one.key.to_vec());
-            is_renewal(one) && is_renewal(other) && keys.insert(other.key.to_vec())
-        };
-        for group in commands.chunk_by(joins) {
-            // Shared locks use another table. Renew them separately, so that a problem with that table does not cost exclusive locks.
-            let is_shared = |command: &Command<'_>| command.sharing.is_shared();
-            let (shared, exclusive): (Vec<_>, Vec<_>) = group.iter().copied().partition(is_shared);
-            let mut exclusive = self.execute_group(&exclusive, timeout).into_iter();
-            let mut shared = self.execute_group(&shared, timeout).into_iter();
-            replies.extend(group.iter().filter_map(|command| match is_shared(command) {
-                true => shared.next(),
-                false => exclusive.next(),
-            }));
-        }
-        replies
+        self.sweep_if_due(commands.len());
+        let keys = Vec::from_iter(commands.iter().map(|command| stored(command.key)));
+        let commands = commands
+            .iter()
+            .zip(&keys)
+            .map(|(command, key)| Command { key, ..*command });
+        let (commands, longest_key) = (
+            Vec::from_iter(commands),
+            keys.iter().map(|key| key.len()).max(),
+        );
+        let batches = commands.chunks(MAX_KEY_BYTES.div_ceil(longest_key.unwrap_or(0).max(1)));
+        batches
+            .flat_map(|batch| self.execute_batch(batch, timeout))
+            .collect()
     }
 
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-        let (mut states, holders) = self.query(timeout, true, |table| {
-            let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
-            let states = table.inspect(&keys, "false")?;
-            let mut several = states.iter().filter(|(_, state, _)| state.is_shared());
-            let holders = match several.next() {
-                Some(_) => shared::holders(table, &keys)?,
-                None => Vec::new(),
-            };
-            Ok((states, holders))
-        })?;
-        let info = |key: &Bytes| {
-            let at = states.iter().position(|(name, ..)| name == key);
-            let state = at.map(|at| states.swap_remove(at).1).unwrap_or_default();
-            let is_this = |(name, _): &&(Bytes, Bytes)| name == key;
-            KeyInfo {
-                fence: (state.fence > 0).then(|| unsigned(state.fence)),
-                remaining: remaining(&state).filter(|_| state.is_held()),
-                tokens: match state.is_shared() {
-                    true => {
-                        let holders = holders.iter().filter(is_this);
-                        holders.map(|(_, token)| token.clone()).collect()
-                    }
-                    false if state.is_held() => state.token.into_iter().collect(),
-                    false => Vec::new(),
-                },
+        let keys = Vec::from_iter(keys.iter().map(|key| Bytes::from(&*stored(key))));
+        let found = self.query(timeout, true, |table| {
+            let states = table
+                .states(Select::ROW.of(keys.iter().map(|key| &**key).collect::<HashSet<_>>()))?;
+            let shared = Vec::from_iter(
+                states
+                    .iter()
+                    .filter(|state| state.is_shared())
+                    .map(|state| state.key.clone()),
+            );
+            let mut found = HashMap::new();
+            for state in states {
+                let info = KeyInfo {
+                    fence: (state.fence > 0).then(|| unsigned(state.fence)),
+                    remaining: state.remaining().filter(|_| state.is_held()),
+                    tokens: Vec::from_iter(
+                        state
+                            .token
+                            .clone()
+                            .filter(|_| state.is_held() && !state.is_shared()),
+                    ),
+                };
+                found.insert(state.key, info);
             }
-        };
-        Ok(keys.iter().map(info).collect())
+            if !shared.is_empty() {
+                for (key, token) in shared::holders(table, &shared)? {
+                    found.entry(key).or_default().tokens.push(token);
+                }
+            }
+            Ok(found)
+        })?;
+        Ok(keys
+            .iter()
+            .map(|key| found.get(key).cloned().unwrap_or_default())
+            .collect())
     }
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
-        self.query(timeout, true, |table| table.list(start))
+        let keys = self.query(timeout, true, |table| table.list(stored_start(start)))?;
+        Ok(keys
+            .into_iter()
+            .map(original)
+            .filter(|key| key.starts_with(start))
+            .collect())
     }
 
     fn force_release(
@@ -386,7 +244,7 @@ impl Engine for MySql {
         expected_token: Option<&[u8]>,
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        let by = format!("{by}.");
+        let (key, by) = (&*stored(key), format!("{by}."));
         self.query(timeout, false, |table| {
             let by = by.as_bytes();
             match table.force_release(key, by, expected_token)? {
@@ -397,307 +255,73 @@ impl Engine for MySql {
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
-        let mut changed = self.watch.take_expired();
-        let (keys, admits) = self.watch.locks_to_check();
-        if keys.is_empty() {
-            self.keep_alive(timeout)?;
-            return Ok((!changed.is_empty()).then_some(changed));
+        self.check_interval = MIN_INTERVAL;
+        let wait = self.link.finish_wait(timeout)?;
+        if self.link.is_lent() {
+            return Ok(None);
         }
-        let mut table = MySqlTable {
-            connection: open_connection(&mut self.connection)?,
-            clock: &self.clock,
-            timeout,
+        if std::mem::take(&mut self.has_urgent_signal) {
+            self.link.check(timeout, |table| {
+                table.connection.send_signals(table.timeout)
+            })?;
+        }
+        let mut changed = self.watch.take_ended(wait);
+        let timed_out = wait
+            .filter(|(_, end)| *end == WaitEnd::TimedOut)
+            .map(|(signal, _)| signal);
+        let due = self.watch.due(self.link.awaited_signal().or(timed_out));
+        let checked = self.link.check(timeout, |table| match due {
+            _ if !changed.is_empty() => Ok(()),
+            Some((keys, sql)) => table
+                .states(sql)
+                .map(|states| changed = self.watch.compare(keys, &states)),
+            // A client with only shared locks then notices a broken connection soon, and need not test it before a release.
+            None if table.connection.idle_time() >= KEEP_ALIVE_AFTER
+                && self.watch.time_to_check(None).is_none() =>
+            {
+                table.query("do 0".to_owned()).map(drop)
+            }
+            None => Ok(()),
+        });
+        checked?;
+        self.set_check_interval();
+        Ok((!changed.is_empty()).then(|| changed.into_iter().map(original).collect()))
+    }
+
+    fn start_waiting(&mut self, idle_time: Duration) {
+        let Some(signal) = self.watch.signal() else {
+            return;
         };
-        let states = table.inspect(&keys, &admits);
-        let states = states.inspect_err(|error| self.handle_error(error))?;
-        changed.extend(self.watch.compare(states));
-        Ok(Some(changed))
+        // The main connection has the signals of held locks, and must be able to free them at any time.
+        let lend_for = self
+            .watch
+            .time_to_check(Some(signal))
+            .filter(|_| !self.watch.holds_any_lock());
+        self.link.start_wait(
+            signal,
+            INTERVAL_WITH_SIGNAL,
+            lend_for.map(|time| time.min(idle_time)),
+        );
+        self.set_check_interval();
     }
 
     fn polling_settings(&self) -> PollingSettings {
         PollingSettings {
+            interval_while_waiting: self.check_interval,
             reports_all_changed_keys: true,
             ..PollingSettings::default()
         }
     }
 
+    fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {
+        self.link.notifier = change_notifier;
+    }
+
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.query(timeout, true, |table| table.facts())
+        self.link.query(timeout, true, |table| table.facts())
     }
 
     fn unix_time_us(&self) -> u64 {
-        unsigned(self.clock.now_us())
+        unsigned(self.link.clock.now_us())
     }
-}
-
-/// Executes a command. `None` if another client changed the lock at the same time, and the command must be repeated.
-fn try_to_execute(
-    table: &mut MySqlTable<'_>,
-    command: &Command<'_>,
-) -> Result<Option<Reply>, StoreError> {
-    let Command {
-        key,
-        tokens,
-        ttl,
-        fence: floor,
-        ..
-    } = *command;
-    Ok(match command.action {
-        Action::Acquire {
-            attempt,
-            queue: None,
-        } => {
-            let token = tokens.token(attempt);
-            let state = table.acquire(key, token.as_bytes(), ttl, floor)?;
-            answer(state, token.as_bytes(), floor)
-        }
-        Action::Acquire {
-            attempt,
-            queue: Some(queue),
-        } => acquire_fair(table, command, attempt, queue)?,
-        Action::Swap {
-            old_attempt: old,
-            new_attempt: new,
-        } if command.sharing.is_shared() => {
-            let (old, new) = (tokens.token(old), tokens.token(new));
-            let pair = [old.as_bytes(), new.as_bytes()];
-            Some(match shared::swap(table, key, pair, ttl)? {
-                (_, true) => Reply::Granted { fence: None },
-                (state, false) => Reply::Refused(key_state_for_other(state)),
-            })
-        }
-        Action::Read { attempt } if command.sharing.is_shared() => {
-            let own = tokens.token(attempt);
-            let (state, has_place) = shared::read(table, key, own.as_bytes())?;
-            let mut found = key_state_for_other(state);
-            if has_place {
-                found.holder = KeyHolder::Token(own.as_bytes().into());
-            }
-            Some(Reply::Refused(found))
-        }
-        Action::Swap {
-            old_attempt: old,
-            new_attempt: new,
-        } => {
-            let (old, new) = (tokens.token(old), tokens.token(new));
-            let pair = [old.as_bytes(), new.as_bytes()];
-            let state = table.swap(key, pair, ttl, floor)?;
-            match state.token.as_deref() == Some(old.as_bytes()) && old.as_bytes() != new.as_bytes()
-            {
-                true => fence_error(&state, floor),
-                false if state.token.as_deref() == Some(new.as_bytes()) => {
-                    Some(granted(&state, floor))
-                }
-                false => Some(Reply::Refused(key_state(state, |_| false))),
-            }
-        }
-        Action::Read { attempt } => {
-            let own = tokens.token(attempt);
-            let state = table.read(key)?;
-            Some(Reply::Refused(key_state(state, |token| {
-                token == own.as_bytes()
-            })))
-        }
-        Action::Release {
-            attempts,
-            holder_token_count,
-            after_release,
-        } => {
-            let own = written(command, attempts);
-            Some(release(
-                table,
-                command,
-                &own,
-                holder_token_count,
-                after_release,
-            )?)
-        }
-    })
-}
-
-fn acquire_fair(
-    table: &mut MySqlTable<'_>,
-    command: &Command<'_>,
-    attempt: u32,
-    queue: QueueOptions,
-) -> Result<Option<Reply>, StoreError> {
-    let (token, waiting) = (command.tokens.token(attempt), command.tokens.waiter_token());
-    let request = fair::AttemptParameters {
-        key: command.key,
-        token: token.as_bytes(),
-        ttl_us: micros(command.ttl),
-        floor: command.fence,
-        sharing: command.sharing,
-        waiter: queue.waiter.map(|waiter| (waiting.as_bytes(), waiter)),
-        max_waiters: queue.max_waiters,
-    };
-    let outcome = match command.sharing.is_shared() {
-        true => shared::acquire(
-            table,
-            &request,
-            &written(command, command.unanswered_attempts),
-        )?,
-        false => fair::acquire(table, &request)?,
-    };
-    Ok(match outcome {
-        MySqlAttemptOutcome {
-            is_granted: true,
-            state,
-            ..
-        } => Some(granted(&state, command.fence)),
-        MySqlAttemptOutcome {
-            is_turn: true,
-            state,
-            ..
-        } => fence_error(&state, command.fence),
-        MySqlAttemptOutcome { state, is_full, .. } => {
-            let found = key_state(state, |_| false);
-            Some(match is_full {
-                true => Reply::QueueFull(found),
-                false => Reply::Refused(found),
-            })
-        }
-    })
-}
-
-/// Returns the tokens of these attempts.
-fn written(command: &Command<'_>, attempts: &[u32]) -> Vec<Bytes> {
-    let token = |own: &u32| command.tokens.token(*own).as_bytes().into();
-    attempts.iter().map(token).collect()
-}
-
-fn release(
-    table: &mut MySqlTable<'_>,
-    command: &Command<'_>,
-    own: &[Bytes],
-    holder_token_count: usize,
-    after_release: AfterRelease<'_>,
-) -> Result<Reply, StoreError> {
-    let (key, tokens) = (command.key, &command.tokens);
-    let placeholder = tokens.placeholder();
-    let mut was_held = false;
-    let state = match after_release {
-        AfterRelease::Delete => table.release(key, (own, holder_token_count), None)?,
-        AfterRelease::KeepLocked(rest) => {
-            let keep = (placeholder.as_bytes(), rest);
-            let state = table.release(key, (own, holder_token_count), Some(keep))?;
-            // An earlier message has already replaced the token, but its reply was lost.
-            was_held = state.is_held() && state.token.as_deref() == Some(placeholder.as_bytes());
-            state
-        }
-        AfterRelease::HandOver {
-            next_request: next, ..
-        } => {
-            let next = next.map(|(tokens, waiter)| (tokens.waiter_token(), waiter));
-            let next = next
-                .as_ref()
-                .map(|(token, waiter)| (token.as_bytes(), *waiter));
-            let waiting = tokens.waiter_token();
-            let leaving = waiting.as_bytes();
-            match command.sharing.is_shared() {
-                true => {
-                    let (state, was_shared) =
-                        shared::release(table, key, (own, holder_token_count), leaving, next)?;
-                    was_held = was_shared;
-                    state
-                }
-                false => {
-                    let state = fair::release(table, key, own, leaving, next)?;
-                    if state.is_shared() && state.is_held() {
-                        // The request was only waiting. Without it, the waiters behind it may be able to share the lock.
-                        let _ = shared::admit(table, key);
-                    }
-                    state
-                }
-            }
-        }
-    };
-    let at = own
-        .iter()
-        .position(|token| Some(token) == state.token.as_ref());
-    Ok(Reply::Released {
-        was_held: was_held || at.is_some_and(|at| at < holder_token_count),
-        force_release_marker: state.note,
-    })
-}
-
-fn is_renewal(command: &Command<'_>) -> bool {
-    command.fence.is_none()
-        && matches!(command.action, Action::Swap { old_attempt: old, new_attempt: new } if old == new)
-}
-
-/// Returns the token that the key has after a renewal.
-fn new_token(command: &Command<'_>) -> Bytes {
-    match command.action {
-        Action::Swap {
-            new_attempt: new, ..
-        } => command.tokens.token(new).as_bytes().into(),
-        _ => Bytes::default(),
-    }
-}
-
-/// Returns the reply to an attempt to write `token`, depending on the state of the key. `None` if the key has become free.
-fn answer(state: MySqlKeyRow, token: &[u8], floor: Option<u64>) -> Option<Reply> {
-    if state.token.as_deref() == Some(token) {
-        return Some(granted(&state, floor));
-    }
-    match state.is_held() {
-        true => Some(Reply::Refused(key_state(state, |_| false))),
-        false => fence_error(&state, floor),
-    }
-}
-
-fn granted(state: &MySqlKeyRow, floor: Option<u64>) -> Reply {
-    Reply::Granted {
-        fence: floor.map(|_| unsigned(state.fence)),
-    }
-}
-
-/// The end of a token that never expires. Only other programs write such a token.
-const ENDLESS: i64 = i64::MAX;
-
-/// Describes who holds the lock. A token whose lease has ended still counts for its owner, because nobody has replaced it.
-fn key_state(state: MySqlKeyRow, is_own: impl Fn(&[u8]) -> bool) -> KeyState {
-    let (is_held, is_shared) = (state.is_held(), state.is_shared());
-    let remaining = remaining(&state);
-    let token = state.token.filter(|token| is_held || is_own(token));
-    let holder = match token {
-        Some(_) if is_shared => KeyHolder::SharedHolders,
-        Some(token) => KeyHolder::Token(token),
-        None => KeyHolder::Nobody,
-    };
-    KeyState {
-        // For a shared lock, the end of the last lease does not say when another request can join.
-        remaining: remaining.filter(|_| !is_shared && holder != KeyHolder::Nobody),
-        force_release_marker: state.note,
-        ..KeyState::new(holder)
-    }
-}
-
-/// Describes the lock for a request that no longer holds a share of it.
-fn key_state_for_other(state: MySqlKeyRow) -> KeyState {
-    let is_shared = state.is_shared();
-    let mut found = key_state(state, |_| false);
-    if is_shared {
-        found.holder = KeyHolder::Nobody;
-    }
-    found
-}
-
-/// Returns how long the last token remains valid. `None` if it never expires, or if there is none.
-fn remaining(state: &MySqlKeyRow) -> Option<Duration> {
-    let left = unsigned(state.until_us.saturating_sub(state.now_us));
-    (state.token.is_some() && state.until_us != ENDLESS).then(|| Duration::from_micros(left))
-}
-
-/// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
-fn fence_error(state: &MySqlKeyRow, floor: Option<u64>) -> Option<Reply> {
-    let counter = Some(unsigned(state.fence));
-    fence::new_fence(unsigned(state.now_us), counter, floor?)
-        .err()
-        .map(Reply::from)
-}
-
-fn unsigned(value: i64) -> u64 {
-    u64::try_from(value).unwrap_or(0)
 }

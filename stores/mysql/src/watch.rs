@@ -1,31 +1,44 @@
-//! The locks that this client holds or waits for. These servers do not notify clients, so one statement checks all these locks for changes
-//! by others.
+//! The locks that this client holds or waits for, and when to check them for changes by others. One statement checks all of them.
+//!
+//! The client waits in the server for the [signal](crate::signal) of one lock. It polls for the other locks, and for those without a signal.
+//! The longer such a lock has not changed, the less often it is checked.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use tenure_client::engine::{Bytes, Command, Reply};
+use tenure_client::engine::{Bytes, Command, KeyHolder, Reply};
 use tenure_core::config::Sharing;
 use tenure_core::store::{Action, AfterRelease, TokenFactory};
 
+use crate::plain::new_token;
+use crate::reply::Answer;
 use crate::shared;
-use crate::table::{MySqlKeyRow, list};
+use crate::signal::Signal;
+use crate::table::{MySqlKeyRow, Select, list};
+use crate::wait::WaitEnd;
 
 /// How much longer than its lease a key is checked, because the request may make its next attempt a little late.
 const EXTRA_TIME: Duration = Duration::from_secs(1);
-
 /// How long an expired key is kept if the client does not check for changes.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
-/// How often to check whether a waiter can share a lock because another lease has ended. After a release this is not necessary, because the
-/// waiters are admitted at once.
-const CHECK_ROOM_EVERY: Duration = Duration::from_millis(250);
+/// The shortest time between two checks.
+pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(25);
+/// The longest time between two checks of an awaited lock, if the client waits for no other lock.
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two checks of a lock while the client waits for its signal. A frozen holder does not free its signal.
+pub(crate) const INTERVAL_WITH_SIGNAL: Duration = Duration::from_secs(2);
+/// The time between two checks of a held lock. It is a little less than the interval at which a client without waiters asks for changes.
+const INTERVAL_WHILE_HELD: Duration = Duration::from_millis(450);
+/// How often to look for a signal that nobody holds. A request takes its signal a moment after others can see its token.
+const MAX_MISSES: u8 = 3;
 
 /// The keys to check.
 #[derive(Default)]
 pub(crate) struct WatchedKeys {
     keys: BTreeMap<Bytes, Watched>,
-    checked_room_at: Option<Instant>,
+    /// The signal of the last wait that did not time out, and how often the client has looked for it.
+    missed: Option<(Signal, u8)>,
     /// Old keys are forgotten when there are more keys than this.
     max_keys: usize,
 }
@@ -39,6 +52,15 @@ struct Watched {
     has_unqueued_waiter: bool,
     /// When to stop checking the key. By then the request has made another attempt, or the lock was renewed.
     until: Instant,
+    /// The signal of the holder.
+    holder: Option<Signal>,
+    /// The signal of the waiter that must be served first.
+    ahead: Option<Signal>,
+    /// When the client last saw `holder` or `ahead` change.
+    changed_at: Instant,
+    refused_at: Option<Instant>,
+    /// When the key was last read. `None` if it must be read now.
+    read_at: Option<Instant>,
 }
 
 struct WatchedWaiter {
@@ -46,11 +68,46 @@ struct WatchedWaiter {
     token: Bytes,
     /// How many requests may share the lock with this one.
     sharing: Sharing,
+    /// Whether the client has checked for changes since the last attempt.
+    is_checked: bool,
 }
 
 impl Watched {
     fn is_awaited(&self) -> bool {
         self.has_unqueued_waiter || !self.waiting.is_empty()
+    }
+
+    /// Returns the signal that is freed when this client may get the lock.
+    fn signal(&self) -> Option<Signal> {
+        self.ahead.or(self.holder).filter(|_| self.held.is_none())
+    }
+
+    fn see(&mut self, holder: Option<Signal>, ahead: Option<Signal>) {
+        let now = Instant::now();
+        if (holder, ahead) != (self.holder, self.ahead) {
+            (self.holder, self.ahead, self.changed_at) = (holder, ahead, now);
+        }
+        self.read_at = Some(now);
+    }
+
+    /// Returns the time until the next check. `awaited` is the signal for which the client waits.
+    fn time_to_check(
+        &self,
+        now: Instant,
+        awaited: Option<Signal>,
+        max_interval: Duration,
+    ) -> Duration {
+        let Some(read_at) = self.read_at else {
+            return Duration::ZERO;
+        };
+        let interval = match self.held {
+            Some(_) => INTERVAL_WHILE_HELD,
+            None if awaited.is_some() && awaited == self.signal() => INTERVAL_WITH_SIGNAL,
+            None => ((read_at - self.changed_at) / 8)
+                .min(max_interval)
+                .max(MIN_INTERVAL),
+        };
+        (read_at + interval).saturating_duration_since(now)
     }
 
     /// Removes a request that no longer waits.
@@ -65,32 +122,35 @@ impl Watched {
 
 impl WatchedKeys {
     /// Records from a reply what this client holds, and what it waits for.
-    pub(crate) fn handle_reply(&mut self, command: &Command<'_>, reply: &Reply) {
+    pub(crate) fn handle_answer(&mut self, command: &Command<'_>, answer: &Answer) {
         let tokens = &command.tokens;
-        match (command.action, reply) {
-            (
-                Action::Acquire { attempt: new, .. }
-                | Action::Swap {
-                    new_attempt: new, ..
-                },
-                Reply::Granted { .. },
-            ) if !command.sharing.is_shared() => {
-                let held = tokens.token(new);
+        match (command.action, &answer.reply) {
+            (Action::Acquire { .. } | Action::Swap { .. }, Reply::Granted { .. })
+                if !command.sharing.is_shared() =>
+            {
                 let watched = self.watch(command.key, command.ttl);
                 watched.leave(tokens);
                 watched.has_unqueued_waiter = false;
-                if watched.held.as_deref() != Some(held.as_bytes()) {
-                    watched.held = Some(held.as_bytes().into());
-                }
+                watched.held = Some(new_token(command));
             }
             // A shared lock is not checked here. Its holder learns of a loss at the next renewal.
             (Action::Acquire { .. }, Reply::Granted { .. }) => self.leave(command),
             (Action::Acquire { queue, .. }, Reply::Refused(found)) => {
                 let waiter = queue.and_then(|queue| queue.waiter);
                 // A queued request makes another attempt within its lease, to keep its place.
-                let time = found.remaining.or(waiter.map(|waiter| waiter.lease));
+                let time = found.remaining.max(waiter.map(|waiter| waiter.lease));
                 let queued = waiter.map(|waiter| waiter.sharing);
-                self.wait(command.key, tokens, queued, time.unwrap_or_default());
+                let watched = self.wait(command.key, tokens, queued, time.unwrap_or_default());
+                let holder = match &found.holder {
+                    KeyHolder::Token(token) => Signal::of(token),
+                    _ => None,
+                };
+                let ahead = answer
+                    .ahead
+                    .as_ref()
+                    .map(|token| Signal::of(token.as_deref()?));
+                watched.see(holder, ahead.unwrap_or(watched.ahead));
+                watched.refused_at = watched.read_at;
             }
             (Action::Release { after_release, .. }, Reply::Released { .. }) => {
                 self.leave(command);
@@ -107,65 +167,153 @@ impl WatchedKeys {
         }
     }
 
-    /// Removes the keys whose time is over. Returns those for which a request may still wait, so that it makes another attempt.
-    pub(crate) fn take_expired(&mut self) -> Vec<Bytes> {
-        let now = Instant::now();
-        let mut awaited = Vec::new();
-        self.keys.retain(|key, watched| {
-            if watched.until <= now && watched.is_awaited() {
-                awaited.push(key.clone());
-            }
-            watched.until > now
-        });
-        awaited
-    }
-
-    /// Returns the keys to check, in order, and the condition, as SQL, under which a request of this client can share a lock.
-    pub(crate) fn locks_to_check(&mut self) -> (Vec<&[u8]>, String) {
-        let now = Instant::now();
-        let waiting = self.keys.values().flat_map(|watched| &watched.waiting);
-        let waiting = waiting.filter(|waiting| waiting.sharing.is_shared());
-        let mut waiting = waiting.map(|waiting| &*waiting.token).peekable();
-        let is_room_due = self
-            .checked_room_at
-            .is_none_or(|at| now > at + CHECK_ROOM_EVERY);
-        let admits = match waiting.peek() {
-            None => "false".to_owned(),
-            Some(_) if is_room_due => {
-                self.checked_room_at = Some(now);
-                shared::finds_room(&list(waiting))
-            }
-            Some(_) => shared::has_place(&list(waiting)),
+    /// Returns whether this command is an attempt that is due only because a waiter has to keep its place in the queue.
+    pub(crate) fn only_keeps_place(&self, command: &Command<'_>) -> bool {
+        let (Action::Acquire { queue: Some(_), .. }, Some(watched)) =
+            (command.action, self.keys.get(command.key))
+        else {
+            return false;
         };
-        (self.keys.keys().map(|key| &**key).collect(), admits)
+        let token = command.tokens.waiter_token();
+        watched
+            .waiting
+            .iter()
+            .any(|waiting| waiting.is_checked && *waiting.token == *token.as_bytes())
     }
 
-    /// Compares the keys with their new states. Returns the keys of locks that were lost, or that can be acquired.
-    pub(crate) fn compare(&mut self, states: Vec<(Bytes, MySqlKeyRow, bool)>) -> Vec<Bytes> {
-        let states = states.into_iter();
-        let states: BTreeMap<Bytes, (MySqlKeyRow, bool)> = states
-            .map(|(key, state, admits)| (key, (state, admits)))
-            .collect();
-        let mut changed = Vec::new();
+    /// Returns the keys for which a waiter should make another attempt without a check: because a wait has ended, or their time is over.
+    pub(crate) fn take_ended(&mut self, wait: Option<(Signal, WaitEnd)>) -> Vec<Bytes> {
+        let wait = wait.filter(|(_, end)| *end != WaitEnd::TimedOut);
+        if let Some((signal, end)) = wait {
+            // Each woken waiter holds the signal for a moment. If they waited for it again, they could keep waking each other.
+            let misses = if end == WaitEnd::Woken {
+                MAX_MISSES
+            } else {
+                self.misses(signal) + 1
+            };
+            self.missed = Some((signal, misses));
+        }
+        let (now, mut ended) = (Instant::now(), Vec::new());
         self.keys.retain(|key, watched| {
-            let state = states.get(key);
-            let token = state.and_then(|(state, _)| state.token.as_ref());
-            let has_changed = match (&watched.held, state) {
-                (Some(held), _) => token != Some(held),
-                (None, None) => true,
-                (None, Some((state, admits))) => {
+            watched
+                .waiting
+                .iter_mut()
+                .for_each(|waiting| waiting.is_checked = true);
+            let end = wait
+                .filter(|(signal, _)| watched.signal() == Some(*signal))
+                .map(|(_, end)| end);
+            if end.is_some() {
+                watched.read_at = None;
+            }
+            let has_ended = watched.until <= now || end == Some(WaitEnd::Woken);
+            if has_ended && watched.is_awaited() {
+                ended.push(key.clone());
+            }
+            !has_ended
+        });
+        ended
+    }
+
+    fn misses(&self, signal: Signal) -> u8 {
+        self.missed
+            .filter(|(missed, _)| *missed == signal)
+            .map_or(0, |(_, misses)| misses)
+    }
+
+    /// Returns the signal to wait for: that of the lock that was refused last.
+    pub(crate) fn signal(&self) -> Option<Signal> {
+        let signals = self
+            .keys
+            .values()
+            .filter_map(|watched| watched.refused_at.zip(watched.signal()));
+        let signals = signals.filter(|(_, signal)| self.misses(*signal) < MAX_MISSES);
+        signals
+            .max_by_key(|(refused_at, _)| *refused_at)
+            .map(|(_, signal)| signal)
+    }
+
+    pub(crate) fn holds_any_lock(&self) -> bool {
+        self.keys.values().any(|watched| watched.held.is_some())
+    }
+
+    /// Returns each key with the time until its next check. All awaited locks together cost about one statement a second each.
+    fn schedule(
+        &self,
+        awaited: Option<Signal>,
+    ) -> impl Iterator<Item = (&Bytes, &Watched, Duration)> {
+        let count = self
+            .keys
+            .values()
+            .filter(|watched| watched.held.is_none())
+            .count();
+        let (now, max_interval) = (Instant::now(), MAX_INTERVAL / count.max(1) as u32);
+        self.keys.iter().map(move |(key, watched)| {
+            (
+                key,
+                watched,
+                watched.time_to_check(now, awaited, max_interval),
+            )
+        })
+    }
+
+    /// Returns the time until the next check while the client waits for this signal. `None` if there are no keys.
+    pub(crate) fn time_to_check(&self, awaited: Option<Signal>) -> Option<Duration> {
+        self.schedule(awaited).map(|(.., time)| time).min()
+    }
+
+    /// Returns the keys that are due for a check, and the statement that reads them. If one held or awaited lock is due, all of that kind
+    /// are checked.
+    pub(crate) fn due(&self, awaited: Option<Signal>) -> Option<(Vec<Bytes>, String)> {
+        let mut is_due = [false; 2];
+        let kind = |watched: &Watched| usize::from(watched.held.is_some());
+        for (_, watched, time) in self.schedule(awaited) {
+            is_due[kind(watched)] |= time < MIN_INTERVAL / 4;
+        }
+        let due = self
+            .keys
+            .iter()
+            .filter(|(_, watched)| is_due[kind(watched)]);
+        let waiting = due.clone().flat_map(|(_, watched)| &watched.waiting);
+        let sharing = Vec::from_iter(
+            waiting
+                .filter(|waiting| waiting.sharing.is_shared())
+                .map(|waiting| &*waiting.token),
+        );
+        let admits = (!sharing.is_empty()).then(|| shared::finds_room(&list(sharing)));
+        let select = Select {
+            admits: admits.as_deref().unwrap_or("0"),
+            ..Select::ROW
+        };
+        let keys = Vec::from_iter(due.map(|(key, _)| key.clone()));
+        let sql = (!keys.is_empty()).then(|| select.of(keys.iter().map(|key| &**key)))?;
+        Some((keys, sql))
+    }
+
+    /// Compares these keys with their new states. Returns the keys of locks that were lost, or that can be acquired.
+    pub(crate) fn compare(&mut self, mut keys: Vec<Bytes>, states: &[MySqlKeyRow]) -> Vec<Bytes> {
+        let states = BTreeMap::from_iter(states.iter().map(|state| (&state.key, state)));
+        keys.retain(|key| {
+            let has_changed = match (self.keys.get_mut(key), states.get(key)) {
+                (Some(watched), Some(state)) if watched.held.is_some() => {
+                    watched.read_at = Some(Instant::now());
+                    state.token != watched.held
+                }
+                (Some(watched), Some(state)) => {
+                    watched.see(state.token.as_deref().and_then(Signal::of), watched.ahead);
                     // The lock is shared now, so a request that is not in the queue must join it.
                     let must_join = state.is_shared() && watched.has_unqueued_waiter;
-                    let concerns = |waiting: &WatchedWaiter| token == Some(&waiting.token);
-                    *admits || !state.is_held() || must_join || watched.waiting.iter().any(concerns)
+                    let concerns =
+                        |waiting: &WatchedWaiter| state.token.as_ref() == Some(&waiting.token);
+                    state.admits
+                        || !state.is_held()
+                        || must_join
+                        || watched.waiting.iter().any(concerns)
                 }
+                _ => true,
             };
-            if has_changed {
-                changed.push(key.clone());
-            }
-            !has_changed
+            has_changed && self.keys.remove(key).is_some()
         });
-        changed
+        keys
     }
 
     /// Removes the request of this command, because it no longer waits. The client does not hold an exclusive lock with this key either.
@@ -185,16 +333,21 @@ impl WatchedKeys {
         tokens: &TokenFactory<'_>,
         queued: Option<Sharing>,
         time: Duration,
-    ) {
+    ) -> &mut Watched {
         let watched = self.watch(key, time);
         watched.leave(tokens);
         match queued {
             Some(sharing) => {
                 let token = tokens.waiter_token().as_bytes().into();
-                watched.waiting.push(WatchedWaiter { token, sharing });
+                watched.waiting.push(WatchedWaiter {
+                    token,
+                    sharing,
+                    is_checked: false,
+                });
             }
             None => watched.has_unqueued_waiter = true,
         }
+        watched
     }
 
     fn watch(&mut self, key: &[u8], time: Duration) -> &mut Watched {
@@ -210,6 +363,11 @@ impl WatchedKeys {
             waiting: Vec::new(),
             has_unqueued_waiter: false,
             until,
+            holder: None,
+            ahead: None,
+            changed_at: now,
+            refused_at: None,
+            read_at: None,
         });
         watched.until = until.max(watched.until);
         watched
@@ -234,7 +392,10 @@ mod tests {
         let mut watch = WatchedKeys::default();
         (0..100).for_each(|request| refuse(&mut watch, b"a", request));
         assert!(watch.keys[b"a".as_slice()].waiting.len() <= 1);
-        assert_eq!(watch.compare(Vec::new()), [Bytes::from(*b"a")]);
+        assert_eq!(
+            watch.compare(vec![Bytes::from(*b"a")], &[]),
+            [Bytes::from(*b"a")]
+        );
     }
 
     /// A client with `polling_only` never checks for changes.

@@ -249,6 +249,65 @@ fn rule_s6_attempt_does_not_keep_waiting_for_a_backup() {
 }
 
 #[test]
+fn error_during_a_dump_names_the_backup() {
+    on_both(|server| {
+        let locks = server.connect_by(&format!("{}&reply_timeout=3s", server.url()));
+        let held = locks.lock("a").lease(LONG).acquire().unwrap();
+        let mut dump = server.session();
+        dump.sql("lock tables tenure_locks read, tenure_holders read, tenure_queue read");
+        for error in [
+            held.renew_now().unwrap_err(),
+            locks.try_acquire("b").unwrap_err(),
+        ] {
+            assert_contains(&error, "--single-transaction");
+            assert!(!error.to_string().contains("row"), "{error}");
+        }
+    });
+}
+
+#[test]
+fn client_outlasts_the_restore_of_its_database() {
+    on_both(|server| {
+        let locks = server.connect();
+        assert_can_lock(&locks);
+        let mut restore = server.session();
+        for (broken, mended) in [
+            ("drop database tenure", "create database tenure; use tenure"),
+            (
+                "alter table tenure_locks drop column fence",
+                "drop table tenure_locks",
+            ),
+        ] {
+            restore.sql(broken);
+            let error = locks
+                .lock("a")
+                .wait(Duration::from_millis(1_500))
+                .acquire()
+                .unwrap_err();
+            assert!(error.is_retryable(), "{error:?}");
+            restore.sql(mended);
+            assert_can_lock(&locks);
+        }
+    });
+}
+
+#[test]
+fn client_that_only_reads_creates_no_tables() {
+    on_both(|server| {
+        let config = Config::from_url(&server.url()).unwrap().no_table_creation();
+        let locks = open_with(&config, tenure_mysql::open).unwrap();
+        assert!(locks.inspect("a").unwrap().is_none());
+        assert!(locks.list("").unwrap().names.is_empty());
+        assert!(locks.force_release("a").unwrap().is_none());
+        assert!(server.sql("show tables").is_empty());
+        let _held = server.connect().acquire("a").unwrap();
+        assert!(locks.inspect("a").unwrap().is_some());
+        server.sql("create table orders (id int)");
+        assert_eq!(locks.store_info().unwrap().fact("other_tables"), Some("1"));
+    });
+}
+
+#[test]
 fn empty_table_for_transaction_locks_is_filled() {
     on_both(|server| {
         assert_can_lock(&server.connect());

@@ -1,5 +1,8 @@
 //! Tests of faults that only databases have, on each kind of database.
 
+#[path = "databases/load.rs"]
+mod load;
+
 use std::env;
 use std::process::{self, Command};
 use std::sync::Arc;

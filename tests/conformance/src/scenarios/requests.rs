@@ -22,6 +22,7 @@ scenarios! {
     one_client_holds_many_locks_at_once: [];
     lock_has_only_one_holder_at_a_time: [];
     rule_s13_names_with_special_characters_do_not_collide: [];
+    longest_names_work: [];
     rule_s11_invalid_names_and_options_are_refused: [];
     rule_s11_invalid_client_settings_are_refused: [];
     key_written_by_another_program_is_left_unchanged: [Keys];
@@ -239,11 +240,32 @@ async fn rule_s13_names_with_special_characters_do_not_collide(test: TestContext
         let name = test.name(&format!("odd{special}"));
         guards.push(client.acquire_free(&name, test.options()).await?);
     }
-    let prefix_length = test.name("").len();
-    let long = test.name(&"l".repeat(1024 - prefix_length));
-    guards.push(client.acquire_free(&long, test.options()).await?);
     for guard in guards {
         assert!(guard.release().await?.confirmed);
+    }
+    Ok(())
+}
+
+/// In a key, each of the characters `%`, `{` and `}` takes three bytes.
+async fn longest_names_work(test: TestContext) -> Outcome {
+    let client = test.client("a").await?;
+    let length = 1023 - test.name("").len();
+    for (part, options) in [
+        ("l", test.options()),
+        ("%", test.options()),
+        ("{", test.options().fair()),
+        ("}%7B{ ", test.options().shared()),
+    ] {
+        let start = test.name(&part.repeat(length)[..length]);
+        let [name, similar] = ["{", " "].map(|end| format!("{start}{end}"));
+        let guard = client.acquire_free(&name, options.clone()).await?;
+        let other = client.acquire_free(&similar, options).await?;
+        assert_eq!(client.list(&start).await?.names.len(), 2);
+        assert_eq!(*client.list(&name).await?.names[0].0, *name.as_bytes());
+        assert!(client.inspect(&name).await?.is_some());
+        assert!(guard.release().await?.confirmed);
+        assert!(client.force_release(&similar).await?.is_some());
+        other.held().lost().await;
     }
     Ok(())
 }

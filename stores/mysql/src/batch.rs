@@ -1,0 +1,224 @@
+//! Executes many commands with one message, which takes one round trip and one write to the disk.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+
+use tenure_client::engine::{Action, Bytes, Command, Reply, StoreError};
+use tenure_core::store::AfterRelease;
+
+use crate::connection::BEGIN;
+use crate::fair::{self, AttemptParameters};
+use crate::plain::{self, new_token, tokens};
+use crate::reply::{Answer, answer, key_state};
+use crate::shared;
+use crate::table::{Hex, MySqlKeyRow, MySqlTable, NOW, begin, column};
+
+/// The answers to the commands of a message. `None` for a command that must be passed to [`execute`] afterwards.
+pub(crate) type Answers = Result<Vec<Option<Answer>>, StoreError>;
+
+/// Executes commands of any kind. Those with the same key are executed in their order.
+pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
+    let states = states(table, message(commands), commands)?;
+    let admitting = states.iter().filter(|state| state.admits);
+    let admitting: HashSet<&[u8]> = admitting.map(|state| &*state.key).collect();
+    if !admitting.is_empty() {
+        let admit = String::from_iter(admitting.iter().map(|key| shared::admit(key, "true")));
+        let _ = table.query(begin(admitting) + &admit + "commit");
+    }
+    let answers = commands.iter().zip(states);
+    Ok(answers
+        .map(|(command, state)| answer(command, state))
+        .collect())
+}
+
+/// Renews shared locks with a few statements, even if they have the same key. Gives no answer for a share that is lost.
+pub(crate) fn renew_shares(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
+    let rows = table.query(format!(
+        "{}{}select token from tenure_holders where {};commit",
+        begin(commands.iter().map(|command| command.key)),
+        shared::renew(commands),
+        shared::places(commands),
+    ))?;
+    let renewed: HashSet<Bytes> = column(rows).collect();
+    let answer = |command: &&Command<'_>| {
+        let is_renewed = renewed.contains(&new_token(command));
+        is_renewed.then(|| Answer::from(Reply::Granted { fence: None }))
+    };
+    Ok(commands.iter().map(answer).collect())
+}
+
+/// Executes attempts of requests that are in the queue already. Gives no answer if a request has lost its place, or if its turn may have
+/// come.
+pub(crate) fn keep_places(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
+    let requests = commands.iter().filter_map(|command| match command.action {
+        Action::Acquire { queue, .. } => Some(AttemptParameters::of(command, queue?)),
+        _ => None,
+    });
+    let states = states(
+        table,
+        fair::keep_places(&Vec::from_iter(requests)),
+        commands,
+    )?;
+    let answer = |(command, state): (&&Command<'_>, MySqlKeyRow)| {
+        let has_turn = state.admits
+            || state.has_token(&command.tokens.waiter_token())
+            || *new_token(command) == *state.token.as_deref()?;
+        (state.is_own && state.is_held() && !has_turn)
+            .then(|| Answer::from(Reply::Refused(key_state(state, false))))
+    };
+    Ok(commands.iter().zip(states).map(answer).collect())
+}
+
+/// Sends statements that select one row for each command whose key has one. Returns the state for each command.
+fn states(
+    table: &mut MySqlTable<'_>,
+    sql: String,
+    commands: &[&Command<'_>],
+) -> Result<Vec<MySqlKeyRow>, StoreError> {
+    let signals = &mut table.connection.signals;
+    commands
+        .iter()
+        .for_each(|command| signals.handle_command(command));
+    let sql = sql + &signals.statement();
+    let mut rows = HashMap::<Bytes, VecDeque<MySqlKeyRow>>::new();
+    for row in table.states(sql)? {
+        rows.entry(row.key.clone()).or_default().push_back(row);
+    }
+    table.connection.signals.confirm();
+    let state = |command: &&Command<'_>| rows.get_mut(command.key)?.pop_front();
+    Ok(commands
+        .iter()
+        .map(state)
+        .map(Option::unwrap_or_default)
+        .collect())
+}
+
+fn message(commands: &[&Command<'_>]) -> String {
+    // The positions of the commands for each key.
+    let mut uses = BTreeMap::<&[u8], Vec<usize>>::new();
+    for (index, command) in commands.iter().enumerate() {
+        uses.entry(command.key).or_default().push(index);
+    }
+    let only_joins = |command: &&Command<'_>| match command.action {
+        Action::Acquire { queue, .. } if uses[command.key].len() == 1 => {
+            AttemptParameters::of(command, queue?)
+                .only_joins(tokens(command, command.unanswered_attempts))
+        }
+        _ => None,
+    };
+    let only_joins = Vec::from_iter(commands.iter().map(only_joins));
+    let (mut sql, mut plain, mut plain_keys) = (String::new(), Vec::new(), HashSet::new());
+    for (index, &command) in commands.iter().enumerate() {
+        if plain_keys.contains(command.key) {
+            sql += &plain::statements(&plain);
+            plain.clear();
+            plain_keys.clear();
+        }
+        let Some(statements) = own_statements(command) else {
+            plain.push(command);
+            plain_keys.insert(command.key);
+            continue;
+        };
+        let joins = only_joins[index]
+            .as_ref()
+            .map_or("false".to_owned(), |_| format!("@joins{index}"));
+        sql += &format!("set @us = {NOW}, @joins = {joins};{statements}");
+        // Waiters are usually admitted by a second message, but a later command for this key must find them admitted.
+        match command.action {
+            _ if uses[command.key].last() == Some(&index) => {}
+            Action::Acquire { .. } if command.sharing.is_shared() => {
+                sql += &shared::admit(command.key, "@grants")
+            }
+            Action::Release { .. } => sql += &shared::admit(command.key, "true"),
+            _ => {}
+        }
+    }
+    sql += &plain::statements(&plain);
+
+    let all =
+        |is_kind: fn(&Action<'_>) -> bool| commands.iter().all(|command| is_kind(&command.action));
+    let is_one_kind = all(|action| matches!(action, Action::Acquire { queue: None, .. }))
+        || all(|action| {
+            matches!(
+                action,
+                Action::Release {
+                    after_release: AfterRelease::Delete,
+                    ..
+                }
+            )
+        });
+    if is_one_kind && uses.len() == commands.len()
+        || all(|action| matches!(action, Action::Read { .. }))
+    {
+        // At most one statement writes.
+        return sql;
+    }
+    uses.retain(|_, uses| {
+        uses.iter()
+            .any(|index| !matches!(commands[*index].action, Action::Read { .. }))
+    });
+    if all(|action| matches!(action, Action::Swap { .. } | Action::Read { .. })) {
+        return begin(uses.into_keys()) + &sql + "commit;";
+    }
+    let rows = uses
+        .iter()
+        .map(|(key, uses)| (Hex(key), uses[0], only_joins[uses[0]].as_deref()));
+    begin_with_new_rows(&Vec::from_iter(rows)) + &sql + "commit;"
+}
+
+/// Like [`begin`], but creates missing rows. Each row is a key, the position of its first command, and the condition under which that command
+/// only joins the queue. They must be sorted.
+fn begin_with_new_rows(rows: &[(Hex<'_>, usize, Option<&str>)]) -> String {
+    let runs = rows.chunk_by(|one, next| one.2.is_none() && next.2.is_none());
+    let statements = runs.map(|run| {
+        let (set, rows) = match run {
+            [(key, index, Some(only_joins))] => (
+                // In `set`, the subqueries would lock what they read.
+                format!("select {only_joins} into @joins{index};"),
+                format!("select {key} from dual where not @joins{index}"),
+            ),
+            _ => {
+                let rows = Vec::from_iter(run.iter().map(|(key, ..)| format!("({key})")));
+                (String::new(), format!("values {}", rows.join(",")))
+            }
+        };
+        format!(
+            "{set}insert into tenure_locks (name) {rows} on duplicate key update fence = fence;"
+        )
+    });
+    BEGIN.to_owned() + &String::from_iter(statements)
+}
+
+/// Returns the statements of a command for a fair or shared lock. `None` for a command that shares its statements with others.
+fn own_statements(command: &Command<'_>) -> Option<String> {
+    let is_shared = command.sharing.is_shared();
+    Some(match command.action {
+        Action::Acquire { queue, .. } => {
+            let request = AttemptParameters::of(command, queue?);
+            match is_shared {
+                true => shared::acquire(&request, &tokens(command, command.unanswered_attempts)),
+                false => fair::acquire(&request),
+            }
+        }
+        Action::Swap { .. } if is_shared => shared::renew(&[command]) + &shared::read(command),
+        Action::Read { .. } if is_shared => shared::read(command),
+        Action::Release {
+            attempts,
+            holder_token_count,
+            after_release: AfterRelease::HandOver { next_request, .. },
+        } => {
+            let (own, leaving) = (tokens(command, attempts), command.tokens.waiter_token());
+            let next = next_request
+                .map(|(tokens, waiter)| (tokens.waiter_token().as_bytes().into(), waiter));
+            match is_shared {
+                true => shared::release(
+                    command.key,
+                    (&own, holder_token_count),
+                    leaving.as_bytes(),
+                    next.as_ref(),
+                ),
+                false => fair::release(command.key, &own, leaving.as_bytes(), next.as_ref()),
+            }
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,248 @@
+//! The connections of a client: a main one for all commands, and a second one on which it can wait for a signal.
+//!
+//! A client that holds no exclusive lock lends its main connection to the wait, so a process that only waits needs one connection. If the
+//! program makes another request meanwhile, the client opens a new main connection.
+
+use std::mem;
+use std::time::{Duration, Instant};
+
+use tenure_client::StoreFault;
+use tenure_client::engine::{ChangeNotifier, ServerClock, StoreError};
+
+use crate::address::Address;
+use crate::connection::MySqlConnection;
+use crate::error;
+use crate::signal::{Signal, Signals};
+use crate::table::MySqlTable;
+use crate::wait::{Wait, WaitEnd};
+
+/// If a wait on the main connection ends this soon, a command waits for it instead of opening another connection.
+const MAX_COMMAND_DELAY: Duration = Duration::from_millis(100);
+/// How long a client that has lost its tables does not connect. A restore creates each table right after dropping it, and would fail if the
+/// client created or filled the table first.
+const RESTORE_TIME: Duration = Duration::from_secs(1);
+
+pub(crate) struct Link {
+    pub(crate) address: Address,
+    pub(crate) clock: ServerClock,
+    pub(crate) notifier: ChangeNotifier,
+    pub(crate) creates_tables: bool,
+    /// The main connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
+    main: Result<MySqlConnection, StoreError>,
+    /// The second connection, while no wait uses it.
+    spare: Option<MySqlConnection>,
+    wait: Option<Wait>,
+    /// Whether `wait` has the main connection.
+    is_lent: bool,
+    /// Whether a command has ever succeeded. From then on, a missing or incomplete table is a temporary problem.
+    pub(crate) has_used_tables: bool,
+    /// When the client last found a table missing, and the error.
+    lost_tables: Option<(Instant, StoreError)>,
+}
+
+impl Link {
+    pub(crate) fn new(address: Address, creates_tables: bool) -> Link {
+        Link {
+            address,
+            clock: ServerClock::default(),
+            notifier: ChangeNotifier::new(|| ()),
+            creates_tables,
+            main: Err(error::closed()),
+            spare: None,
+            wait: None,
+            is_lent: false,
+            has_used_tables: false,
+            lost_tables: None,
+        }
+    }
+
+    /// Closes all connections, and opens a main connection.
+    pub(crate) fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
+        (self.main, self.spare, self.wait, self.is_lent) =
+            (Err(error::closed()), None, None, false);
+        self.main = match &self.lost_tables {
+            Some((at, error)) if at.elapsed() < RESTORE_TIME => Err(error.clone()),
+            _ => self.connect(timeout).map_err(|error| self.classify(error)),
+        };
+        self.table(timeout).map(drop)
+    }
+
+    fn connect(&mut self, timeout: Duration) -> Result<MySqlConnection, StoreError> {
+        let started_at = Instant::now();
+        let mut connection = MySqlConnection::open(&mut self.address, timeout)?;
+        let mut table = MySqlTable {
+            connection: &mut connection,
+            clock: &self.clock,
+            timeout: timeout.saturating_sub(started_at.elapsed()),
+        };
+        table.prepare(self.creates_tables)?;
+        Ok(connection)
+    }
+
+    /// Returns the main connection, unless it is closed or lent.
+    pub(crate) fn connection(&mut self) -> Option<&mut MySqlConnection> {
+        self.main.as_mut().ok()
+    }
+
+    /// Returns the main connection, or why there is none. In that case, nothing was executed.
+    fn table(&mut self, timeout: Duration) -> Result<MySqlTable<'_>, StoreError> {
+        if mem::take(&mut self.is_lent) {
+            let soon = Instant::now() + MAX_COMMAND_DELAY;
+            if self.wait.as_ref().is_some_and(|wait| wait.ends_at > soon) {
+                self.main = self.connect(timeout);
+            }
+            if self.main.is_err()
+                && let Some((_, connection)) = self.wait.take().and_then(Wait::stop)
+            {
+                self.main = connection;
+            }
+        }
+        match &mut self.main {
+            Ok(connection) => Ok(MySqlTable {
+                connection,
+                clock: &self.clock,
+                timeout,
+            }),
+            Err(error) => Err(StoreError {
+                maybe_executed: false,
+                ..error.clone()
+            }),
+        }
+    }
+
+    /// Executes statements. Closes a connection that has failed, so that the next commands fail at once instead of waiting for their own
+    /// timeouts.
+    pub(crate) fn query<T>(
+        &mut self,
+        timeout: Duration,
+        is_repeatable: bool,
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let result = self.query_or_reconnect(timeout, is_repeatable, query);
+        result.map_err(|error| self.handle_error(error))
+    }
+
+    /// Like [`query`](Link::query), but does not reconnect. The client then notices a broken connection, and renews its locks at once.
+    pub(crate) fn check<T>(
+        &mut self,
+        timeout: Duration,
+        query: impl FnOnce(&mut MySqlTable<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let result = query(&mut self.table(timeout)?);
+        result.map_err(|error| self.handle_error(error))
+    }
+
+    fn handle_error(&mut self, error: StoreError) -> StoreError {
+        let error = self.classify(error);
+        if error.fault == StoreFault::Io && self.main.is_ok() {
+            self.main = Err(error.clone());
+            if error::is_about_tables(&error) {
+                self.lost_tables = Some((Instant::now(), error.clone()));
+            }
+        }
+        error
+    }
+
+    fn classify(&self, error: StoreError) -> StoreError {
+        match self.has_used_tables && error::is_about_tables(&error) {
+            true => error::while_restoring(error),
+            false => error,
+        }
+    }
+
+    /// Executes statements. If the connection ended while it was idle, uses a new one.
+    ///
+    /// The database driver notices the end of a connection only when it sends something. Statements that may be executed twice are sent at
+    /// once, and repeated if necessary. Before other statements, an empty one tests the connection.
+    fn query_or_reconnect<T>(
+        &mut self,
+        timeout: Duration,
+        is_repeatable: bool,
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let until = Instant::now() + timeout;
+        let left = || until.saturating_duration_since(Instant::now());
+        let mut table = self.table(timeout)?;
+        let is_idle = table.connection.is_idle();
+        if is_repeatable || !is_idle {
+            let answer = query(&mut table);
+            if answer.is_ok() || !is_idle || table.connection.is_open() {
+                return answer;
+            }
+        } else {
+            // The result does not matter, only whether the connection is still open.
+            let _ = table.query("do 0".to_owned());
+        }
+        let connected = match table.connection.is_open() {
+            true => Ok(()),
+            false => self.open(left()),
+        };
+        let answer = connected.and_then(|()| query(&mut self.table(left())?));
+        // The server may have executed the statements once before it closed the first connection.
+        answer.map_err(|error| StoreError {
+            maybe_executed: error.maybe_executed || is_repeatable,
+            ..error
+        })
+    }
+
+    /// Returns the signal for which a statement waits.
+    pub(crate) fn awaited_signal(&self) -> Option<Signal> {
+        self.wait.as_ref().map(|wait| wait.signal)
+    }
+
+    pub(crate) fn is_lent(&self) -> bool {
+        self.is_lent
+    }
+
+    /// Starts to wait for a signal, unless a wait is running. `lend_for` says how long the wait may have the main connection, and is `None`
+    /// if it may not.
+    pub(crate) fn start_wait(
+        &mut self,
+        signal: Signal,
+        limit: Duration,
+        lend_for: Option<Duration>,
+    ) {
+        let lend_for = lend_for.filter(|_| self.spare.is_none());
+        let limit = lend_for.unwrap_or(limit);
+        let has_signals = self
+            .connection()
+            .is_some_and(|main| main.signals.are_supported);
+        if self.wait.is_some() || !has_signals || limit < Duration::from_millis(10) {
+            return;
+        }
+        let connection = || match lend_for {
+            Some(_) => mem::replace(&mut self.main, Err(error::closed())).ok(),
+            None => self.spare.take(),
+        };
+        self.wait = Wait::start(
+            (signal, limit),
+            connection,
+            self.address.clone(),
+            self.notifier.clone(),
+        );
+        self.is_lent = self.main.is_err();
+    }
+
+    /// Returns how the wait has ended, if it has. Fails if the main connection was lost.
+    pub(crate) fn finish_wait(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Option<(Signal, WaitEnd)>, StoreError> {
+        let Some((signal, (end, connection))) = self
+            .awaited_signal()
+            .zip(self.wait.as_ref().and_then(Wait::try_finish))
+        else {
+            return Ok(None);
+        };
+        self.wait = None;
+        if mem::take(&mut self.is_lent) {
+            self.main = connection;
+            self.table(timeout)?;
+        } else if let (Ok(main), Ok(mut spare)) = (&mut self.main, connection) {
+            // It has signals if it was the main connection.
+            Signals::pass_to(&mut spare.signals, &mut main.signals);
+            self.spare = spare.send_signals(timeout).is_ok().then_some(spare);
+        }
+        Ok(Some((signal, end)))
+    }
+}

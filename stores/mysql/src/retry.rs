@@ -1,0 +1,142 @@
+//! Sends a message, and repeats it after a deadlock. If another transaction has locked a row, repeats it without the commands for that row.
+
+use std::collections::HashSet;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tenure_client::StoreFault;
+use tenure_client::engine::{Action, Bytes, Command, StoreError};
+
+use crate::batch::Answers;
+use crate::connection::MAX_ROW_WAIT;
+use crate::error;
+use crate::link::Link;
+use crate::reply::Answer;
+use crate::table::MySqlTable;
+
+/// How often a command is repeated if the server has rolled it back, or if another client changed the lock at the same time.
+pub(crate) const TRIES: usize = 20;
+/// After a message has timed out on a locked row, attempts and releases do not wait for their rows for this long. Otherwise, each locked row
+/// would delay all renewals by another second.
+const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
+/// How long a command still waits for its row in that time. Other clients of Tenure lock a row only for a moment.
+const SHORT_ROW_WAIT: Duration = Duration::from_millis(20);
+
+/// A function that executes commands with one message.
+pub(crate) type Message = fn(&mut MySqlTable<'_>, &[&Command<'_>]) -> Answers;
+
+/// Commands, each with the place for its result.
+type Pending<'a> = Vec<(&'a Command<'a>, &'a mut Option<Result<Answer, StoreError>>)>;
+
+/// Executes the commands, and stores each result. Stores none where `message` gives no answer.
+pub(crate) fn execute(
+    link: &mut Link,
+    message: Message,
+    mut pending: Pending<'_>,
+    timeout: Duration,
+) {
+    if pending.is_empty() {
+        return;
+    }
+    // A holder depends on its renewals. They must wait long enough to tell a locked row from a broken connection, even if a lease is short.
+    let is_renewal = pending
+        .iter()
+        .all(|(command, _)| matches!(command.action, Action::Swap { .. }));
+    let timeout = if is_renewal {
+        timeout.max(MAX_ROW_WAIT)
+    } else {
+        timeout
+    };
+    let blocked_at = link
+        .connection()
+        .and_then(|connection| connection.blocked_at());
+    let mut has_checked_rows =
+        !is_renewal && blocked_at.is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
+    if has_checked_rows {
+        fail_locked(link, &mut pending, timeout, false);
+    }
+    let (until, mut maybe_executed) = (Instant::now() + timeout, false);
+    for tries in 1.. {
+        let commands = Vec::from_iter(pending.iter().map(|(command, _)| *command));
+        if commands.is_empty() {
+            return;
+        }
+        // A release that is executed twice would report that the lock was lost.
+        let is_repeatable = !commands
+            .iter()
+            .any(|command| matches!(command.action, Action::Release { .. }));
+        let error = match link.query(timeout, is_repeatable, |table| message(table, &commands)) {
+            Ok(answers) => {
+                return pending
+                    .into_iter()
+                    .zip(answers)
+                    .for_each(|((_, result), answer)| *result = answer.map(Ok));
+            }
+            Err(error) => error,
+        };
+        maybe_executed |= error.maybe_executed;
+        if error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true) {
+            fail_locked(link, &mut pending, timeout, maybe_executed);
+        } else if !error::is_undone(&error) || tries == TRIES || Instant::now() > until {
+            return fail(
+                &mut pending,
+                &StoreError {
+                    maybe_executed,
+                    ..error
+                },
+                |_| true,
+            );
+        }
+    }
+}
+
+/// Removes the commands that would wait for another transaction, and stores their errors.
+fn fail_locked(
+    link: &mut Link,
+    pending: &mut Pending<'_>,
+    timeout: Duration,
+    maybe_executed: bool,
+) {
+    // A read does not wait for the row.
+    let writes = |command: &Command<'_>| !matches!(command.action, Action::Read { .. });
+    let keys = Vec::from_iter(
+        pending
+            .iter()
+            .filter(|(command, _)| writes(command))
+            .map(|(command, _)| command.key),
+    );
+    let locked = link.query(timeout, true, |table| {
+        let locked = table.locked_rows(keys.iter().copied())?;
+        if locked.is_empty() {
+            return Ok(locked);
+        }
+        thread::sleep(SHORT_ROW_WAIT);
+        table.locked_rows(locked)
+    });
+    let (error, locked): (_, Option<HashSet<Bytes>>) = match locked {
+        Ok(locked) => (error::locked_row(), Some(locked)),
+        Err(error) if error::is_lock_timeout(&error) => (error::locked_table(error), None),
+        // An earlier statement is still waiting.
+        Err(error) if error.fault == StoreFault::Busy => (error, None),
+        Err(_) => return,
+    };
+    let is_locked = |command: &Command<'_>| {
+        locked
+            .as_ref()
+            .is_none_or(|keys| writes(command) && keys.contains(command.key))
+    };
+    fail(
+        pending,
+        &StoreError {
+            maybe_executed,
+            ..error
+        },
+        is_locked,
+    );
+}
+
+fn fail(pending: &mut Pending<'_>, error: &StoreError, has_failed: impl Fn(&Command<'_>) -> bool) {
+    for (_, result) in pending.extract_if(.., |(command, _)| has_failed(command)) {
+        *result = Some(Err(error.clone()));
+    }
+}

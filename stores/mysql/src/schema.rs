@@ -1,0 +1,209 @@
+//! Sets up a session, creates the tables and deletes their old rows.
+
+use tenure_client::StoreFault;
+use tenure_client::engine::{Bytes, StoreError};
+
+use crate::error;
+use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, bytes, number};
+
+/// The statements that create the tables of this store. [`open`](crate::open) executes them if the tables are missing. If the user of your
+/// program may not create tables, execute them yourself.
+///
+/// The statements also upgrade the tables of an earlier version without shared locks. That version can still use the tables. It needs the
+/// column `slot`, which is always 0.
+pub const CREATE_TABLES: &str = "\
+create table if not exists tenure_locks (
+  name varbinary(1400) not null, slot int not null default 0, token varbinary(400) not null default '',
+  until_us bigint not null default 0, fence bigint not null default 0,
+  note varbinary(800) not null default '', note_until_us bigint not null default 0,
+  primary key (name)) engine=innodb row_format=dynamic;
+create table if not exists tenure_queue (
+  name varbinary(1400) not null, token varbinary(400) not null,
+  came_us bigint not null, alive_us bigint not null, lease_us bigint not null, most int unsigned not null default 1,
+  primary key (name, token)) engine=innodb row_format=dynamic;
+set @upgrade = (select if(count(*), 'do 0', 'alter table tenure_queue add column most int unsigned not null default 1')
+  from information_schema.columns where table_schema = database() and table_name = 'tenure_queue' and column_name = 'most');
+prepare tenure_upgrade from @upgrade;
+execute tenure_upgrade;
+deallocate prepare tenure_upgrade;
+create table if not exists tenure_holders (
+  name varbinary(1400) not null, token varbinary(400) not null,
+  until_us bigint not null, most int unsigned not null,
+  primary key (name, token), key (name, until_us)) engine=innodb row_format=dynamic;
+create table if not exists tenure_transactions (slot smallint unsigned not null, primary key (slot)) engine=innodb;
+insert ignore into tenure_transactions
+  select s.slot from (select a.i + b.i * 4 + c.i * 16 + d.i * 64 + e.i * 256 + f.i * 1024 + g.i * 4096 as slot
+    from (select 0 i union select 1 union select 2 union select 3) a
+    join (select 0 i union select 1 union select 2 union select 3) b
+    join (select 0 i union select 1 union select 2 union select 3) c
+    join (select 0 i union select 1 union select 2 union select 3) d
+    join (select 0 i union select 1 union select 2 union select 3) e
+    join (select 0 i union select 1 union select 2 union select 3) f
+    join (select 0 i union select 1 union select 2 union select 3) g) s
+  left join tenure_transactions t on t.slot = s.slot where t.slot is null;";
+
+/// Session settings that the statements rely on. A statement waits up to 1 s for a locked row, a locked table or a backup.
+///
+/// With another `completion_type`, `commit` could start a new transaction. Later renewals would then succeed without being committed.
+/// `net_write_timeout` ends a transaction whose client has stopped reading, so that its rows do not stay locked.
+const SETTINGS: &str = "set session transaction isolation level read committed;
+set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483,
+  lock_wait_timeout = 1, net_write_timeout = 2, sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
+
+/// The names of the tables, as SQL.
+const TABLES: &str = "('tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_transactions')";
+
+/// The user-level lock that lets one client at a time create the tables. Clients that all insert the same rows would block each other.
+const CREATING: &str = "concat('tenure:create:', crc32(database()))";
+
+impl MySqlTable<'_> {
+    /// Sets up the session. If `creates_tables` is set, also creates what is missing.
+    pub(crate) fn prepare(&mut self, creates_tables: bool) -> Result<(), StoreError> {
+        let has_tables = self.set_up_session()?;
+        if !creates_tables || has_tables && self.has_transaction_rows()? {
+            return Ok(());
+        }
+        if !self.connection.signals.are_supported {
+            return self.create_tables();
+        }
+        self.query(format!("do get_lock({CREATING}, 50)"))?;
+        self.create_tables()?;
+        self.query(format!("do release_lock({CREATING})")).map(drop)
+    }
+
+    /// Creates what is still missing.
+    fn create_tables(&mut self) -> Result<(), StoreError> {
+        if !self.set_up_session()? {
+            // A client of an earlier version may be creating them now, which can take a while.
+            self.query(format!(
+                "set session innodb_lock_wait_timeout = 50, lock_wait_timeout = 50;{CREATE_TABLES}"
+            ))?;
+            self.set_up_session()?;
+        } else if !self.has_transaction_rows()? {
+            // The client that created the table was interrupted.
+            let last_statement = CREATE_TABLES.rsplit(";\n").next().unwrap_or_default();
+            self.query_optional(last_statement)?;
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if the table for transaction locks is known to be empty.
+    fn has_transaction_rows(&mut self) -> Result<bool, StoreError> {
+        let count = self.query_optional("select 1 from tenure_transactions limit 1")?;
+        Ok(count != Some(0))
+    }
+
+    /// Executes a statement that leases do not need, so that only a broken connection is an error. Returns the number of rows.
+    fn query_optional(&mut self, sql: &str) -> Result<Option<usize>, StoreError> {
+        match self.query(sql.to_owned()) {
+            Err(error) if error.fault == StoreFault::Io => Err(error),
+            rows => Ok(rows.ok().map(|rows| rows.len())),
+        }
+    }
+
+    /// Applies the settings, and checks the server and the existing tables. Returns whether all tables exist.
+    fn set_up_session(&mut self) -> Result<bool, StoreError> {
+        let sql = format!(
+            "{SETTINGS}select {IS_READ_ONLY}, {NOW}, count(*), count(nullif(engine, 'InnoDB')), connection_id()
+              from information_schema.tables where table_schema = database() and table_name in {TABLES}"
+        );
+        let (mut rows, has_user_locks) =
+            match self.query(format!("{sql}; do release_lock('tenure')")) {
+                Err(error) if error::is_unsupported(&error) => (self.query(sql)?, false),
+                rows => (rows?, true),
+            };
+        let row = rows.first_mut().ok_or_else(error::closed)?;
+        if number(row, 0) != 0 {
+            return Err(error::read_only());
+        }
+        self.clock.handle_reply(number(row, 1));
+        if number(row, 3) > 0 {
+            let text = "use the storage engine InnoDB for the tables of Tenure; other engines may not lock rows";
+            return Err(StoreError::new(StoreFault::Unusable, text));
+        }
+        // A proxy can give each statement another session.
+        self.connection.signals.are_supported =
+            has_user_locks && self.connection.is_session(number(row, 4));
+        Ok(number(row, 2) == 4)
+    }
+
+    /// Returns the version of the server, and what can cost locks: settings, a lack of connections, and backups of other tables.
+    pub(crate) fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let variables = [
+            "version",
+            "innodb_flush_log_at_trx_commit",
+            "sync_binlog",
+            "max_connections",
+        ];
+        let variables =
+            variables.map(|name| format!("select '{name}', cast(@@global.{name} as char);"));
+        let rows = self.query(format!(
+            "{}select 'other_tables', count(*) from information_schema.tables
+              where table_schema = database() and table_name not in {TABLES};
+            show global status like 'Threads_connected'",
+            variables.concat()
+        ))?;
+        let fact = |mut row| match (bytes(&mut row, 0)?, bytes(&mut row, 1)?) {
+            (name, value) if *name == *b"Threads_connected" => {
+                Some(("used_connections".into(), value))
+            }
+            fact => Some(fact),
+        };
+        let may_delete = if self.may_delete() { "yes" } else { "no" };
+        let others = [
+            ("may_delete", may_delete),
+            ("encryption", self.connection.encryption),
+        ];
+        let others = others.map(|(name, value)| (name.into(), value.into()));
+        Ok(rows.into_iter().filter_map(fact).chain(others).collect())
+    }
+
+    /// Returns `false` if the server says that the user has no permission to delete rows. Deletes nothing.
+    fn may_delete(&mut self) -> bool {
+        let tables = ["tenure_locks", "tenure_holders", "tenure_queue"];
+        let statements = tables.map(|table| format!("explain delete from {table} where false"));
+        let result = self.query(statements.join(";"));
+        !result.is_err_and(|error| error.fault == StoreFault::Denied)
+    }
+
+    /// Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.
+    pub(crate) fn sweep(&mut self) -> Result<(), StoreError> {
+        let sql = format!(
+            "delete from tenure_queue where alive_us <= {NOW};
+            delete from tenure_holders where until_us < {NOW} - {DAY_US};
+            delete from tenure_locks where greatest(until_us, fence, note_until_us) < {NOW} - {DAY_US}"
+        );
+        self.query(sql).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_databases::mysql::on_both;
+
+    use crate::table::with_table;
+
+    #[test]
+    fn sweep_deletes_rows_that_are_no_longer_needed() {
+        on_both(|server| {
+            let locks = server.connect();
+            let _held = locks.acquire("held").unwrap();
+            locks.acquire("free").unwrap().release().unwrap();
+            locks
+                .lock("fenced")
+                .fenced()
+                .acquire()
+                .unwrap()
+                .release()
+                .unwrap();
+            let rows_after_sweep = || {
+                with_table(server, |table| table.sweep().unwrap());
+                server.sql("select cast(name as char) from tenure_locks order by name")
+            };
+            // Its next holder must get a higher fencing token.
+            assert_eq!(rows_after_sweep(), ["lock:fenced", "lock:held"]);
+            server.sql("update tenure_locks set fence = fence - 90000000000 where fence > 0");
+            assert_eq!(rows_after_sweep(), ["lock:held"]);
+        });
+    }
+}

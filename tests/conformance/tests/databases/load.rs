@@ -1,0 +1,117 @@
+//! Tests of one client with many requests, on a server that is far away.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use tenure_client::{Config, LockOptions};
+use tenure_conformance::backends::{Database, InDatabase};
+use tenure_tests::{Proxy, Side};
+use tokio::runtime::Builder;
+use tokio::task::JoinSet;
+
+use super::{LONG, connect_to, on_each_database, start_proxy};
+
+const REQUESTS: usize = 200;
+
+/// Starts a proxy that adds this many milliseconds to each round trip. Returns it with its URL.
+fn far(database: &InDatabase, ms: u64) -> (Proxy, String) {
+    let (proxy, url) = start_proxy(&database.url());
+    proxy.delay(Side::ToServer, Duration::from_millis(ms));
+    (proxy, url)
+}
+
+/// Returns the name and the options of a request. Each kind of lock gets some of the requests.
+fn request(number: usize) -> (String, LockOptions) {
+    let (name, options) = (number.to_string(), LockOptions::new().lease(10 * LONG));
+    match number % 7 {
+        0 => (name, options),
+        1 => (name, options.fenced()),
+        2 => (name, options.fair()),
+        3 => (name, options.rotate_token()),
+        4 => (name, options.min_hold(Duration::from_millis(1))),
+        5 => (name, options.limit(2)),
+        _ => ("many readers".to_owned(), options.shared()),
+    }
+}
+
+/// Runs futures at the same time, and checks that they share their round trips.
+async fn together<T: Send + 'static>(
+    proxy: &Proxy,
+    what: &str,
+    futures: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
+) -> Vec<T> {
+    let before = proxy.counts().round_trips;
+    let results = futures.collect::<JoinSet<_>>().join_all().await;
+    let round_trips = proxy.counts().round_trips - before;
+    println!("{what}: {round_trips} round trips");
+    assert!(round_trips < 25);
+    results
+}
+
+#[test]
+fn requests_of_all_kinds_share_their_round_trips() {
+    on_each_database(|kind, database| {
+        // With a short delay, replies could arrive while a long message is still being sent, and would count as round trips.
+        let (proxy, url) = far(database, 100);
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let config = Config::from_url(&url).unwrap().reply_timeout(LONG);
+            let open = || match kind {
+                Database::PostgreSql => tenure_tokio::open_with(&config, tenure_postgres::open),
+                _ => tenure_tokio::open_with(&config, tenure_mysql::open),
+            };
+            let (locks, others) = (open().unwrap(), open().unwrap());
+            locks.ready().await.unwrap();
+            others.ready().await.unwrap();
+            let requests = || (0..REQUESTS).map(request);
+            let acquire = |(name, options)| locks.lock(name).options(options).acquire();
+            let held = together(&proxy, "acquire", requests().map(acquire)).await;
+            let renew = held.into_iter().map(Result::unwrap).map(async |lock| {
+                lock.renew_now().await.unwrap();
+                lock
+            });
+            let held = together(&proxy, "renew", renew).await;
+            let inspect = requests().map(|(name, _)| others.inspect(name));
+            let found = together(&proxy, "inspect", inspect).await;
+            assert!(found.into_iter().all(|found| found.unwrap().is_some()));
+            let attempts = requests().map(|(name, _)| others.lock(name).try_acquire());
+            for attempt in together(&proxy, "refuse", attempts).await {
+                assert!(attempt.unwrap().acquired().is_none());
+            }
+            let release = held.into_iter().map(|lock| lock.release());
+            for released in together(&proxy, "release", release).await {
+                assert!(released.unwrap().confirmed);
+            }
+            assert!(others.list("").await.unwrap().names.is_empty());
+        });
+    });
+}
+
+#[test]
+fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
+    on_each_database(|_, database| {
+        let (_proxy, url) = far(database, 20);
+        let (locks, lease) = (&connect_to(&url), Duration::from_secs(4));
+        let kinds = [2, 3, 5, 7].map(request);
+        let held = kinds.map(|(name, options)| {
+            let request = locks.lock(format!("held {name}")).options(options);
+            request.lease(lease).acquire().unwrap()
+        });
+        let is_over = &AtomicBool::new(false);
+        thread::scope(|scope| {
+            for (name, options) in (0..REQUESTS).map(request) {
+                let request = locks.lock(name).options(options).wait(LONG);
+                scope.spawn(move || {
+                    while !is_over.load(Ordering::Relaxed) {
+                        request.clone().acquire().unwrap().release().unwrap();
+                    }
+                });
+            }
+            let lost = held[0].lost_timeout(lease);
+            is_over.store(true, Ordering::Relaxed);
+            assert_eq!(lost, None);
+        });
+        assert!(held.iter().all(|lock| lock.is_held()));
+    });
+}
