@@ -18,8 +18,9 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The store is tested with MariaDB 10.11 and MySQL 9.7. Each client has one connection. To acquire, renew or release a lock takes one
-//! round trip. One `update` renews all exclusive locks that are due at the same time, and another renews all holders of shared locks.
+//! The store is tested with MariaDB 10.11 and MySQL 9.7. To acquire, renew or release a lock takes one round trip, and commands
+//! that are due at the same time share it. Each client has one connection. It can open a second one to [wait](#waiting), and at most once a
+//! minute a third one to delete old rows.
 //!
 //! With [`polling_only`](tenure_client::Config::polling_only), the client sends nothing between two renewals, and does not notice if the
 //! connection ends. After a second without a statement, a release then takes two round trips: the first one tests the connection. The store
@@ -40,10 +41,15 @@
 //!
 //! # Waiting
 //!
-//! These servers do not notify clients. While a request waits, its client reads the rows of all locks for which it waits 40 times a second,
-//! in one statement. After a release, the next waiter acquires the lock within about 25 ms.
+//! These servers do not notify clients. So each request holds a user-level lock (`GET_LOCK`) whose name begins with `tenure:`, and a waiter
+//! waits in the server for that of the holder, or of the waiter before it. A release wakes it at once. A client that holds no exclusive
+//! lock waits on its only connection.
 //!
-//! While locks are held and no request waits, the client checks twice a second whether one was released by force.
+//! A client waits in this way for one lock at a time. It polls for other locks, for a lock that is shared, behind a proxy, and if the holder
+//! has an earlier version of Tenure or holds more than 256 locks. It starts with 40 checks a second. While the lock does not change, the
+//! time between two checks grows to an eighth of the time waited, and at most to a second.
+//!
+//! While locks are held, the client checks twice a second whether one was released by force.
 //!
 //! # Session locks
 //!

@@ -76,7 +76,11 @@ pub(crate) fn execute(
         };
         maybe_executed |= error.maybe_executed;
         if error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true) {
-            fail_locked(link, &mut pending, timeout, maybe_executed);
+            if !fail_locked(link, &mut pending, timeout, maybe_executed) && pending.len() > 1 {
+                return pending
+                    .into_iter()
+                    .for_each(|one| execute(link, message, vec![one], timeout));
+            }
         } else if !error::is_undone(&error) || tries == TRIES || Instant::now() > until {
             return fail(
                 &mut pending,
@@ -90,13 +94,14 @@ pub(crate) fn execute(
     }
 }
 
-/// Removes the commands that would wait for another transaction, and stores their errors.
+/// Removes the commands that would wait for another transaction, and stores their errors. Returns `false` if the server
+/// cannot say which they are, like MariaDB 10.5.
 fn fail_locked(
     link: &mut Link,
     pending: &mut Pending<'_>,
     timeout: Duration,
     maybe_executed: bool,
-) {
+) -> bool {
     // A read does not wait for the row.
     let writes = |command: &Command<'_>| !matches!(command.action, Action::Read { .. });
     let keys = Vec::from_iter(
@@ -118,7 +123,7 @@ fn fail_locked(
         Err(error) if error::is_lock_timeout(&error) => (error::locked_table(error), None),
         // An earlier statement is still waiting.
         Err(error) if error.fault == StoreFault::Busy => (error, None),
-        Err(_) => return,
+        Err(_) => return false,
     };
     let is_locked = |command: &Command<'_>| {
         locked
@@ -133,6 +138,7 @@ fn fail_locked(
         },
         is_locked,
     );
+    true
 }
 
 fn fail(pending: &mut Pending<'_>, error: &StoreError, has_failed: impl Fn(&Command<'_>) -> bool) {

@@ -14,10 +14,10 @@ use super::{LONG, connect_to, on_each_database, start_proxy};
 
 const REQUESTS: usize = 200;
 
-/// Starts a proxy that adds this many milliseconds to each round trip. Returns it with its URL.
-fn far(database: &InDatabase, ms: u64) -> (Proxy, String) {
+/// Starts a proxy that adds 20 ms to each round trip. Returns it with its URL.
+fn far(database: &InDatabase) -> (Proxy, String) {
     let (proxy, url) = start_proxy(&database.url());
-    proxy.delay(Side::ToServer, Duration::from_millis(ms));
+    proxy.delay(Side::ToServer, Duration::from_millis(20));
     (proxy, url)
 }
 
@@ -52,8 +52,7 @@ async fn together<T: Send + 'static>(
 #[test]
 fn requests_of_all_kinds_share_their_round_trips() {
     on_each_database(|kind, database| {
-        // With a short delay, replies could arrive while a long message is still being sent, and would count as round trips.
-        let (proxy, url) = far(database, 100);
+        let (proxy, url) = far(database);
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let config = Config::from_url(&url).unwrap().reply_timeout(LONG);
@@ -65,9 +64,11 @@ fn requests_of_all_kinds_share_their_round_trips() {
             locks.ready().await.unwrap();
             others.ready().await.unwrap();
             let requests = || (0..REQUESTS).map(request);
-            let acquire = |(name, options)| locks.lock(name).options(options).acquire();
+            // Requests that wait for the same name would take turns (rule S9).
+            let acquire = |(name, options)| locks.lock(name).options(options).try_acquire();
             let held = together(&proxy, "acquire", requests().map(acquire)).await;
-            let renew = held.into_iter().map(Result::unwrap).map(async |lock| {
+            let renew = held.into_iter().map(async |attempt| {
+                let lock = attempt.unwrap().acquired().unwrap();
                 lock.renew_now().await.unwrap();
                 lock
             });
@@ -91,7 +92,7 @@ fn requests_of_all_kinds_share_their_round_trips() {
 #[test]
 fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
     on_each_database(|_, database| {
-        let (_proxy, url) = far(database, 20);
+        let (_proxy, url) = far(database);
         let (locks, lease) = (&connect_to(&url), Duration::from_secs(4));
         let kinds = [2, 3, 5, 7].map(request);
         let held = kinds.map(|(name, options)| {
