@@ -2,8 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{iter, thread};
 
 use tenure_client::engine::{
     Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Reply, StoreError,
@@ -97,23 +97,16 @@ impl MySql {
         let keeps_place = |command: &Command<'_>| {
             others.get(command.key) == Some(&1) && self.watch.only_keeps_place(command)
         };
-        // Shared locks have their own message, so that a problem with their table does not cost exclusive locks.
-        let first: [(Message, &dyn Fn(&Command<'_>) -> bool); 2] = [
-            (batch::renew_shares, &renews_share),
-            (batch::keep_places, &keeps_place),
-        ];
-        let messages = first.into_iter().chain(iter::repeat_n(
-            (batch::execute as Message, &(|_: &Command<'_>| true) as _),
-            retry::TRIES,
-        ));
         let mut answers = vec![None; commands.len()];
-        for (message, is_for) in messages {
-            let chosen = commands
-                .iter()
-                .zip(&mut answers)
-                .filter(|(command, answer)| answer.is_none() && is_for(command));
+        let mut send = |message: Message, is_for: &dyn Fn(&Command<'_>) -> bool| {
+            let chosen = commands.iter().zip(&mut answers);
+            let chosen = chosen.filter(|(command, answer)| answer.is_none() && is_for(command));
             retry::execute(&mut self.link, message, chosen.collect(), timeout);
-        }
+        };
+        // Shared locks have their own message, so that a problem with their table does not cost exclusive locks.
+        send(batch::renew_shares, &renews_share);
+        send(batch::keep_places, &keeps_place);
+        (0..retry::TRIES).for_each(|_| send(batch::execute, &|_| true));
         let replies = commands.iter().zip(answers).map(|(command, answer)| {
             let answer = answer.unwrap_or_else(|| Err(error::too_many_changes()))?;
             self.handle_answer(command, &answer);
