@@ -57,6 +57,10 @@ pub(crate) struct SessionLockName {
 }
 
 impl SessionLockName {
+    fn literal(&self) -> String {
+        format!("_utf8mb4 {}", Hex(self.text.as_bytes()))
+    }
+
     fn chars_to_compare(&self) -> impl Iterator<Item = char> {
         self.text.chars().map(|char| match self.ignores_case {
             true => char.to_lowercase().next().unwrap_or(char),
@@ -103,23 +107,20 @@ impl MySqlSession {
         }
     }
 
-    /// Evaluates an expression for each name. The result is one row, which begins with the id of the session. If `sets_idle_timeout`
-    /// is `false`, the session keeps its idle timeout, which saves two statements if the next lock follows soon.
+    /// Evaluates an expression for each name. The result is one row, which begins with the id of the session.
     fn query(
         &mut self,
         timeout: Duration,
         names: &[SessionLockName],
-        sets_idle_timeout: bool,
         expression: impl Fn(&str) -> String,
     ) -> Result<Row, StoreError> {
-        let columns = names.iter().map(|name| {
-            let name = format!("_utf8mb4 {}", Hex(name.text.as_bytes()));
-            format!(", {}", expression(&name))
-        });
+        // Without an alias, the reply would repeat each expression as the name of its column.
+        let columns = names
+            .iter()
+            .map(|name| format!(", {} a", expression(&name.literal())));
         let columns: String = columns.collect();
-        let mut sql = format!("select connection_id(){columns}, {IS_READ_ONLY}");
-        let sets_idle_timeout =
-            sets_idle_timeout && self.applied_idle_timeout != Some(self.idle_timeout);
+        let mut sql = format!("select connection_id(){columns}, {IS_READ_ONLY} a");
+        let sets_idle_timeout = self.applied_idle_timeout != Some(self.idle_timeout);
         if sets_idle_timeout {
             sql = format!("set session wait_timeout = {}; {sql}", self.idle_timeout);
             self.applied_idle_timeout = None;
@@ -197,7 +198,7 @@ impl Session for MySqlSession {
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
         // The server would grant a lock to the same session twice, and it may treat two names as the same.
-        let mut row = self.query(timeout, names, true, |name| {
+        let mut row = self.query(timeout, names, |name| {
             format!("if(is_used_lock({name}) = connection_id(), 0, get_lock({name}, 0))")
         })?;
         Ok((1..=names.len())
@@ -205,11 +206,15 @@ impl Session for MySqlSession {
             .collect())
     }
 
+    /// The session keeps its idle timeout until the next check. That saves two statements if the next lock follows soon.
     fn unlock(&mut self, names: &[SessionLockName], timeout: Duration) -> Result<(), StoreError> {
-        let unlocked = self.query(timeout, names, false, |name| {
-            format!("release_lock({name})")
-        });
-        unlocked.map(drop)
+        let calls = names
+            .iter()
+            .map(|name| format!(", release_lock({})", name.literal()));
+        let connection = self.connection.as_mut().map_err(|error| error.clone())?;
+        connection
+            .query(timeout, format!("do 0{}", String::from_iter(calls)))
+            .map(drop)
     }
 
     fn owners(
@@ -217,7 +222,7 @@ impl Session for MySqlSession {
         names: &[SessionLockName],
         timeout: Duration,
     ) -> Result<Vec<Owner>, StoreError> {
-        let mut row = self.query(timeout, names, true, |name| format!("is_used_lock({name})"))?;
+        let mut row = self.query(timeout, names, |name| format!("is_used_lock({name})"))?;
         let own = number(&mut row, 0);
         let owner = |at| match number(&mut row, at) {
             0 => Owner::Nobody,
