@@ -247,3 +247,25 @@ fn instances_of_the_migration_recipe_leave_connections_for_the_migration() {
         assert!(instance.wait().unwrap().success());
     }
 }
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn sql_of_the_migration_recipe_works_on_mysql_and_mariadb() {
+    tenure_databases::mysql::on_both(|server| {
+        let recipe = include_str!("../../../docs/recipes.md");
+        let between = |start, end| {
+            recipe
+                .split(start)
+                .nth(1)
+                .unwrap()
+                .split(end)
+                .next()
+                .unwrap()
+        };
+        server.sql(between("-- MySQL and MariaDB\n", ";\n```"));
+        let url = server.url_of("locks:secret", "locks");
+        assert_eq!(output_of(&mut tenure_on(&url, &["run", "a", "true"])).0, 0);
+        let (mut session, _earlier) = (server.session(), server.session());
+        assert_ne!(session.sql(between("mysql -Nse \"", "\")")), ["0"]);
+    });
+}

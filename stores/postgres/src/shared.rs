@@ -21,10 +21,32 @@ use crate::table::{durable, is_shared, micros, now, write_time};
 ///
 /// `between 0 and` makes the server expect only a few such rows, so that it uses the index.
 pub(crate) const REMOVE_OVER: &str = concat!(
-    "with q as (delete from tenure_queue where key = KEY and alive_us <= (select ", now!(), "))
-    delete from tenure_holders where key = KEY and (token = any (EARLIER) or until_us between 0 and (
-      select case when ", is_shared!("l"), " then ", now!(), " else 9223372036854775807 end from tenure_locks l where l.key = KEY))"
+    "with q as (delete from tenure_queue where key = KEY and alive_us <= (select ",
+    now!(),
+    ")),
+    e as (delete from tenure_holders where key = KEY and token = any (EARLIER))
+    delete from tenure_holders where key = KEY and until_us between 0 and (
+      select case when ",
+    is_shared!("l"),
+    " then ",
+    now!(),
+    " else 9223372036854775807 end from tenure_locks l where l.key = KEY)"
 );
+
+/// Reads the queue, and the number and the lowest limit of the holders if `$are_valid`. 4294967295 means no limit. The count stops
+/// above the highest limit that matters, so that the time does not grow with the number of readers.
+macro_rules! queue_and_holders {
+    ($are_valid:literal) => {
+        concat!(
+            "queue as materialized (select token, came_us, lease_us, most from tenure_queue where key = KEY),
+    lowest as materialized (select min(most) most from tenure_holders where key = KEY and most < 4294967295 and ", $are_valid, "),
+    holders as materialized (select most, (select true from tenure_holders where key = KEY and token = WAITING) is not null has_waiter,
+        (select count(*) from (select from tenure_holders where key = KEY and ", $are_valid, " limit coalesce(
+          greatest(lowest.most, nullif(MOST, 4294967295), (select max(most) from queue where most < 4294967295)), 1) + 1) h) number
+      from lowest)"
+        )
+    };
+}
 
 /// Grants the lock to the next waiters that can share it, up to 100 at once, and notifies their clients.
 ///
@@ -50,10 +72,7 @@ macro_rules! admit {
 pub(crate) const ACQUIRE: &str = concat!(
     "with c as materialized (select ", now!(), " us),
     lock as materialized (select l.*, l.until_us > c.us and not ", is_shared!("l"), " is_exclusive from c, tenure_locks l where l.key = KEY),
-    holders as materialized (select count(*) number, min(most) most,
-        exists (select from tenure_holders where key = KEY and token = WAITING) has_waiter
-      from tenure_holders where key = KEY),
-    queue as materialized (select token, came_us, lease_us, most from tenure_queue where key = KEY),
+    ", queue_and_holders!("true"), ",
     first as materialized (select * from queue order by came_us, token limit 1),
     own as materialized (select least((select came_us from queue where token = WAITING), c.us - AGE) came_us from c),
     turn as materialized (select case when lock.is_exclusive then coalesce(lock.token = WAITING, false)
@@ -120,8 +139,7 @@ pub(crate) const RELEASE: &str = concat!(
     "with c as materialized (select ", now!(), " us),
     lock as materialized (select l.*, l.until_us > c.us is_held, coalesce(", is_shared!("l"), ", false) is_shared
       from c, tenure_locks l where l.key = KEY),
-    holders as materialized (select count(*) number, min(h.most) most from lock, tenure_holders h where is_shared and h.key = KEY),
-    queue as materialized (select token, came_us, lease_us, most from tenure_queue where key = KEY),
+    ", queue_and_holders!("(select is_shared from lock)"), ",
     waiting as materialized (select * from queue where token is distinct from WAITING
       union all select WAITING, least((select came_us from queue where token = WAITING), c.us - AGE), LEASE, MOST from c, lock where WAITING is not null),
     first as materialized (select * from waiting order by came_us, token limit 1),

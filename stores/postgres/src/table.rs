@@ -30,6 +30,7 @@ create table if not exists tenure_holders (
   key bytea not null, token bytea not null, until_us bigint not null, most bigint not null,
   primary key (key, token));
 create index if not exists tenure_holders_until on tenure_holders (key, until_us);
+create index if not exists tenure_holders_most on tenure_holders (key, most) where most < 4294967295;
 create table if not exists tenure_queue (
   key bytea not null, token bytea not null, came_us bigint not null, alive_us bigint not null, lease_us bigint not null,
   most bigint not null default 1, primary key (key, token));

@@ -213,10 +213,17 @@ fn no_statement_scans_tables_that_have_grown_since_it_was_planned() {
         (0..3).for_each(|_| use_every_statement());
         admin.run(&format!(
             "insert into tenure_locks (key, until_us) select ('other' || n)::bytea, 9e15 from generate_series(1, {ROWS}) n;
-            insert into tenure_holders select ('other' || n)::bytea, 't', 9e15, 1 from generate_series(1, {ROWS}) n;
+            insert into tenure_locks (key, token, until_us) values ('lock:crowded', '*', 9e15);
+            insert into tenure_holders select 'lock:crowded', n::text::bytea, 9e15, 4294967295 from generate_series(1, {ROWS}) n;
             insert into tenure_queue select ('other' || n)::bytea, 't', 0, 9e15, 1 from generate_series(1, {ROWS}) n"
         ));
         use_every_statement();
+        // If the statistics say that the table is empty, the server may read all holders of one lock until it is analyzed again.
+        for locks in clients.iter().filter(|_| !is_analyzed) {
+            let lock = locks.lock("crowded").shared().acquire().unwrap();
+            lock.renew_now().unwrap();
+            lock.release().unwrap();
+        }
         // A process reports its statistics when it ends.
         drop((clients, pooler));
         let others = "select count(*) from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()";
