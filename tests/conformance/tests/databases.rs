@@ -156,7 +156,7 @@ fn lock_dropped_after_its_runtime_ended_is_still_released() {
 #[test]
 fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
     let database = InDatabase::on_own_server(Database::PostgreSql).unwrap();
-    let locks = connect_to(&format!("{}?reply_timeout=1s", database.url()));
+    let locks = connect_to(&format!("{}?reply_timeout=2s", database.url()));
     let held = locks.lock("held").lease(LONG).acquire().unwrap();
     let wait_for = |standby: &str| {
         let set = format!("alter system set synchronous_standby_names = '{standby}'");
@@ -167,6 +167,7 @@ fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
     thread::sleep(IDLE);
     let error = locks.try_acquire("a").unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert!(error.to_string().contains("synchronous standby"), "{error}");
     wait_for("");
     assert!(locks.lock("a").wait(LONG).acquire().is_ok());
     assert!(held.release().unwrap().confirmed);
