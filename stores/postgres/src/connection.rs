@@ -134,6 +134,7 @@ impl PostgresConnection {
     /// Executes messages in order, in one round trip. Each is a transaction of its own.
     ///
     /// If a reply is missing, cancels the message. Otherwise, a server process that waits for a standby would outlive the connection.
+    /// It never does so through a pooler: the driver closes its request at once, and this can crash PgBouncer 1.18.
     pub(crate) fn messages(
         &self,
         timeout: Duration,
@@ -144,7 +145,11 @@ impl PostgresConnection {
             Arc::clone(&self.login.cancel),
             Arc::clone(&self.login.missed_standby),
         );
-        let early = CANCEL_EARLY_BY.min(timeout / 8);
+        let may_cancel = self.prepared.is_some();
+        let early = match may_cancel {
+            true => CANCEL_EARLY_BY.min(timeout / 8),
+            false => Duration::ZERO,
+        };
         let (replies, cancelling) = self.runtime.run(async move {
             let cancel_at = time::Instant::now() + (timeout - early);
             // A cancelled commit looks like a success, although the standby does not have it. So no later reply counts.
@@ -152,8 +157,7 @@ impl PostgresConnection {
             let execute = |sql: String| async move {
                 let mut reply = pin!(client.simple_query(&sql));
                 let in_time = time::timeout_at(cancel_at, &mut reply).await;
-                let cancelling = in_time
-                    .is_err()
+                let cancelling = (may_cancel && in_time.is_err())
                     .then(|| tokio::spawn(time_limited(CANCEL_TIMEOUT, cancel())));
                 if cancelling.is_some() {
                     time_limited(early, reply).await;

@@ -33,6 +33,22 @@ pub(crate) fn session_settings() -> String {
     settings.replace("set local", "set")
 }
 
+/// Ends the server processes of this user whose messages have waited for a standby for so long that their clients have given up. Returns
+/// whether there were any. This is for clients behind a pooler, which cannot cancel their messages.
+pub(crate) fn end_stuck_commits(
+    connection: &PostgresConnection,
+    timeout: Duration,
+) -> Result<bool, StoreError> {
+    let sql = format!(
+        "select pg_terminate_backend(pid) from pg_stat_activity where wait_event = 'SyncRep' and usename = current_user
+          and query_start < now() - interval '4 s' and starts_with(query, '{SETTINGS}')"
+    );
+    let reply = connection.message(timeout, sql)?;
+    Ok(reply
+        .iter()
+        .any(|part| matches!(part, SimpleQueryMessage::Row(_))))
+}
+
 /// A placeholder in capitals, its SQL type, and the value that replaces it.
 pub(crate) type Parameter = (&'static str, &'static str, String);
 

@@ -15,7 +15,7 @@ use crate::address::Address;
 use crate::batch::{self, SHORT_LOCK_TIMEOUT};
 use crate::connection::PostgresConnection;
 use crate::login::Listener;
-use crate::message::MAX_LOCK_TIMEOUT;
+use crate::message::{self, MAX_LOCK_TIMEOUT};
 use crate::table::{PostgresTable, unsigned};
 use crate::{error, facts, schema, shared, sweep};
 
@@ -140,6 +140,10 @@ impl Postgres {
         if !self.is_pooled {
             table.set_up_session()?;
             connection.prepared = Some(Default::default());
+        } else if self.creates_tables
+            && message::end_stuck_commits(&connection, table.timeout).unwrap_or(false)
+        {
+            return Err(error::no_standby());
         }
         Ok(connection)
     }

@@ -261,3 +261,28 @@ fn error_behind_a_pooler_names_its_pause_after_a_restart() {
         error.to_string().contains("server_login_retry")
     });
 }
+
+#[test]
+fn missing_standby_is_named_behind_a_pooler_which_gets_no_cancel_request() {
+    let server = Server::start(&[
+        "synchronous_standby_names=nobody",
+        "synchronous_commit=local",
+    ]);
+    let database = server.database();
+    let admin = database.session();
+    admin.run(tenure_postgres::CREATE_TABLES);
+    admin.run("alter role tenure set synchronous_commit = on");
+    let pooler = Pooler::start(&database);
+    let locks = pooler.connect();
+    locks.try_acquire("a").unwrap_err();
+    wait_until("the error names the standby", || {
+        let error = locks.try_acquire("a").unwrap_err();
+        error.to_string().contains("synchronous standby")
+    });
+    wait_until("the first commit no longer waits", || {
+        server
+            .log()
+            .contains("canceling the wait for synchronous replication and terminating")
+    });
+    assert!(!server.log().contains("due to user request"));
+}

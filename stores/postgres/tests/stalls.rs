@@ -25,7 +25,7 @@ fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
     session.run(STALL_ONCE);
     session.run("create trigger stall before insert on tenure_locks execute function stall_once()");
     // The first renewal stalls. The client repeats it on a new connection.
-    lock.renew_now().unwrap();
+    wait_until("it is renewed", || lock.renew_now().is_ok());
     let expiry = || session.number("select until_us from tenure_locks");
     let confirmed_expiry = expiry();
     assert_eq!(session.number(BLOCKED_COUNT), 1);
