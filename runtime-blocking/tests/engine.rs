@@ -152,7 +152,7 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
         }
 
         fn max_batch_size(&self) -> usize {
-            usize::MAX
+            10
         }
 
         fn execute(
@@ -192,6 +192,7 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
     let locks = open_with(&Config::in_memory(), |runtime, config| {
         open_engine(runtime, config, DistantStore(sender))
     })?;
+    // With batches of 10, a dropped set needs more jobs than one guard would execute.
     let request = locks.lock_all((0..100).map(|number| number.to_string()));
     let expect_batches = || {
         let sizes = Vec::from_iter(batch_sizes.try_iter());

@@ -45,7 +45,7 @@ const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before `--wait forever` repeats a request that failed because the store was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Acquires all locks, in the way of [`tenure::RequestAll::acquire`]: it waits for one lock at a time, and then tries all later ones at
+/// Acquires all locks, in the way of [`tenure::RequestAll::acquire`]: it waits for one lock at a time, and then tries later ones at
 /// once. Every `tenure run` waits in the same order, which prevents deadlocks.
 pub(super) fn acquire_all(
     args: &RunArgs,
@@ -70,6 +70,7 @@ pub(super) fn acquire_all(
         }
     }
     let (mut acquired, mut holder) = (UnusedLocks::default(), None);
+    let mut window = usize::MAX;
     while let Some(name) = names.get(acquired.0.len()) {
         let request = locks.lock(name.as_bytes()).options(options.clone());
         let request = request.wait(time_left().map_or(Wait::Forever, Wait::from));
@@ -94,9 +95,12 @@ pub(super) fn acquire_all(
             if remaining.is_empty() {
                 break;
             }
-            let request = locks.lock_all(remaining.iter().map(|name| name.as_bytes()));
+            let request = locks.lock_all(remaining.iter().take(window).map(|name| name.as_bytes()));
             spawn_attempts(request.options(options.clone()), sender.clone())?;
-            holder = match wait_for_attempts(inbox, &mut acquired) {
+            let held_before = acquired.0.len();
+            let result = wait_for_attempts(inbox, &mut acquired);
+            window = 2 * (acquired.0.len() - held_before + 1);
+            holder = match result {
                 Ok(None) => continue,
                 Ok(holder) => holder,
                 // If the error lasts, the wait for that lock reports it.

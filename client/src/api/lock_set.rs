@@ -80,7 +80,7 @@ impl RequestAll {
     /// Waits until all these locks are acquired. The limit set by [`wait`](RequestAll::wait) applies to the whole request, not to each
     /// lock.
     ///
-    /// The client waits for one lock at a time, in the order of the names. Whenever it gets a lock, it tries all the later ones at once,
+    /// The client waits for one lock at a time, in the order of the names. Whenever it gets a lock, it tries later ones at once,
     /// and keeps those that come before the first taken lock. So a set of free locks costs two round trips. The limit does not cut these
     /// attempts short.
     ///
@@ -101,7 +101,7 @@ impl RequestAll {
         };
         let time_left = || deadline.map(|deadline| deadline.saturating_since(self.locks.now()));
         let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
-        let mut holder = None;
+        let (mut holder, mut window) = (None, usize::MAX);
         while let Some(name) = self.names.iter().nth(locks.0.len()) {
             let wait = time_left().map_or(Wait::Forever, Wait::from);
             let lock = self.request(name).wait(wait).acquire().await;
@@ -109,7 +109,12 @@ impl RequestAll {
                 .0
                 .push(lock.map_err(|error| error.or_timed_out(holder))?);
             loop {
-                holder = match self.try_remaining(&mut locks).await {
+                let held_before = locks.0.len();
+                let result = self.try_next(window, &mut locks).await;
+                // If many locks are taken, trying all later ones after each wait would cost a quadratic number of commands.
+                window = 2 * (locks.0.len() - held_before + 1);
+                holder = match result {
+                    Ok(None) if locks.0.len() < self.names.len() => continue,
                     Err(error) if time_left() == Some(Duration::ZERO) => return Err(error),
                     // If the error lasts, the wait for that lock reports it.
                     result => result.unwrap_or(None),
@@ -144,7 +149,7 @@ impl RequestAll {
     /// See [`Request::try_acquire`].
     pub async fn try_acquire(self) -> Result<Attempt<LockSet>, Error> {
         let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
-        Ok(match self.try_remaining(&mut locks).await? {
+        Ok(match self.try_next(usize::MAX, &mut locks).await? {
             Some(holder) => Attempt::Held(holder),
             None => Attempt::Acquired(locks.into_lock_set()),
         })
@@ -155,16 +160,20 @@ impl RequestAll {
     #[doc(hidden)]
     pub async fn try_acquire_in_order(self) -> (Vec<Lock>, Result<Option<Holder>, Error>) {
         let mut locks = AcquiredSoFar(Vec::new());
-        let holder = self.try_remaining(&mut locks).await;
+        let holder = self.try_next(usize::MAX, &mut locks).await;
         (take(&mut locks.0), holder)
     }
 
-    /// Makes one attempt for each name that comes after those in `locks`, all at the same time. Adds the locks that come before the first
+    /// Makes one attempt for each of the next `count` names after those in `locks`, all at the same time. Adds the locks that come before the first
     /// one that was not acquired, and returns the holder of that lock.
     ///
     /// The later locks are released, because holding one of them during a wait for an earlier lock could cause a deadlock.
-    async fn try_remaining(&self, locks: &mut AcquiredSoFar) -> Result<Option<Holder>, Error> {
-        let names = self.names.iter().skip(locks.0.len());
+    async fn try_next(
+        &self,
+        count: usize,
+        locks: &mut AcquiredSoFar,
+    ) -> Result<Option<Holder>, Error> {
+        let names = self.names.iter().skip(locks.0.len()).take(count);
         let attempts = Vec::from_iter(names.map(|name| self.request(name).try_acquire()));
         let (held_before, mut acquired_count, mut holder) =
             (locks.0.len(), attempts.len(), Ok(None));
@@ -212,9 +221,11 @@ fn end_all(locks: Vec<Lock>, end: fn(Lock)) {
     let Some(handle) = locks.first().map(|lock| Arc::clone(&lock.handle)) else {
         return;
     };
+    let count = locks.len();
     without_blocking(|| locks.into_iter().for_each(end));
     if let Ok(store) = handle.store() {
-        store.complete_releases();
+        // One call executes only a few jobs, and some stores need a job for each release.
+        (0..count).for_each(|_| store.complete_releases());
     }
 }
 

@@ -1,6 +1,6 @@
 //! The order in which queued jobs run, and which of them share a call to the store.
 //!
-//! Renewals go first, so a renewal waits for at most one call. All other commands keep their order. A command can overtake a query, but a
+//! Renewals go first, so a renewal waits for at most one call with other jobs. All other commands keep their order. A command can overtake a query, but a
 //! query never overtakes a command.
 
 use std::collections::VecDeque;

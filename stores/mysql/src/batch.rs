@@ -7,10 +7,11 @@ use tenure_core::store::AfterRelease;
 
 use crate::connection::BEGIN;
 use crate::fair::{self, AttemptParameters};
+use crate::key_row::MySqlKeyRow;
 use crate::plain::{self, new_token, tokens};
 use crate::reply::{Answer, answer, key_state};
 use crate::shared;
-use crate::table::{Hex, MySqlKeyRow, MySqlTable, NOW, begin, column};
+use crate::table::{Hex, MySqlTable, NOW, begin, column};
 
 /// The answers to the commands of a message. `None` for a command that must be passed to [`execute`] afterwards.
 pub(crate) type Answers = Result<Vec<Option<Answer>>, StoreError>;

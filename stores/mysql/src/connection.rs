@@ -248,7 +248,9 @@ async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, RowsResult) {
         is_usable = conn.query_drop(rollback).await.is_ok();
     }
     let error = error::of(&error);
-    let maybe_executed = error.maybe_executed || (was_executed && !sql.starts_with(BEGIN));
+    // A time limit can also end the statement for signals, which follows the commit.
+    let is_rolled_back = sql.starts_with(BEGIN) && !error::is_time_limit(&error);
+    let maybe_executed = error.maybe_executed || (was_executed && !is_rolled_back);
     let error = StoreError {
         maybe_executed,
         ..error

@@ -167,6 +167,11 @@ pub(crate) fn is_unsupported(error: &StoreError) -> bool {
     error.text.ends_with("(1105)") || error.text.ends_with("(1235)")
 }
 
+/// Returns whether the server has ended a statement because of its limit on the time of statements.
+pub(crate) fn is_time_limit(error: &StoreError) -> bool {
+    error.text.ends_with("(1969)") || error.text.ends_with("(3024)")
+}
+
 /// Returns whether a table is missing.
 pub(crate) fn is_missing_table(error: &StoreError) -> bool {
     error.text.ends_with("(1146)")

@@ -10,9 +10,10 @@ use tenure_client::engine::{Bytes, Command};
 use tenure_core::config::Sharing;
 use tenure_core::store::{QueueOptions, Waiter};
 
+use crate::key_row::Select;
 use crate::plain::new_token;
 use crate::shared;
-use crate::table::{DAY_US, Hex, NOW, Select, clamp, list, micros};
+use crate::table::{DAY_US, Hex, NOW, clamp, list, micros};
 
 /// A request to acquire a lock, with the values for its statements.
 pub(crate) struct AttemptParameters<'a> {

@@ -4,8 +4,9 @@ use tenure_client::engine::{Action, Bytes, Command, KeyHolder, KeyState, Reply};
 use tenure_core::fence;
 use tenure_core::store::{AfterRelease, QueueOptions};
 
+use crate::key_row::MySqlKeyRow;
 use crate::plain::new_token;
-use crate::table::{MySqlKeyRow, unsigned};
+use crate::table::unsigned;
 
 /// The result of a command.
 #[derive(Clone)]

@@ -75,13 +75,19 @@ pub(crate) fn execute(
             Err(error) => error,
         };
         maybe_executed |= error.maybe_executed;
-        if error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true) {
-            if !fail_locked(link, &mut pending, timeout, maybe_executed) && pending.len() > 1 {
-                return pending
-                    .into_iter()
-                    .for_each(|one| execute(link, message, vec![one], timeout));
-            }
-        } else if !error::is_undone(&error) || tries == TRIES || Instant::now() > until {
+        let may_repeat =
+            if error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true) {
+                if !fail_locked(link, &mut pending, timeout, maybe_executed) && pending.len() > 1 {
+                    return pending
+                        .into_iter()
+                        .for_each(|one| execute(link, message, vec![one], timeout));
+                }
+                // Otherwise a row of another table may be locked, and the message would wait again.
+                pending.len() < commands.len()
+            } else {
+                error::is_undone(&error) && tries < TRIES && Instant::now() < until
+            };
+        if !may_repeat {
             return fail(
                 &mut pending,
                 &StoreError {

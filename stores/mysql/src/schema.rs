@@ -1,10 +1,10 @@
 //! Sets up a session, creates the tables and deletes their old rows.
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::StoreError;
 
 use crate::error;
-use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, bytes, number};
+use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, number};
 
 /// The statements that create the tables of this store. [`open`](crate::open) executes them if the tables are missing. If the user of your
 /// program may not create tables, execute them yourself.
@@ -51,7 +51,8 @@ set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES',
   lock_wait_timeout = 1, net_write_timeout = 2, sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
 
 /// The names of the tables, as SQL.
-const TABLES: &str = "('tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_transactions')";
+pub(crate) const TABLES: &str =
+    "('tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_transactions')";
 
 /// The user-level lock that lets one client at a time create the tables. Clients that all insert the same rows would block each other.
 const CREATING: &str = "concat('tenure:create:', crc32(database()))";
@@ -125,45 +126,6 @@ impl MySqlTable<'_> {
         self.connection.signals.are_supported =
             has_user_locks && self.connection.is_session(number(row, 4));
         Ok(number(row, 2) == 4)
-    }
-
-    /// Returns the version of the server, and what can cost locks: settings, a lack of connections, and backups of other tables.
-    pub(crate) fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let variables = [
-            "version",
-            "innodb_flush_log_at_trx_commit",
-            "sync_binlog",
-            "max_connections",
-        ];
-        let variables =
-            variables.map(|name| format!("select '{name}', cast(@@global.{name} as char);"));
-        let rows = self.query(format!(
-            "{}select 'other_tables', count(*) from information_schema.tables
-              where table_schema = database() and table_name not in {TABLES};
-            show global status like 'Threads_connected'",
-            variables.concat()
-        ))?;
-        let fact = |mut row| match (bytes(&mut row, 0)?, bytes(&mut row, 1)?) {
-            (name, value) if *name == *b"Threads_connected" => {
-                Some(("used_connections".into(), value))
-            }
-            fact => Some(fact),
-        };
-        let may_delete = if self.may_delete() { "yes" } else { "no" };
-        let others = [
-            ("may_delete", may_delete),
-            ("encryption", self.connection.encryption),
-        ];
-        let others = others.map(|(name, value)| (name.into(), value.into()));
-        Ok(rows.into_iter().filter_map(fact).chain(others).collect())
-    }
-
-    /// Returns `false` if the server says that the user has no permission to delete rows. Deletes nothing.
-    fn may_delete(&mut self) -> bool {
-        let tables = ["tenure_locks", "tenure_holders", "tenure_queue"];
-        let statements = tables.map(|table| format!("explain delete from {table} where false"));
-        let result = self.query(statements.join(";"));
-        !result.is_err_and(|error| error.fault == StoreFault::Denied)
     }
 
     /// Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.

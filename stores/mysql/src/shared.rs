@@ -13,8 +13,9 @@ use tenure_client::engine::{Action, Bytes, Command, StoreError};
 use tenure_core::store::Waiter;
 
 use crate::fair::{AttemptParameters, first, join};
+use crate::key_row::Select;
 use crate::plain::{new_token, ttl_by_token};
-use crate::table::{DAY_US, Hex, MySqlTable, NOW, Select, begin, bytes, clamp, column, list};
+use crate::table::{DAY_US, Hex, MySqlTable, NOW, begin, bytes, clamp, column, list};
 
 /// Returns statements that acquire a share of the lock if there is room and no earlier waiter, or if the request was already admitted.
 /// Otherwise the request can join the queue. Rows that its `earlier` attempts have written are removed.

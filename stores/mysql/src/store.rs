@@ -12,12 +12,13 @@ use tenure_client::engine::{
 use crate::address::Address;
 use crate::batch;
 use crate::error;
+use crate::key_row::Select;
 use crate::link::Link;
 use crate::long_key::{original, stored, stored_start};
 use crate::reply::Answer;
 use crate::retry::{self, Message};
 use crate::shared;
-use crate::table::{MySqlTable, Select, unsigned};
+use crate::table::{MySqlTable, unsigned};
 use crate::wait::WaitEnd;
 use crate::watch::{INTERVAL_WITH_SIGNAL, MIN_INTERVAL, WatchedKeys};
 
@@ -103,9 +104,10 @@ impl MySql {
             let chosen = chosen.filter(|(command, answer)| answer.is_none() && is_for(command));
             retry::execute(&mut self.link, message, chosen.collect(), timeout);
         };
-        // Shared locks have their own message, so that a problem with their table does not cost exclusive locks.
-        send(batch::renew_shares, &renews_share);
         send(batch::keep_places, &keeps_place);
+        send(batch::execute, &|command| !renews_share(command));
+        // Shares have their own message, so that a problem with their table does not cost exclusive locks.
+        send(batch::renew_shares, &renews_share);
         (0..retry::TRIES).for_each(|_| send(batch::execute, &|_| true));
         let replies = commands.iter().zip(answers).map(|(command, answer)| {
             let answer = answer.unwrap_or_else(|| Err(error::too_many_changes()))?;
@@ -263,7 +265,7 @@ impl Engine for MySql {
             .filter(|(_, end)| *end == WaitEnd::TimedOut)
             .map(|(signal, _)| signal);
         let due = self.watch.due(self.link.awaited_signal().or(timed_out));
-        let checked = self.link.check(timeout, |table| match due {
+        self.link.check(timeout, |table| match due {
             _ if !changed.is_empty() => Ok(()),
             Some((keys, sql)) => table
                 .states(sql)
@@ -275,8 +277,7 @@ impl Engine for MySql {
                 table.query("do 0".to_owned()).map(drop)
             }
             None => Ok(()),
-        });
-        checked?;
+        })?;
         self.set_check_interval();
         Ok((!changed.is_empty()).then(|| changed.into_iter().map(original).collect()))
     }

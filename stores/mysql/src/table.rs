@@ -13,9 +13,9 @@ use std::time::Duration;
 use mysql_async::Row;
 use mysql_async::prelude::FromValue;
 use tenure_client::engine::{Bytes, ServerClock, StoreError};
-use tenure_core::names::{ALL_HOLDERS, Token};
 
 use crate::connection::{BEGIN, MySqlConnection};
+use crate::key_row::MySqlKeyRow;
 
 /// The server's clock at the start of the statement. `sysdate` would read the clock for each use, so that the same lease could appear both
 /// valid and expired.
@@ -26,113 +26,6 @@ pub(crate) const IS_READ_ONLY: &str = "(cast(@@global.read_only as char) not in 
 
 /// By how much a fencing token may be ahead of the clock: a day, in microseconds.
 pub(crate) const DAY_US: u64 = 86_400_000_000;
-
-/// The state of a key, as a [`Select`] returns it.
-#[derive(Debug, Default)]
-pub(crate) struct MySqlKeyRow {
-    pub(crate) key: Bytes,
-    /// The token, even if its lease has ended. `None` after a release. A shared lock has the token `*` here, and the tokens of its holders
-    /// in another table.
-    pub(crate) token: Option<Bytes>,
-    pub(crate) until_us: i64,
-    pub(crate) fence: i64,
-    /// The marker of a forced release, from the column `note`.
-    pub(crate) note: Option<Bytes>,
-    /// The time of the server's clock.
-    pub(crate) now_us: i64,
-    /// Whether the request has got what its command is about: the lock, a share of it, or a place in the queue.
-    pub(crate) is_own: bool,
-    /// Whether it was the turn of the request. If no fencing token can be issued, the lock is not granted even then.
-    pub(crate) is_turn: bool,
-    /// Whether the request wanted to wait, but the queue was full.
-    pub(crate) is_full: bool,
-    /// Whether a waiter may be able to share the lock now.
-    pub(crate) admits: bool,
-    /// The token of an earlier waiter, which must be served before this request can get the lock.
-    pub(crate) ahead: Option<Bytes>,
-}
-
-impl MySqlKeyRow {
-    fn of(mut row: Row) -> MySqlKeyRow {
-        let [is_own, is_turn, is_full, admits] = [6, 7, 8, 9].map(|at| number(&mut row, at) != 0);
-        let [until_us, fence, now_us] = [2, 3, 5].map(|at| number(&mut row, at));
-        let [key, token, note, ahead] =
-            [0, 1, 4, 10].map(|at| bytes(&mut row, at).filter(|bytes| !bytes.is_empty()));
-        MySqlKeyRow {
-            key: key.unwrap_or_default(),
-            token,
-            until_us,
-            fence,
-            note,
-            now_us,
-            is_own,
-            is_turn,
-            is_full,
-            admits,
-            ahead,
-        }
-    }
-
-    /// Returns whether the lock is shared, or was shared until its leases ended.
-    pub(crate) fn is_shared(&self) -> bool {
-        let token = self.token.as_ref();
-        token.is_some_and(|token| token.starts_with(ALL_HOLDERS))
-    }
-
-    pub(crate) fn is_held(&self) -> bool {
-        self.until_us > self.now_us
-    }
-
-    pub(crate) fn has_token(&self, token: &Token) -> bool {
-        self.token.as_deref() == Some(token.as_bytes())
-    }
-
-    /// Returns how long the last token remains valid. `None` if there is none, or if it never expires. Only other programs write such a
-    /// token.
-    pub(crate) fn remaining(&self) -> Option<Duration> {
-        let left = unsigned(self.until_us.saturating_sub(self.now_us));
-        (self.token.is_some() && self.until_us != i64::MAX).then(|| Duration::from_micros(left))
-    }
-}
-
-/// The SQL expressions for the fields of a [`MySqlKeyRow`] that depend on the command. They can refer to the row `l` of `tenure_locks`.
-pub(crate) struct Select<'a> {
-    pub(crate) now: &'a str,
-    pub(crate) is_own: &'a str,
-    pub(crate) is_turn: &'a str,
-    pub(crate) is_full: &'a str,
-    pub(crate) admits: &'a str,
-    pub(crate) ahead: &'a str,
-}
-
-impl Select<'_> {
-    /// Selects only what the row contains.
-    pub(crate) const ROW: Select<'static> = Select {
-        now: NOW,
-        is_own: "0",
-        is_turn: "0",
-        is_full: "0",
-        admits: "0",
-        ahead: "null",
-    };
-
-    /// Returns the statement that reads these keys. It omits keys that have no row.
-    pub(crate) fn of<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) -> String {
-        let Select {
-            now,
-            is_own,
-            is_turn,
-            is_full,
-            admits,
-            ahead,
-        } = self;
-        format!(
-            "select l.name, l.token, l.until_us, l.fence, if(l.note_until_us > {now}, l.note, null), {now},
-              {is_own}, {is_turn}, {is_full}, {admits}, {ahead} from tenure_locks l where l.name in ({});",
-            list(keys)
-        )
-    }
-}
 
 /// Returns statements that start a transaction and lock the rows of these keys.
 ///
@@ -206,7 +99,7 @@ impl MySqlTable<'_> {
         Ok(column(rows).collect())
     }
 
-    /// Executes a message in which only [`Select`] statements return rows.
+    /// Executes a message in which only [`Select`](crate::key_row::Select) statements return rows.
     pub(crate) fn states(&mut self, sql: String) -> Result<Vec<MySqlKeyRow>, StoreError> {
         let states = Vec::from_iter(self.query(sql)?.into_iter().map(MySqlKeyRow::of));
         if let Some(state) = states.last() {

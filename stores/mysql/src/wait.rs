@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::address::Address;
 use crate::connection::{MAX_ROW_WAIT, MySqlConnection};
+use crate::error;
 use crate::signal::Signal;
 use crate::table::number;
 
@@ -103,8 +104,7 @@ fn wait(
             Some(2) => WaitEnd::NoSignal,
             _ => WaitEnd::TimedOut,
         },
-        // A limit for statements has ended the wait.
-        Err(error) if was_stopped || error.fault == StoreFault::Busy => WaitEnd::TimedOut,
+        Err(error) if was_stopped || error::is_time_limit(&error) => WaitEnd::TimedOut,
         Err(error) if error.fault == StoreFault::Io => return (WaitEnd::NoSignal, Err(error)),
         Err(_) => WaitEnd::NoSignal,
     };

@@ -10,11 +10,12 @@ use tenure_client::engine::{Bytes, Command, KeyHolder, Reply};
 use tenure_core::config::Sharing;
 use tenure_core::store::{Action, AfterRelease, TokenFactory};
 
+use crate::key_row::{MySqlKeyRow, Select};
 use crate::plain::new_token;
 use crate::reply::Answer;
 use crate::shared;
 use crate::signal::Signal;
-use crate::table::{MySqlKeyRow, Select, list};
+use crate::table::list;
 use crate::wait::WaitEnd;
 
 /// How much longer than its lease a key is checked, because the request may make its next attempt a little late.
@@ -37,8 +38,6 @@ const MAX_MISSES: u8 = 3;
 #[derive(Default)]
 pub(crate) struct WatchedKeys {
     keys: BTreeMap<Bytes, Watched>,
-    /// The signal of the last wait that did not time out, and how often the client has looked for it.
-    missed: Option<(Signal, u8)>,
     /// Old keys are forgotten when there are more keys than this.
     max_keys: usize,
 }
@@ -59,6 +58,8 @@ struct Watched {
     /// When the client last saw `holder` or `ahead` change.
     changed_at: Instant,
     refused_at: Option<Instant>,
+    /// How often the client has found that nobody holds the signal.
+    misses: u8,
     /// When the key was last read. `None` if it must be read now.
     read_at: Option<Instant>,
 }
@@ -83,9 +84,12 @@ impl Watched {
     }
 
     fn see(&mut self, holder: Option<Signal>, ahead: Option<Signal>) {
-        let now = Instant::now();
+        let (now, signal) = (Instant::now(), self.signal());
         if (holder, ahead) != (self.holder, self.ahead) {
             (self.holder, self.ahead, self.changed_at) = (holder, ahead, now);
+        }
+        if self.signal() != signal {
+            self.misses = 0;
         }
         self.read_at = Some(now);
     }
@@ -183,50 +187,39 @@ impl WatchedKeys {
 
     /// Returns the keys for which a waiter should make another attempt without a check: because a wait has ended, or their time is over.
     pub(crate) fn take_ended(&mut self, wait: Option<(Signal, WaitEnd)>) -> Vec<Bytes> {
-        let wait = wait.filter(|(_, end)| *end != WaitEnd::TimedOut);
-        if let Some((signal, end)) = wait {
-            // Each woken waiter holds the signal for a moment. If they waited for it again, they could keep waking each other.
-            let misses = if end == WaitEnd::Woken {
-                MAX_MISSES
-            } else {
-                self.misses(signal) + 1
-            };
-            self.missed = Some((signal, misses));
-        }
         let (now, mut ended) = (Instant::now(), Vec::new());
         self.keys.retain(|key, watched| {
-            watched
-                .waiting
-                .iter_mut()
-                .for_each(|waiting| waiting.is_checked = true);
             let end = wait
                 .filter(|(signal, _)| watched.signal() == Some(*signal))
                 .map(|(_, end)| end);
-            if end.is_some() {
-                watched.read_at = None;
+            match end {
+                // Each woken waiter holds the signal for a moment. If they waited for it again, they could keep waking each other.
+                Some(WaitEnd::Woken) => (watched.misses, watched.read_at) = (MAX_MISSES, Some(now)),
+                Some(WaitEnd::NoSignal) => {
+                    (watched.misses, watched.read_at) = (watched.misses + 1, None)
+                }
+                Some(WaitEnd::TimedOut) | None => {}
             }
             let has_ended = watched.until <= now || end == Some(WaitEnd::Woken);
+            watched
+                .waiting
+                .iter_mut()
+                .for_each(|waiting| waiting.is_checked = !has_ended);
             if has_ended && watched.is_awaited() {
                 ended.push(key.clone());
             }
-            !has_ended
+            watched.until > now
         });
         ended
     }
 
-    fn misses(&self, signal: Signal) -> u8 {
-        self.missed
-            .filter(|(missed, _)| *missed == signal)
-            .map_or(0, |(_, misses)| misses)
-    }
-
     /// Returns the signal to wait for: that of the lock that was refused last.
     pub(crate) fn signal(&self) -> Option<Signal> {
-        let signals = self
+        let watched = self
             .keys
             .values()
-            .filter_map(|watched| watched.refused_at.zip(watched.signal()));
-        let signals = signals.filter(|(_, signal)| self.misses(*signal) < MAX_MISSES);
+            .filter(|watched| watched.misses < MAX_MISSES);
+        let signals = watched.filter_map(|watched| watched.refused_at.zip(watched.signal()));
         signals
             .max_by_key(|(refused_at, _)| *refused_at)
             .map(|(_, signal)| signal)
@@ -367,6 +360,7 @@ impl WatchedKeys {
             ahead: None,
             changed_at: now,
             refused_at: None,
+            misses: 0,
             read_at: None,
         });
         watched.until = until.max(watched.until);
@@ -376,7 +370,7 @@ impl WatchedKeys {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::names::Names;
+    use tenure_core::names::{Names, Token};
 
     use super::*;
 
@@ -396,6 +390,22 @@ mod tests {
             watch.compare(vec![Bytes::from(*b"a")], &[]),
             [Bytes::from(*b"a")]
         );
+    }
+
+    #[test]
+    fn client_stops_looking_for_signals_that_nobody_holds() {
+        let mut watch = WatchedKeys::default();
+        for key in [b"a", b"b"] {
+            refuse(&mut watch, key, 0);
+            let holder = Token::new("other", 0, &[key[0]; 16], 1);
+            let watched = watch.keys.get_mut(key.as_slice()).unwrap();
+            watched.see(Signal::of(holder.as_bytes()), None);
+            watched.refused_at = watched.read_at;
+        }
+        for _ in 0..2 * MAX_MISSES {
+            watch.take_ended(Some((watch.signal().unwrap(), WaitEnd::NoSignal)));
+        }
+        assert_eq!(watch.signal(), None);
     }
 
     /// A client with `polling_only` never checks for changes.

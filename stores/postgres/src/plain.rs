@@ -15,7 +15,7 @@ use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 /// because no other client has replaced it. Selects the state before the change, whether the token was replaced, and the new fencing token.
 ///
 /// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is replaced only if its row has not changed
-/// since the statement began. Unlike an update, an upsert needs no join, for which the planner might read the whole index.
+/// since the statement began. A row that was deleted meanwhile is not inserted again. Unlike an update, an upsert needs no join, for which the planner might read the whole index.
 const REPLACE: &str = concat!(
     "with c as materialized (select ", now!(), " us, nullif(current_setting('tenure.locked', true), '')::varbit locked),
     r as materialized (select r.*, l.*, coalesce(get_bit(c.locked, r.place::int), 1) = 1
@@ -26,7 +26,8 @@ const REPLACE: &str = concat!(
       left join lateral (select * from tenure_locks where key = r.k limit 1) l on true),
     w as (insert into tenure_locks as l (key, token, until_us, fence)
       select k, new, case when new is null then 0 when old is null or releases then c.us + ttl else ", write_time!(), " + ttl end, new_fence
-      from c, r where matches
+      from c, r where case when not matches then false when old is null or c.locked is not null then true
+        else exists (select from tenure_locks where key = k for update) end
       on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence
       where nullif(current_setting('tenure.locked', true), '') is not null
         or exists (select from r where (r.token, r.until_us, r.fence) is not distinct from (l.token, l.until_us, l.fence))

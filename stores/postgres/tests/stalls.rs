@@ -34,6 +34,21 @@ fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
 }
 
 #[test]
+fn rule_s3_renewal_does_not_restore_a_row_that_is_being_deleted() {
+    let database = Server::shared().database();
+    let (locks, operator, session) = (database.connect(), database.session(), database.session());
+    let lock = locks.lock("a").lease(10 * LONG).acquire().unwrap();
+    operator.run("begin; delete from tenure_locks");
+    std::thread::scope(|scope| {
+        let renewal = scope.spawn(|| lock.renew_now());
+        wait_until("the renewal waits", || session.number(BLOCKED_COUNT) == 1);
+        operator.run("commit");
+        renewal.join().unwrap().unwrap_err();
+    });
+    assert!(locks.inspect("a").unwrap().is_none());
+}
+
+#[test]
 fn rule_s6_cleanup_waits_for_a_grant_whose_commit_is_slow() {
     let database = Server::shared().database();
     let (locks, session) = (database.connect(), database.session());
