@@ -8,7 +8,7 @@ use tokio_postgres::SimpleQueryRow;
 use crate::key_row::PostgresKeyRow;
 use crate::message::{Message, Parameter, Rows, bytes, hex, list, number};
 use crate::shared;
-use crate::table::{durable, is_shared, micros, now, signed};
+use crate::table::{day, durable, is_shared, micros, now, signed};
 
 const ACQUIRE: &str = concat!(
     "with p as materialized (select TOKEN t, WAITING w, TTL ttl, FLOOR floor, AGE age, LEASE lease, WAITERS waiters, ", now!(), " us),
@@ -20,7 +20,7 @@ const ACQUIRE: &str = concat!(
       from p left join q on true group by p.us, p.age),
     d as materialized (select case when l.free then f.token is null or coalesce(f.token = p.w or (p.w is not null and m.came < f.came_us), false)
           else coalesce(l.token = p.w, false) end turn,
-        p.floor is null or greatest(l.fence, p.floor) <= p.us + 86400000000 fence_ok
+        p.floor is null or greatest(l.fence, p.floor) <= p.us + ", day!(), " fence_ok
       from p, l, m left join f on true),
     g as (update tenure_locks x set token = case when not d.turn then f.token when d.fence_ok then p.t end,
         until_us = case when not d.turn then p.us + f.lease_us when d.fence_ok then p.us + p.ttl else 0 end,

@@ -26,7 +26,7 @@ const REPLACE: &str = concat!(
       left join lateral (select * from tenure_locks where key = r.k limit 1) l on true),
     w as (insert into tenure_locks as l (key, token, until_us, fence)
       select k, new, case when new is null then 0 when old is null or releases then c.us + ttl else ", write_time!(), " + ttl end, new_fence
-      from c, r where case when not matches then false when old is null or c.locked is not null then true
+      from c, r where case when matches is not true then false when old is null or c.locked is not null then true
         else exists (select from tenure_locks where key = k for update) end
       on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence
       where nullif(current_setting('tenure.locked', true), '') is not null

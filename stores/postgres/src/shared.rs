@@ -15,7 +15,7 @@ use crate::connection::PostgresConnection;
 use crate::key_row::{PostgresKeyRow, state};
 use crate::message::{Message, Parameter, bytes, execute, hex, number};
 use crate::row_locks::LOCK_ONE;
-use crate::table::{durable, is_shared, micros, now, write_time};
+use crate::table::{day, durable, is_shared, micros, now, write_time};
 
 /// Removes waiters and holders whose leases have ended, and rows that earlier attempts of this request have written.
 ///
@@ -81,7 +81,7 @@ pub(crate) const ACQUIRE: &str = concat!(
         case when holders.number > 0 and length(lock.token) > 1 then lock.fence end common_fence
       from lock, holders, own left join first on true),
     decision as materialized (select
-        has_come and coalesce(FLOOR is null or common_fence > FLOOR or greatest(lock.fence, FLOOR) <= c.us + 86400000000, false) grants,
+        has_come and coalesce(FLOOR is null or common_fence > FLOOR or greatest(lock.fence, FLOOR) <= c.us + ", day!(), ", false) grants,
         not has_come and not lock.is_exclusive and holders.number = 0 hands_over,
         case when FLOOR is null or common_fence > FLOOR then common_fence else greatest(lock.fence + 1, c.us, FLOOR + 1) end fence
       from c, lock, holders, turn),

@@ -97,6 +97,9 @@ impl Request {
     }
 }
 
+/// Creates rows for the keys 0 to 5, which no sweep deletes.
+const CREATE_ROWS: &str = "insert into tenure_locks (key, note_until_us) select n::text::bytea, 1::bigint << 60 from generate_series(0, 5) n";
+
 const GRANTED: Reply = Reply::Granted { fence: None };
 const WHOLE_LIFE: [Reply; 3] = [GRANTED, GRANTED, Reply::released(true)];
 
@@ -123,7 +126,7 @@ fn rule_s7_locked_rows_fail_only_their_own_commands() {
     let database = Server::shared().database();
     let (mut engine, program, requests) = (open(&database), database.session(), requests(8));
     let commands: Vec<_> = requests.iter().flat_map(Request::whole_life).collect();
-    execute(&mut engine, &commands[..3 * 6]);
+    program.run(CREATE_ROWS);
     // The row of the last key is being created.
     program.run("begin; select 1 from tenure_locks where key < '3' for update; insert into tenure_locks (key) values ('7')");
     let replies = engine.execute(&commands, LONG);
@@ -208,6 +211,7 @@ fn missing_standby_is_named_and_leaves_no_waiting_process() {
     ]);
     let database = server.database();
     let (mut engine, admin, requests) = (open(&database), database.session(), requests(2));
+    admin.run(CREATE_ROWS);
     execute(&mut engine, &[requests[0].acquire()]);
     admin.run("alter role tenure set synchronous_commit = on");
     engine.open(LONG).unwrap();

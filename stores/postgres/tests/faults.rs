@@ -126,7 +126,7 @@ fn rule_s7_client_reconnects_immediately_after_its_connections_are_cut() {
 fn rule_s5_attempt_interrupted_by_a_lost_connection_is_retried() {
     let database = Server::shared().database();
     let (locks, admin, program) = (database.connect(), database.session(), database.session());
-    drop(locks.acquire("a").unwrap());
+    drop(locks.lock("a").fenced().acquire().unwrap());
     program.run("begin; select * from tenure_locks for update");
     let waiting = spawn_waiter(&locks, "a");
     let blocked =
@@ -144,7 +144,7 @@ fn rule_s5_attempt_interrupted_by_a_lost_connection_is_retried() {
 fn rule_s10_row_locked_by_another_program_does_not_delay_other_locks() {
     let database = Server::shared().database();
     let (locks, program) = (database.connect(), database.session());
-    drop(locks.acquire("a").unwrap());
+    drop(locks.lock("a").fenced().acquire().unwrap());
     let held = locks
         .lock("b")
         .lease(Duration::from_secs(4))

@@ -285,7 +285,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
     let database = database();
     let (others, program) = (database.connect(), database.session());
     let theirs = others.acquire("7").unwrap();
-    drop(others.acquire("stuck").unwrap());
+    drop(others.lock("stuck").fenced().acquire().unwrap());
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().unwrap();
     let entered = runtime.enter();

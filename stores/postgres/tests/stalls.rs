@@ -98,8 +98,15 @@ fn attempts_do_not_wait_for_one_locked_row_after_another() {
     let database = Server::shared().database();
     let (locks, session) = (database.connect(), database.session());
     let names: Vec<String> = (0..16).map(|number| number.to_string()).collect();
+    // The row of a fenced lock stays after the release, even if a sweep runs.
     for name in &names {
-        locks.acquire(name).unwrap().release().unwrap();
+        locks
+            .lock(name)
+            .fenced()
+            .acquire()
+            .unwrap()
+            .release()
+            .unwrap();
     }
     session.run("begin; select 1 from tenure_locks for update");
     let started_at = Instant::now();
