@@ -227,16 +227,20 @@ fn instances_of_the_migration_recipe_leave_connections_for_the_migration() {
     }
     let url = database.url_of("locks").replace(&database.name, "locks");
     let holder = postgres::connect(&url, "").unwrap();
-    let lock = holder.acquire("migrate").unwrap();
+    let lock = holder.acquire("migrate:orders").unwrap();
+    let recipe = include_str!("../../../docs/recipes.md");
+    let script = &recipe[recipe.find("for attempt in").unwrap()..];
+    let script = script[..script.find("```").unwrap()]
+        .replace("tenure run", concat!(env!("CARGO_BIN_EXE_tenure"), " run"))
+        .replace("./migrate.sh", "true")
+        .replace("./server", "true");
     let start = |_| {
-        tenure_on(&url, &["run", "migrate", "--wait", "2m", "true"])
+        Command::new("sh")
+            .args(["-c", &script])
+            .env("TENURE_STORE", &url)
             .spawn()
-            .unwrap()
     };
-    let instances: Vec<_> = (0..25).map(start).collect();
-    postgres::wait_until("the limit is reached", || {
-        server.log().contains("too many connections for role")
-    });
+    let instances: Vec<_> = (0..25).map(start).map(Result::unwrap).collect();
     postgres::wait_until("doctor finds a free connection", || {
         output_of(&mut tenure_on(&database.url(), &["doctor"]))
             .1

@@ -101,7 +101,11 @@ fn of_server(error: &ServerError) -> StoreError {
         1021 | 1114 | 1026 => (StoreFault::Full, "make room on the disk of the server"),
         // These errors concern one connection, such as too many connections, a shutdown or a killed connection. Another connection may
         // work.
-        1040 | 1203 | 1226 => (StoreFault::Io, "raise max_connections"),
+        1040 => (StoreFault::Io, "raise max_connections"),
+        1203 | 1226 => (
+            StoreFault::Io,
+            "raise the limits of this user, such as max_user_connections",
+        ),
         1047 => (StoreFault::Io, "check that the server is running"),
         1129 => (
             StoreFault::Io,

@@ -18,9 +18,10 @@ use crate::wait::{Wait, WaitEnd};
 
 /// If a wait on the main connection ends this soon, a command waits for it instead of opening another connection.
 const MAX_COMMAND_DELAY: Duration = Duration::from_millis(100);
-/// How long a client that has lost its tables does not connect. A restore creates each table right after dropping it, and would fail if the
-/// client created or filled the table first.
-const RESTORE_TIME: Duration = Duration::from_secs(1);
+/// How long a client that has lost its tables does not connect. A restore would fail if the client inserted a row before it.
+const PAUSE_FOR_RESTORE: Duration = Duration::from_secs(1);
+/// How long such a client does not create the tables. A restore would fail to create them.
+const RESTORE_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) struct Link {
     pub(crate) address: Address,
@@ -36,7 +37,7 @@ pub(crate) struct Link {
     is_lent: bool,
     /// Whether a command has ever succeeded. From then on, a missing or incomplete table is a temporary problem.
     pub(crate) has_used_tables: bool,
-    /// When the client last found a table missing, and the error.
+    /// Since when a table has been missing, and the error.
     lost_tables: Option<(Instant, StoreError)>,
 }
 
@@ -61,7 +62,7 @@ impl Link {
         (self.main, self.spare, self.wait, self.is_lent) =
             (Err(error::closed()), None, None, false);
         self.main = match &self.lost_tables {
-            Some((at, error)) if at.elapsed() < RESTORE_TIME => Err(error.clone()),
+            Some((at, error)) if at.elapsed() < PAUSE_FOR_RESTORE => Err(error.clone()),
             _ => self.connect(timeout).map_err(|error| self.classify(error)),
         };
         self.table(timeout).map(drop)
@@ -75,7 +76,11 @@ impl Link {
             clock: &self.clock,
             timeout: timeout.saturating_sub(started_at.elapsed()),
         };
-        table.prepare(self.creates_tables)?;
+        let is_restoring = self
+            .lost_tables
+            .as_ref()
+            .is_some_and(|(at, _)| at.elapsed() < RESTORE_TIME);
+        table.prepare(self.creates_tables && !is_restoring)?;
         Ok(connection)
     }
 
@@ -119,6 +124,7 @@ impl Link {
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let result = self.query_or_reconnect(timeout, is_repeatable, query);
+        self.lost_tables.take_if(|_| result.is_ok());
         result.map_err(|error| self.handle_error(error))
     }
 
@@ -137,7 +143,8 @@ impl Link {
         if error.fault == StoreFault::Io && self.main.is_ok() {
             self.main = Err(error.clone());
             if error::is_about_tables(&error) {
-                self.lost_tables = Some((Instant::now(), error.clone()));
+                self.lost_tables
+                    .get_or_insert((Instant::now(), error.clone()));
             }
         }
         error

@@ -108,9 +108,14 @@ impl Signals {
             ) if command.sharing.is_shared() => {
                 self.free(&token(attempt)) && queue.waiter.is_some() && attempt > 1
             }
-            (Action::Acquire { attempt, queue }, Reply::Refused(_))
-                if queue.is_none_or(|queue| queue.waiter.is_none()) =>
-            {
+            // A request that makes further attempts is waiting, and keeps its signal for the next one.
+            (
+                Action::Acquire {
+                    attempt: attempt @ 1,
+                    queue,
+                },
+                Reply::Refused(_),
+            ) if queue.is_none_or(|queue| queue.waiter.is_none()) => {
                 self.free(&token(attempt));
                 false
             }

@@ -28,7 +28,7 @@ pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest time between two checks of an awaited lock, if the client waits for no other lock.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks of a lock while the client waits for its signal. A frozen holder does not free its signal.
-pub(crate) const INTERVAL_WITH_SIGNAL: Duration = Duration::from_secs(2);
+pub(crate) const INTERVAL_WITH_SIGNAL: Duration = Duration::from_secs(3);
 /// The time between two checks of a held lock. It is a little less than the interval at which a client without waiters asks for changes.
 const INTERVAL_WHILE_HELD: Duration = Duration::from_millis(450);
 /// How often to look for a signal that nobody holds. A request takes its signal a moment after others can see its token.

@@ -277,6 +277,11 @@ fn client_outlasts_the_restore_of_its_database() {
                 "alter table tenure_locks drop column fence",
                 "drop table tenure_locks",
             ),
+            // This fails if the client has created the table.
+            (
+                "drop table tenure_locks",
+                "create table tenure_locks (id int); drop table tenure_locks",
+            ),
         ] {
             restore.sql(broken);
             let error = locks
@@ -285,7 +290,7 @@ fn client_outlasts_the_restore_of_its_database() {
                 .acquire()
                 .unwrap_err();
             assert!(error.is_retryable(), "{error:?}");
-            restore.sql(mended);
+            restore.sql(&format!("{mended}; {}", tenure_mysql::CREATE_TABLES));
             assert_can_lock(&locks);
         }
     });

@@ -201,6 +201,10 @@ fn of_server(error: &DbError) -> StoreError {
             "use a shorter name, or one with fewer of the characters %, { and }",
         ),
         _ if is(&SqlState::DISK_FULL) => (StoreFault::Full, "make room on the disk of the server"),
+        _ if is(&SqlState::TOO_MANY_CONNECTIONS) && error.message().contains(" for role ") => (
+            StoreFault::Io,
+            "raise the limits of this user, with `alter user .. connection limit`",
+        ),
         _ if is(&SqlState::TOO_MANY_CONNECTIONS) => {
             (StoreFault::Io, "raise max_connections, or use a pooler")
         }
