@@ -17,7 +17,7 @@ use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 /// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is replaced only if its row has not changed
 /// since the statement began. A row that was deleted meanwhile is not inserted again. Unlike an update, an upsert needs no join, for which the planner might read the whole index.
 const REPLACE: &str = concat!(
-    "with c as materialized (select ", now!(), " us, nullif(current_setting('tenure.locked', true), '')::varbit locked),
+    "with c as materialized (select ", now!(), " us, nullif(current_setting('tenure.locked', true), '')::varbit as locked),
     r as materialized (select r.*, l.*, coalesce(get_bit(c.locked, r.place::int), 1) = 1
         and case when r.old is null then coalesce(l.until_us, 0) <= c.us else l.token = r.old end
         and (r.floor is null or greatest(l.fence, r.floor) <= c.us + ", day!(), ") matches,
