@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{
-    Bytes, ChangeNotifier, Engine as _, Owner, Reply, Session, SessionLocks, StoreError,
+    Action, Bytes, ChangeNotifier, Command, Engine as _, Owner, Reply, Session, SessionLocks,
+    StoreError, TokenFactory,
 };
-use tenure_core::config::{LeaseConfig, Wait};
+use tenure_core::config::{LeaseConfig, Sharing, Wait};
 use tenure_core::error::{ConnectionFault, Failure};
 use tenure_core::lease::Cause;
 use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, Options};
@@ -467,6 +468,37 @@ fn commands_of_the_same_kind_share_one_sql_statement() {
     held.iter().for_each(|id| leases.release(now, *id));
     assert_eq!(execute(leases), 1);
     assert!(server.state().locked.is_empty());
+}
+
+#[test]
+fn attempts_that_repeat_a_name_need_no_further_statements() {
+    let server = Server::new();
+    let (mut other, mut process) = (Process::new(&server), Process::new(&server));
+    other.acquire("0");
+    let (names, secrets) = (
+        Names::new("", "me").unwrap(),
+        Vec::from_iter((0..60).map(|number| [number; 16])),
+    );
+    // Twenty attempts for the taken name, and two in a row for each free one.
+    let keys = Vec::from_iter((0..60_u8).map(|number| (number / 2).saturating_sub(9).to_string()));
+    let commands = keys.iter().zip(&secrets).map(|(key, secret)| Command {
+        key: key.as_bytes(),
+        tokens: TokenFactory::new(&names, secret, 1),
+        ttl: LEASE,
+        fence: None,
+        sharing: Sharing::Exclusive,
+        unanswered_attempts: &[],
+        action: Action::Acquire {
+            attempt: 1,
+            queue: None,
+        },
+    });
+    server.state().statements_executed = 0;
+    let replies = process.engine.execute(&Vec::from_iter(commands), LEASE);
+    let is_granted = |at: &usize| matches!(replies[*at], Ok(Reply::Granted { .. }));
+    assert!((0..60).filter(is_granted).eq((20..60).step_by(2)));
+    // One statement locks the names, and one asks who holds the taken one.
+    assert_eq!(server.state().statements_executed, 2);
 }
 
 /// Several processes lock and release a few names, while statements fail, sessions end, and one process at a time is frozen. The test

@@ -67,7 +67,7 @@ struct LockedName {
 struct NamedCommand<'a, S: Session> {
     command: &'a Command<'a>,
     name: S::Name,
-    /// The position of the command's reply among the replies of its group.
+    /// The position of the command's reply among the replies of its batch.
     position: usize,
 }
 
@@ -91,24 +91,59 @@ impl<S: Session> SessionLocks<S> {
         }
     }
 
-    /// Executes commands from the start of `commands`, and stops before a lock name occurs for the second time. Returns the replies to the
-    /// executed commands. All commands of the same kind share one statement.
-    fn execute_group(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
-        let (mut names_in_group, mut replies) = (HashSet::new(), Vec::new());
-        let (mut releases, mut renewals, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
-        for (position, command) in commands.iter().enumerate() {
-            let name = self.session.name(command.key);
-            if !names_in_group.insert(name.clone()) {
-                break;
-            }
-            let named = NamedCommand {
+    /// Executes the first command for each name, then the second, and so on.
+    fn execute_in_rounds(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
+        let named = commands
+            .iter()
+            .enumerate()
+            .map(|(position, command)| NamedCommand {
                 command,
-                name,
+                name: self.session.name(command.key),
                 position,
-            };
-            replies.push(self.reply_from_local_state(&named).map(Ok));
-            match command.action {
-                _ if replies[position].is_some() => {}
+            });
+        let mut pending: Vec<NamedCommand<'_, S>> = named.collect();
+        let mut replies = vec![None; commands.len()];
+        // The position of the previous command for each name.
+        let mut previous = HashMap::new();
+        while !pending.is_empty() {
+            let (mut names, round) = (HashSet::new(), std::mem::take(&mut pending));
+            let mut group = Vec::new();
+            for named in round {
+                if !names.insert(named.name.clone()) {
+                    pending.push(named);
+                    continue;
+                }
+                // If an attempt follows one that has failed, it gets the same reply. Both were made before the server was asked.
+                let is_attempt = |at: usize| matches!(commands[at].action, Action::Acquire { .. });
+                let failed = previous
+                    .insert(named.name.clone(), named.position)
+                    .filter(|at| {
+                        is_attempt(*at)
+                            && is_attempt(named.position)
+                            && !matches!(replies[*at], Some(Ok(Reply::Granted { .. })))
+                    });
+                match failed {
+                    Some(at) => replies[named.position] = replies[at].clone(),
+                    None => group.push(named),
+                }
+            }
+            self.execute_group(group, &mut replies, timeout);
+        }
+        replies.into_iter().flatten().collect()
+    }
+
+    /// Executes commands with different names, and stores their replies. All commands of the same kind share one statement.
+    fn execute_group(
+        &mut self,
+        group: Vec<NamedCommand<'_, S>>,
+        replies: &mut [Option<Result<Reply, StoreError>>],
+        timeout: Duration,
+    ) {
+        let (mut releases, mut renewals, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
+        for named in group {
+            replies[named.position] = self.reply_from_local_state(&named).map(Ok);
+            match named.command.action {
+                _ if replies[named.position].is_some() => {}
                 Action::Release { .. } => releases.push(named),
                 Action::Swap { .. } | Action::Read { .. } => renewals.push(named),
                 Action::Acquire { .. } => attempts.push(named),
@@ -123,7 +158,6 @@ impl<S: Session> SessionLocks<S> {
                 }
             }
         }
-        replies.into_iter().flatten().collect()
     }
 
     /// Returns whether one of `attempts` may have acquired the command's lock. This is the case if the lock's entry in `self.locked` has
@@ -408,10 +442,7 @@ impl<S: Session> Engine for SessionLocks<S> {
     }
 
     fn execute(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
-        let mut replies = Vec::with_capacity(commands.len());
-        while replies.len() < commands.len() {
-            replies.extend(self.execute_group(&commands[replies.len()..], timeout));
-        }
+        let replies = self.execute_in_rounds(commands, timeout);
         let now = self.session.now();
         for (command, reply) in commands.iter().zip(&replies) {
             match (command.action, reply) {
