@@ -55,7 +55,7 @@ pub(crate) const TABLES: &str =
     "('tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_transactions')";
 
 /// The user-level lock that lets one client at a time create the tables. Clients that all insert the same rows would block each other.
-const CREATING: &str = "concat('tenure:create:', crc32(database()))";
+const CREATING: &str = "concat('tenure:create:', crc32(ifnull(database(), '')))";
 
 impl MySqlTable<'_> {
     /// Sets up the session. If `creates_tables` is set, also creates what is missing.
