@@ -125,6 +125,13 @@ impl<'a> Probe<'a> {
     /// Checks the optional features. The ACL permissions that are listed below must match `docs/operations.md`.
     fn check_optional_features(&self) -> [Check; 7] {
         let name = &self.name;
+        // Check this before `fair`. If a database refuses that request, its clean-up could share a message with this release, and fail it.
+        let at_least = check_optional_feature("at-least", "+eval +evalsha +get +set", || {
+            // Release the lock before its minimum hold time ends. Only such an early release tests all the permissions listed above.
+            let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
+            let request = self.locks.lock(format!("{name}:at-least"));
+            release(request.options(options).wait(LEASE).acquire()?)
+        });
         [
             check_optional_feature("inspect", "+getrange +pttl", || {
                 self.locks.inspect(name).map(|_| true)
@@ -148,12 +155,7 @@ impl<'a> Probe<'a> {
                     release(request.lease(LEASE).wait(LEASE).acquire()?)
                 },
             ),
-            check_optional_feature("at-least", "+eval +evalsha +get +set", || {
-                // Release the lock before its minimum hold time ends. Only such an early release tests all the permissions listed above.
-                let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
-                let request = self.locks.lock(format!("{name}:at-least"));
-                release(request.options(options).wait(LEASE).acquire()?)
-            }),
+            at_least,
             check_optional_feature("list", "+scan +getrange +pttl", || {
                 self.locks.list(name).map(|_| true)
             }),
