@@ -18,19 +18,26 @@ const BLOCKED_COUNT: &str = "select count(*) from pg_stat_activity where datname
 
 #[test]
 fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
-    let database = Server::shared().database();
-    let locks = connect(&database.url(), "reply_timeout=1s").unwrap();
-    let session = database.session();
-    let lock = locks.lock("a").lease(10 * LONG).acquire().unwrap();
-    session.run(STALL_ONCE);
-    session.run("create trigger stall before insert on tenure_locks execute function stall_once()");
-    // The first renewal stalls. The client repeats it on a new connection.
-    wait_until("it is renewed", || lock.renew_now().is_ok());
-    let expiry = || session.number("select until_us from tenure_locks");
-    let confirmed_expiry = expiry();
-    assert_eq!(session.number(BLOCKED_COUNT), 1);
-    session.run(RESUME);
-    assert!(expiry() >= confirmed_expiry);
+    // A single plain renewal only replaces a row that has not changed. All other renewals lock the row first.
+    for is_shared in [false, true] {
+        let database = Server::shared().database();
+        let locks = connect(&database.url(), "reply_timeout=1s").unwrap();
+        let session = database.session();
+        let request = locks.lock("a");
+        let request = if is_shared { request.shared() } else { request };
+        let lock = request.lease(10 * LONG).acquire().unwrap();
+        session.run(STALL_ONCE);
+        session.run(
+            "create trigger stall before insert on tenure_locks execute function stall_once()",
+        );
+        // The first renewal stalls. The client repeats it on a new connection.
+        wait_until("it is renewed", || lock.renew_now().is_ok());
+        let expiry = || session.number("select until_us from tenure_locks");
+        let confirmed_expiry = expiry();
+        assert_eq!(session.number(BLOCKED_COUNT), 1);
+        session.run(RESUME);
+        assert!(expiry() >= confirmed_expiry);
+    }
 }
 
 #[test]
