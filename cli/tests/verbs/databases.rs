@@ -1,12 +1,14 @@
 //! Tests of `run`, `schema` and `doctor` with databases. One test uses a PostgreSQL user with few privileges.
 
 use std::process::Command;
+use std::time::Duration;
 
 use tenure::Config;
 use tenure::blocking::connect_config;
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_databases::postgres;
 use tenure_tests::process::Folder;
+use tenure_tests::{Proxy, Side};
 
 use crate::harness::{output_of, tenure, tenure_on};
 
@@ -142,6 +144,28 @@ fn run_and_doctor_work_on_every_database() {
             database.run("revoke delete on `test%`.* from app").unwrap();
             let (_, out, _) = output_of(&mut tenure_on(&table, &["doctor"]));
             assert!(out.contains("warn  clean-up"), "{out}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn run_with_many_locks_on_a_distant_database_leaves_none_taken() {
+    let names = Vec::from_iter((0..200).map(|number| number.to_string()));
+    for kind in Database::ALL {
+        let database = InDatabase::on_own_server(kind).unwrap();
+        let url = database.url();
+        let address = url.rsplit(['@', '/']).nth(1).unwrap();
+        let proxy = Proxy::start(address.parse().unwrap()).unwrap();
+        proxy.delay(Side::ToServer, Duration::from_millis(20));
+        let distant = url.replace(address, &proxy.addr().to_string());
+        for wait in ["0", "3s"] {
+            let mut run = tenure_on(&distant, &["run", "a", "--wait", wait]);
+            run.args(names.iter().flat_map(|name| ["--also", name]));
+            let (status, _, err) = output_of(run.arg("true"));
+            assert_eq!((status, &*err), (0, ""), "{kind:?}, {wait}");
+            let taken = database.run("select 1 from tenure_locks where until_us > 0");
+            assert_eq!(taken.unwrap().len(), 0, "{kind:?}, {wait}");
         }
     }
 }
