@@ -30,6 +30,8 @@ const MAX_KEY_BYTES: usize = 128 << 10;
 const SWEEP_EVERY: usize = 10_000;
 /// The shortest time between two deletions of old rows, each of which reads the whole table.
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a deletion of old rows may take.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the connection must have been unused before a check for changes sends an empty statement.
 const KEEP_ALIVE_AFTER: Duration = Duration::from_millis(250);
 
@@ -72,8 +74,8 @@ impl MySql {
             let mut link = Link::new(self.link.address.clone(), false);
             // If this fails, a later call deletes the rows.
             let sweep = move || {
-                link.open(MIN_SWEEP_INTERVAL)
-                    .and_then(|()| link.check(MIN_SWEEP_INTERVAL, |table| table.sweep()))
+                link.open(SWEEP_TIMEOUT)
+                    .and_then(|()| link.check(SWEEP_TIMEOUT, |table| table.sweep()))
             };
             let _ = thread::Builder::new()
                 .name("tenure-sweep".to_owned())
@@ -89,7 +91,7 @@ impl MySql {
         let is_share_renewal = |command: &Command<'_>| {
             command.sharing.is_shared() && matches!(command.action, Action::Swap { .. })
         };
-        // A command can go ahead of the batch if that does not change the order of different commands for its key.
+        // A command gets a message of its own kind only if that does not reorder different commands for its key.
         let mut others = HashMap::<&[u8], usize>::new();
         for command in commands.iter().filter(|command| !is_share_renewal(command)) {
             *others.entry(command.key).or_default() += 1;

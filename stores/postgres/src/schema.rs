@@ -74,11 +74,7 @@ pub(crate) fn check_without_tables(
     table: &PostgresTable<'_>,
     is_schema_named: bool,
 ) -> Result<(), StoreError> {
-    let check = if is_schema_named {
-        ""
-    } else {
-        REFUSE_SECOND_SET
-    };
+    let check = second_set_check(is_schema_named);
     table
         .connection
         .message(table.timeout, format!("{check}{REFUSE_MISSING_SCHEMA}"))
@@ -90,11 +86,7 @@ pub(crate) fn create_tables(
     table: &PostgresTable<'_>,
     is_schema_named: bool,
 ) -> Result<(), StoreError> {
-    let check = if is_schema_named {
-        ""
-    } else {
-        REFUSE_SECOND_SET
-    };
+    let check = second_set_check(is_schema_named);
     let create = format!(
         "{ONE_AT_A_TIME}{REFUSE_DURING_RESTORE}{check}{USE_EXISTING_SCHEMA}{CREATE_TABLES}"
     );
@@ -107,4 +99,12 @@ pub(crate) fn create_tables(
         }
         _ => error,
     })
+}
+
+fn second_set_check(is_schema_named: bool) -> &'static str {
+    if is_schema_named {
+        ""
+    } else {
+        REFUSE_SECOND_SET
+    }
 }
