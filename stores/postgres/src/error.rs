@@ -198,7 +198,7 @@ fn of_server(error: &DbError) -> StoreError {
         }
         _ if is(&SqlState::PROGRAM_LIMIT_EXCEEDED) => (
             StoreFault::Unsupported,
-            "use a shorter name, or one with fewer of the characters %, { and }",
+            "use a shorter name, or run the SQL from `tenure schema` on PostgreSQL 14 or newer",
         ),
         _ if is(&SqlState::DISK_FULL) => (StoreFault::Full, "make room on the disk of the server"),
         _ if is(&SqlState::TOO_MANY_CONNECTIONS) && error.message().contains(" for role ") => (

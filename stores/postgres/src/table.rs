@@ -21,6 +21,9 @@ use crate::message::{self, Parameter, Rows, bytes, hex, list};
 ///
 /// The statements also upgrade the tables of an earlier version without shared locks. That version can still use the tables. It needs the
 /// column `slot`, which is always 0.
+///
+/// The longest keys fit into an index only if they are compressed. The default method gives up on some of them, so the statements select
+/// LZ4 if the server has it.
 pub const CREATE_TABLES: &str = "\
 create table if not exists tenure_locks (
   key bytea not null, slot int not null default 0, token bytea, until_us bigint not null default 0,
@@ -38,6 +41,15 @@ do $$ begin
   if not exists (select from pg_attribute where attrelid = 'tenure_queue'::regclass and attname = 'most') then
     alter table tenure_queue add column most bigint not null default 1;
   end if;
+end $$;
+do $$ declare t text; begin
+  if exists (select from pg_settings where name = 'default_toast_compression' and 'lz4' = any (enumvals)) then
+    for t in select attrelid::regclass::text from pg_attribute where attname = 'key' and attcompression <> 'l'
+        and attrelid in ('tenure_locks'::regclass, 'tenure_holders'::regclass, 'tenure_queue'::regclass) loop
+      execute 'alter table ' || t || ' alter key set compression lz4';
+    end loop;
+  end if;
+exception when insufficient_privilege then null;
 end $$;";
 
 /// The oldest supported version. It is the first that has `as materialized`.

@@ -276,8 +276,12 @@ fn long_key(mut is_escaped: impl FnMut(usize, u64) -> bool) -> Vec<u8> {
 #[test]
 fn rule_s13_longest_keys_work_for_every_kind_of_lock() {
     let mut engine = open(&Server::shared().database());
-    for percent in (50..=100).step_by(5) {
-        let key = long_key(|_, random| random % 100 < percent);
+    let random = (50..=100).step_by(5);
+    let random = random.map(|percent| long_key(|_, random| random % 100 < percent));
+    // Up to `end`, no four bytes repeat. The server's default compression gives up on such a key.
+    let ends = (0..=1_024).step_by(32);
+    let hard = ends.map(|end| long_key(|at, _| at % 2 == 0 || at > end));
+    for key in random.chain(hard) {
         for kind in KINDS {
             let (holder, waiter) = (
                 Request::new(&*key, kind, 1),
@@ -298,9 +302,11 @@ fn rule_s13_longest_keys_work_for_every_kind_of_lock() {
 }
 
 #[test]
-fn key_that_the_server_cannot_compress_fails_alone() {
-    let mut engine = open(&Server::shared().database());
-    // The server gives up if the first kilobyte has no repetition.
+fn key_that_old_tables_cannot_compress_fails_alone_until_they_are_upgraded() {
+    let database = Server::shared().database();
+    let (mut engine, session) = (open(&database), database.session());
+    // Tables of an earlier version have this compression.
+    session.run("alter table tenure_locks alter key set compression pglz");
     let long = Request::new(long_key(|at, _| at % 2 == 0 || at > 400), Kind::Plain, 0);
     let other = Request::new("a", Kind::Plain, 1);
     let replies = engine.execute(&[long.acquire(), other.acquire()], LONG);
@@ -314,4 +320,6 @@ fn key_that_the_server_cannot_compress_fails_alone() {
     );
     assert_eq!(replies[1], Ok(GRANTED));
     assert_eq!(execute(&mut engine, &[other.renew()]), [GRANTED]);
+    session.run(tenure_postgres::CREATE_TABLES);
+    assert_eq!(execute(&mut engine, &[long.acquire()]), [GRANTED]);
 }
