@@ -392,6 +392,39 @@ fn ask_that_arrives_during_a_long_pause_is_not_followed() {
     });
 }
 
+/// In the pause, the lock returns to the source, and its slot opens again.
+#[test]
+fn script_that_a_target_lacks_is_not_sent_to_it_after_a_long_pause() {
+    simulate(|world| async move {
+        // This version needs a script to renew a lock.
+        let cluster = world.cluster("c", ServerModel::Redis7, 3);
+        let (source, target) = (cluster.owner("lock:n"), cluster.add_node());
+        // The client stays connected only to nodes that own a slot.
+        cluster.move_slot("other", &target);
+        cluster.gossip();
+        let (paused, locks) = connect(&world, CLUSTER).await;
+        cluster.open_slot("lock:n", &target);
+        let lock = locks.acquire("n").await.unwrap();
+        lock.renew_now().await.unwrap();
+        target.forget_scripts();
+        let mut renewal = pin!(lock.renew_now());
+        let poll = (renewal.as_mut()).poll(&mut Context::from_waker(Waker::noop()));
+        assert!(poll.is_pending());
+        let lacks_script = |reply: &String| reply.starts_with("-NOSCRIPT");
+        while !lock_replies(&target).iter().any(lacks_script) {
+            assert!(world.now() < secs(1), "no NOSCRIPT");
+            world.sleep(Duration::from_micros(100)).await;
+        }
+        paused.pause();
+        cluster.move_slot("lock:n", &source);
+        cluster.open_slot("lock:n", &target);
+        world.sleep(secs(6)).await;
+        paused.resume();
+        world.sleep(secs(1)).await;
+        assert!(lock.is_held(), "{:?}", lock.check());
+    });
+}
+
 #[test]
 fn rule_s4_cancelled_attempt_is_not_sent_to_the_target_of_an_ask() {
     on_cluster(|world, cluster| async move {
