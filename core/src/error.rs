@@ -150,9 +150,9 @@ pub enum ConnectionFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StoreFault {
-    /// Another program has locked the store for too long. The operation changed nothing.
+    /// The store is overloaded, or another program has locked it for too long. The operation changed nothing.
     Busy,
-    /// The disk is full.
+    /// The disk is full, or a quota is used up.
     Full,
     /// The store cannot be read or written at the moment.
     Io,
@@ -336,8 +336,8 @@ impl fmt::Display for ConnectionFault {
 impl fmt::Display for StoreFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            StoreFault::Busy => "locked by another program",
-            StoreFault::Full => "the disk is full",
+            StoreFault::Busy => "busy, or locked by another program",
+            StoreFault::Full => "the quota is used up, or the disk is full",
             StoreFault::Io => "I/O error",
             StoreFault::Denied => "the user has no permission to use the store",
             StoreFault::Unusable => "the store cannot be used",

@@ -18,7 +18,7 @@ pub(crate) fn of_status(status: StatusCode, message: &str, has_worked: bool) -> 
     let (fault, advice) = match status.as_u16() {
         401 => (refused, "check the token or the certificate"),
         403 if message.contains("exceeded quota") => {
-            (StoreFault::Busy, "raise the namespace's quota for leases")
+            (StoreFault::Full, "raise the namespace's quota for leases")
         }
         403 => (
             refused,

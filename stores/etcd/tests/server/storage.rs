@@ -98,7 +98,7 @@ fn full_etcd_is_reported_with_advice_on_compaction() {
     });
     let error = locks.try_acquire("job").unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("full") && text.contains("compact"), "{text}");
+    assert!(text.contains("quota") && text.contains("compact"), "{text}");
     assert!(error.is_retryable());
 
     compact(&server);

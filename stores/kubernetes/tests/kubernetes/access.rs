@@ -99,6 +99,32 @@ fn locks_work_without_the_rights_to_delete_list_and_watch() {
 }
 
 #[test]
+fn used_up_quota_is_named_and_ends_no_lock() {
+    let namespace = namespace();
+    let locks = connect(&namespace.url());
+    let lock = hold(&locks, "job");
+    namespace.kubectl(&[
+        "create",
+        "quota",
+        "few",
+        "--hard=count/leases.coordination.k8s.io=1",
+    ]);
+    // No controller is running that would count the Leases.
+    let one = r#"{"count/leases.coordination.k8s.io": "1"}"#;
+    let status = format!(r#"-p={{"status": {{"hard": {one}, "used": {one}}}}}"#);
+    namespace.kubectl(&["patch", "quota", "few", "--subresource=status", &status]);
+    let is_full = |error: tenure_blocking::Error| {
+        error.is_retryable() && error.to_string().contains("quota is used up")
+    };
+    let mut names = (0..).map(|number| format!("other-{number}"));
+    wait_until("the quota is enforced", || {
+        locks.try_acquire(names.next().unwrap()).is_err_and(is_full)
+    });
+    lock.renew_now().unwrap();
+    lock.release().unwrap();
+}
+
+#[test]
 fn release_of_a_changed_lease_is_repeated_at_once() {
     // Without the right to watch, the client does not know of the change.
     let namespace = Server::shared().namespace("get, create, update, delete");
