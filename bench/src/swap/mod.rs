@@ -16,7 +16,7 @@ use crate::table::{self, FigureRow, Unit};
 use crate::workloads::rate_rows;
 
 const ROUNDS: usize = 7;
-/// The load of holders and waiters is measured for two of their renewals.
+/// The load of holders and waiters is measured over several of their renewals.
 const IDLE_TIME: Duration = Duration::from_secs(20);
 /// Long enough for a waiter to begin to wait. A new watch of etcd takes up to 100 ms to catch up.
 const WAITER_START: Duration = Duration::from_millis(150);
@@ -33,6 +33,10 @@ struct Contender {
 }
 
 pub(crate) fn compare(names: &[&str]) -> BenchResult<()> {
+    let known = ["pairs", "hand-over", "held", "waiters"];
+    if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
+        return Err(format!("there is no workload `{unknown}`").into());
+    }
     let on_disk = tempfile::tempdir()?;
     let etcd = etcd::Server::start(&[&format!("--data-dir={}/data", on_disk.path().display())]);
     let namespace = kubernetes::Server::start(&[]).namespace(kubernetes::ALL_RIGHTS);
