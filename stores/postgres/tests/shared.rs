@@ -22,6 +22,11 @@ fn spawn_waiter(request: BlockingRequest) -> thread::JoinHandle<BlockingLock> {
 fn rule_s20_number_of_permits_never_exceeds_the_limit() {
     let database = Server::shared().database();
     let clients: Vec<BlockingLocks> = (0..8).map(|_| database.connect()).collect();
+    // In a race, most requests wait in the queue. Only by chance does one find all permits taken and nobody waiting.
+    let permit = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).limit(3).try_acquire();
+    let permits = clients.iter().map(|locks| permit(locks).unwrap());
+    let held = Vec::from_iter(permits.filter_map(|permit| permit.acquired()));
+    assert_eq!(held.len(), 3);
     for names in [1, 5] {
         let three = |request: BlockingRequest| request.fenced().limit(3);
         let granted = race(&clients, names, (3, three), Duration::from_secs(2));
