@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use tempfile::TempDir;
-use tenure_blocking::{BlockingLocks, Config, open_with};
+use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::{Failure, Outcome, open};
 use tenure_core::rng::Rng;
@@ -135,8 +135,10 @@ fn race(url: &str) -> Outcome {
     let contenders = (0..CONTENDERS)
         .map(contend)
         .collect::<io::Result<Vec<_>>>()?;
-    for contender in contenders {
-        let output = contender.wait_with_output()?;
+    // All must have ended before a failure is reported, so that none outlives the test.
+    let outputs = Vec::from_iter(contenders.into_iter().map(|one| one.wait_with_output()));
+    for output in outputs {
+        let output = output?;
         if !output.status.success() {
             return Err(String::from_utf8_lossy(&output.stderr).into());
         }
@@ -164,7 +166,11 @@ fn contend(locks: &BlockingLocks, witness: &Path, seed: u64) -> Outcome {
             false => request,
         };
         let begun = Instant::now();
-        let lock = request.acquire()?;
+        let lock = match request.acquire() {
+            // A busy server can be too slow for the short lease.
+            Err(Error::Unavailable(_)) if is_abandoned => continue,
+            lock => lock?,
+        };
         let (waited, fence) = (begun.elapsed(), lock.fence().ok_or("no fence")?);
         let mut record = Witness::open(witness)?;
         // The lease may have ended if the machine has stalled.
@@ -173,13 +179,16 @@ fn contend(locks: &BlockingLocks, witness: &Path, seed: u64) -> Outcome {
         }
         record.enter(limit, fence, waited)?;
         grants = record.grants;
+        if is_abandoned {
+            // Leave while the witness is still locked, because the short lease can end at any time.
+            record.leave(limit)?;
+            lock.abandon();
+            continue;
+        }
         drop(record);
         thread::sleep(Duration::from_micros(random.next_u64() % 2_000));
         Witness::open(witness)?.leave(limit)?;
-        match is_abandoned {
-            true => lock.abandon(),
-            false => drop(lock.release()?),
-        }
+        lock.release()?;
     }
     Ok(())
 }

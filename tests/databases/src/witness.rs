@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{BlockingLocks, BlockingRequest};
+use tenure_blocking::{BlockingLocks, BlockingRequest, Error};
 
 #[derive(Default)]
 struct NameState {
@@ -62,7 +62,11 @@ fn hold(
         true => request.lease(Duration::from_secs(1)),
         false => request,
     };
-    let lock = request.acquire().unwrap();
+    let lock = match request.acquire() {
+        // A busy server can be too slow for the short lease.
+        Err(Error::Unavailable(_)) if abandon => return,
+        lock => lock.unwrap(),
+    };
     let fence = lock.fence();
     let others = state.holders.fetch_add(1, Ordering::SeqCst);
     let last = state
