@@ -349,6 +349,8 @@ fn invalid_urls_are_refused_before_connecting() -> Outcome {
 fn values_at_the_limits_are_accepted() -> Outcome {
     let runtime = runtime()?;
     runtime.block_on(async {
+        // In real time, the shortest lease can end before a busy machine checks it.
+        tokio::time::pause();
         let locks = tenure_tokio::memory();
         let longest = [
             locks.lock("a").lease(millis(20)),
