@@ -6,7 +6,7 @@ use redis::cluster::ClusterClient;
 use redis::cluster_async::ClusterConnection;
 use redis::io::tcp::TcpSettings;
 use tenure_client::Locks;
-use tenure_tests::{Cluster, Server, ServerVersion};
+use tenure_support::{Cluster, Server, ServerVersion};
 
 use crate::clients::by_hand::{delete, set, token};
 use crate::clients::{run_all, runtime};

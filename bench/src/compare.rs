@@ -1,6 +1,6 @@
 //! Compares the times and the instructions of several contenders.
 
-use tenure_tests::Server;
+use tenure_support::Server;
 
 use crate::measure::{cost, medians};
 use crate::operations::prepare;

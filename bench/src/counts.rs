@@ -1,6 +1,6 @@
 //! Counts what single operations cost, and checks the figures of Tenure against their budgets.
 
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 use crate::clients::ClientKind;
 use crate::operations::{BLOCKING_PAIR, PAIR, PAIR_OF_TASKS, RENEWAL};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::LockOptions;
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 use crate::clients::runtime;
 use crate::measure::OneCore;

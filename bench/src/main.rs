@@ -23,7 +23,7 @@ mod workloads;
 
 use std::process::ExitCode;
 
-use tenure_tests::{Failure, ServerVersion};
+use tenure_support::{Failure, ServerVersion};
 
 type BenchResult<T> = Result<T, Failure>;
 

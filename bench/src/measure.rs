@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
-use tenure_tests::Server;
+use tenure_support::Server;
 
 use crate::BenchResult;
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_client::once::Origin;
-use tenure_tests::Server;
+use tenure_support::Server;
 
 use crate::measure::{OneCore, in_turns, median};
 use crate::table::Unit;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use tenure_tests::process::Folder;
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::process::Folder;
+use tenure_support::{Server, ServerVersion};
 
 use crate::BenchResult;
 use crate::measure::{Cost, cost, medians};

@@ -7,7 +7,7 @@ use axum::http::{Request, StatusCode};
 use axum::routing::post;
 use redis::aio::MultiplexedConnection;
 use tenure_http::LockLayer;
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 use tower::ServiceExt as _;
 
 use crate::clients::{by_hand, runtime};

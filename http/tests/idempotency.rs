@@ -22,7 +22,7 @@ use sha2::{Digest, Sha256};
 use tenure_client::once::MAX_RESULT_SIZE;
 use tenure_client::{Config, Error, LockOptions, Locks};
 use tenure_http::{IdempotencyLayer, LockLayer, RequestBody};
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 use tenure_tokio::memory;
 use tokio::time::sleep;
 use tower::{Layer, ServiceExt, service_fn};

@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 

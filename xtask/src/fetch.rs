@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::process::{self, Command};
 
-use xtask::servers::{self, InstalledServer, Manifest, ServerVersion};
+use tenure_support::installed::{self, InstalledServer, Manifest, ServerVersion};
 
 use crate::apt::{self, Apt};
 
@@ -15,7 +15,7 @@ const KUBERNETES_PROGRAMS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kub
 
 /// Finds or downloads these servers, and prints the result.
 pub(crate) fn servers(kinds: &[ServerVersion]) -> Result<(), String> {
-    let folder = servers::folder().map_err(|error| error.to_string())?;
+    let folder = installed::folder().map_err(|error| error.to_string())?;
     let (manifest, missing) =
         ensure(&folder, kinds).map_err(|error| format!("{}: {error}", folder.display()))?;
     for kind in kinds {
@@ -63,7 +63,7 @@ pub(crate) fn databases() -> Result<(), String> {
 }
 
 fn stand_ins() -> Result<(), String> {
-    let folder = xtask::stand_ins::STAND_INS
+    let folder = tenure_support::installed::python::STAND_INS
         .install()
         .map_err(|error| error.to_string())?;
     println!("  {:<20} {}", "stand-ins", folder.display());
@@ -71,7 +71,7 @@ fn stand_ins() -> Result<(), String> {
 }
 
 fn etcd() -> Result<(), String> {
-    let find = || servers::etcd_program("etcd").zip(servers::etcd_program("etcdctl"));
+    let find = || installed::etcd_program("etcd").zip(installed::etcd_program("etcdctl"));
     if find().is_none() && apt::is_available() {
         unpack_etcd().map_err(|error| format!("etcd: {error}"))?;
     }
@@ -86,7 +86,7 @@ fn etcd() -> Result<(), String> {
 fn unpack_etcd() -> io::Result<()> {
     const SUITE: &str = "bookworm";
 
-    let folder = servers::folder()?;
+    let folder = installed::folder()?;
     let _lock = lock(&folder)?;
     let target = folder.join("etcd");
     if target.exists() {
@@ -106,7 +106,7 @@ fn unpack_etcd() -> io::Result<()> {
 }
 
 fn kubernetes() -> Result<(), String> {
-    let find = || KUBERNETES_PROGRAMS.map(servers::kubernetes_program);
+    let find = || KUBERNETES_PROGRAMS.map(installed::kubernetes_program);
     let advice =
         "install micromamba, or put kube-apiserver, kube-scheduler and kubectl on the PATH";
     if find().contains(&None) {
@@ -120,7 +120,7 @@ fn kubernetes() -> Result<(), String> {
 
 /// Debian has no API server, so the programs come from conda-forge. They need no libraries.
 fn fetch_kubernetes() -> io::Result<()> {
-    let folder = servers::folder()?;
+    let folder = installed::folder()?;
     let _lock = lock(&folder)?;
     let target = folder.join("kubernetes");
     if target.exists() {
@@ -159,7 +159,7 @@ fn lock(folder: &Path) -> io::Result<File> {
 }
 
 fn postgres() -> Result<(), String> {
-    let find = || servers::postgres_folder().zip(servers::programs("pgbouncer").next());
+    let find = || installed::postgres_folder().zip(installed::programs("pgbouncer").next());
     if find().is_none() && apt::is_available() {
         let install =
             "apt-get update && apt-get install -y --no-install-recommends postgresql pgbouncer";
@@ -324,6 +324,6 @@ fn fetch_one(
 }
 
 fn on_path(kind: ServerVersion) -> Option<InstalledServer> {
-    servers::programs(kind.program())
+    installed::programs(kind.program())
         .find_map(|program| InstalledServer::probe(kind, &[program.to_string_lossy().into_owned()]))
 }

@@ -10,6 +10,7 @@ mod freestanding;
 mod fuzz;
 mod mutants;
 mod oldest_rust;
+mod outcomes;
 mod pages;
 mod platforms;
 mod python;
@@ -24,8 +25,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use xtask::outcomes::{OutcomeTable, Tests};
-use xtask::servers::ServerVersion;
+use crate::outcomes::{OutcomeTable, Tests};
+use tenure_support::ServerVersion;
 
 const HELP: &str = "\
 Usage: cargo xtask COMMAND

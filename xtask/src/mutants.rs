@@ -22,8 +22,8 @@ mod runner;
 
 use std::path::Path;
 
+use crate::outcomes::functions;
 use serde::Deserialize;
-use xtask::outcomes::functions;
 
 use crate::workspace::{self, Workspace};
 use edit::{Changes, Edit};

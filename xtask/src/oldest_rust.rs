@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use xtask::servers;
+use tenure_support::installed;
 
 use crate::apt::{self, Apt};
 
@@ -40,7 +40,7 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
 
 /// Returns the compiler, after downloading it if it is missing. It runs with the C library of its release.
 fn compiler() -> std::io::Result<PathBuf> {
-    let folder = servers::folder()?.join(format!("rust-{VERSION}"));
+    let folder = installed::folder()?.join(format!("rust-{VERSION}"));
     let script = folder.join("rustc");
     if script.exists() {
         return Ok(script);

@@ -14,38 +14,38 @@ use serde::Deserialize;
 /// The parsed table.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct OutcomeTable {
+pub(crate) struct OutcomeTable {
     /// The rows, in the order of the file.
     #[serde(default, rename = "row")]
-    pub rows: Vec<OutcomeRow>,
+    pub(crate) rows: Vec<OutcomeRow>,
 }
 
 /// An event and its outcome.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct OutcomeRow {
+pub(crate) struct OutcomeRow {
     /// The heading under which the row appears.
-    pub group: String,
+    pub(crate) group: String,
     /// The name of the row, in kebab case.
-    pub id: String,
+    pub(crate) id: String,
     /// What happens.
-    pub event: String,
+    pub(crate) event: String,
     /// What the caller gets.
-    pub caller: String,
+    pub(crate) caller: String,
     /// How the event affects a request that is allowed to wait.
-    pub wait: WaitEffect,
+    pub(crate) wait: WaitEffect,
     /// What is left on the server.
-    pub server: String,
+    pub(crate) server: String,
     /// The names of the tests that show the outcome.
-    pub tests: Vec<String>,
+    pub(crate) tests: Vec<String>,
     /// Why no scenario, which would run on every store, shows the outcome.
     #[serde(default)]
-    pub reason: String,
+    pub(crate) reason: String,
 }
 
 /// How an event affects a request that is allowed to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub enum WaitEffect {
+pub(crate) enum WaitEffect {
     /// The request is retried until its wait is over.
     #[serde(rename = "within wait")]
     Within,
@@ -59,13 +59,13 @@ pub enum WaitEffect {
 
 /// The tests of the workspace, which can show rows of the table.
 #[derive(Clone, Debug, Default)]
-pub struct Tests {
+pub(crate) struct Tests {
     /// The names of all functions in the sources.
-    pub functions: BTreeSet<String>,
+    pub(crate) functions: BTreeSet<String>,
     /// The names of the functions in `tests/conformance/src/scenarios`.
-    pub scenarios: BTreeSet<String>,
-    /// The names of the tests in `tests/src/rows`, in kebab case.
-    pub rows: BTreeSet<String>,
+    pub(crate) scenarios: BTreeSet<String>,
+    /// The names of the tests in `tests/system/tests/outcomes/rows`, in kebab case.
+    pub(crate) rows: BTreeSet<String>,
 }
 
 impl OutcomeTable {
@@ -73,7 +73,7 @@ impl OutcomeTable {
     ///
     /// # Errors
     /// If the text is not a valid table.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         toml::from_str(text).map_err(|error| error.to_string())
     }
 
@@ -81,7 +81,7 @@ impl OutcomeTable {
     ///
     /// # Errors
     /// If the file cannot be read or parsed.
-    pub fn load(workspace: &Path) -> Result<Self, String> {
+    pub(crate) fn load(workspace: &Path) -> Result<Self, String> {
         let path = workspace.join("tests/outcomes.toml");
         let text = fs::read_to_string(&path);
         text.map_err(|error| error.to_string())
@@ -91,7 +91,7 @@ impl OutcomeTable {
 
     /// Returns all errors in the table.
     #[must_use]
-    pub fn complaints(&self, tests: &Tests) -> Vec<String> {
+    pub(crate) fn complaints(&self, tests: &Tests) -> Vec<String> {
         let mut complaints = Vec::new();
         let mut ids = BTreeSet::new();
         for row in &self.rows {
@@ -133,7 +133,7 @@ impl OutcomeTable {
 
     /// Returns the page of the documentation.
     #[must_use]
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let mut page = String::from(
             "# Outcomes\n\n\
              With this page, you can look up what can happen to a lock. Each row says what the caller gets, and what is left on the \
@@ -144,7 +144,7 @@ impl OutcomeTable {
              - *n/a*: the event does not affect a waiting request.\n\n\
              In the column *tests*, a name with underscores is a test function: `git grep \"fn NAME\"` finds \
              its file. Most of these tests\nrun on [every store](runtimes.md) where the tested event can happen. A name with \
-             hyphens is a test in `tests/src/rows`, which runs\non Redis and Valkey.\n\n\
+             hyphens is a test in `tests/system/tests/outcomes/rows`, which runs\non Redis and Valkey.\n\n\
              `cargo xtask outcomes` generates this page from `tests/outcomes.toml`.\n",
         );
         let mut groups: Vec<&str> = Vec::new();
@@ -189,7 +189,7 @@ impl OutcomeRow {
 impl WaitEffect {
     /// Returns the name of this value in the table.
     #[must_use]
-    pub const fn text(self) -> &'static str {
+    pub(crate) const fn text(self) -> &'static str {
         match self {
             Self::Within => "within wait",
             Self::Ends => "ends",
@@ -203,7 +203,7 @@ impl Tests {
     ///
     /// # Errors
     /// If a source file cannot be read.
-    pub fn collect(workspace: &Path) -> io::Result<Self> {
+    pub(crate) fn collect(workspace: &Path) -> io::Result<Self> {
         let mut tests = Self::default();
         tests.collect_from(workspace)?;
         Ok(tests)
@@ -223,7 +223,7 @@ impl Tests {
                 self.functions.extend(functions(&text));
                 if folder.ends_with("tests/conformance/src/scenarios") {
                     self.scenarios.extend(functions(&text));
-                } else if folder.ends_with("tests/src/rows") {
+                } else if folder.ends_with("tests/system/tests/outcomes/rows") {
                     self.rows.extend(registered(&text));
                 }
             }
@@ -233,7 +233,7 @@ impl Tests {
 }
 
 /// Returns the names of all functions in a source text.
-pub fn functions(text: &str) -> impl Iterator<Item = String> + '_ {
+pub(crate) fn functions(text: &str) -> impl Iterator<Item = String> + '_ {
     text.lines().filter_map(|line| {
         let (before, after) = line.split_once("fn ")?;
         let start = before.chars().next_back().is_none_or(char::is_whitespace);

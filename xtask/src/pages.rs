@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use xtask::outcomes::{OutcomeTable, functions};
+use crate::outcomes::{OutcomeTable, functions};
 
 use crate::mutants::{self, RULES};
 use crate::workspace::{Workspace, read};

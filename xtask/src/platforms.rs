@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use xtask::servers;
+use tenure_support::installed;
 
 const TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"];
 
@@ -33,7 +33,7 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
 
 /// Returns a compiler that has all targets: the installed one, or one from conda-forge.
 fn compiler() -> Result<PathBuf, String> {
-    let folder = servers::folder().map_err(|error| error.to_string())?;
+    let folder = installed::folder().map_err(|error| error.to_string())?;
     let folder = folder.join(format!("rust-{VERSION}"));
     let find = || {
         let mut compilers = ["rustc".into(), folder.join("bin/rustc")].into_iter();

@@ -4,9 +4,14 @@ use std::env;
 use std::path::Path;
 use std::process::Command;
 
-use xtask::stand_ins::{Packages, STAND_INS, TOOLS};
+use tenure_support::installed::python::{Packages, STAND_INS};
 
-const FOLDER: &str = "tests/databases/stand-ins";
+const FOLDER: &str = "tests/support/stand-ins";
+
+const TOOLS: Packages = Packages {
+    folder: "python-tools",
+    list: include_str!("../python-tools.txt"),
+};
 
 const CHECKS: [&str; 3] = [
     "ruff check --no-cache",

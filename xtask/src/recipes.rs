@@ -5,11 +5,16 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use xtask::servers;
-use xtask::stand_ins::RECIPE_TOOLS;
+use tenure_support::installed;
+use tenure_support::installed::python::Packages;
 
 use crate::apt;
 use crate::workspace::read;
+
+const RECIPE_TOOLS: Packages = Packages {
+    folder: "recipe-tools",
+    list: include_str!("../recipe-tools.txt"),
+};
 
 const PAGE: &str = "docs/recipes.md";
 
@@ -73,7 +78,7 @@ fn check_blocks(page: &str, folder: &Path) -> io::Result<()> {
 }
 
 fn install_from_debian(program: &str, package: &str) -> io::Result<()> {
-    let is_missing = || servers::programs(program).next().is_none();
+    let is_missing = || installed::programs(program).next().is_none();
     if is_missing() && apt::is_available() {
         let install =
             format!("apt-get update && apt-get install -y --no-install-recommends {package}");

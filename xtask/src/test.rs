@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use xtask::servers::{KINDS_VARIABLE, ServerVersion};
+use tenure_support::installed::{KINDS_VARIABLE, ServerVersion};
 
 use crate::builds::{ALL, QUICK, STORES};
 use crate::fetch::default_server;
@@ -260,7 +260,7 @@ fn servers(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     if !fetch(steps, &selected) {
         return;
     }
-    let filter = "-E 'package(/^tenure-(tests|event-loops|cli|conformance)$/) and kind(test) and not binary(/^(bad_input|sqlite_processes|bad_servers)$/) and not test(/::(memory|SQLite|file)::/)'";
+    let filter = "-E 'package(/^tenure-(system|event-loops|cli|conformance)$/) and kind(test) and not binary(/^(bad_input|sqlite_processes|bad_servers)$/) and not test(/::(memory|SQLite|file)::/)'";
     steps.run(
         "tests on other servers",
         &[(KINDS_VARIABLE, &selected)],

@@ -5,7 +5,7 @@ pub(crate) mod server;
 use std::time::{Duration, Instant};
 
 use stats_alloc::Region;
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
 
 use crate::BenchResult;
 use crate::clients::mysql::MySqlClient;

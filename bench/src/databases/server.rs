@@ -9,8 +9,8 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use tenure_databases::{mysql, postgres};
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::servers::{mysql, postgres};
 
 use crate::BenchResult;
 

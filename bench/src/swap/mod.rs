@@ -4,7 +4,7 @@ mod clients;
 
 use std::time::{Duration, Instant};
 
-use tenure_databases::{etcd, kubernetes};
+use tenure_support::servers::{etcd, kubernetes};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 use super::{cpu_rows, row};
 use crate::BenchResult;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stats_alloc::Region;
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 use super::{ROUNDS, connect_all, rate_rows};
 use crate::BenchResult;

@@ -5,7 +5,7 @@ pub(crate) mod hand_over;
 mod held;
 mod renewals;
 
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 use crate::BenchResult;
 use crate::clients::{ClientKind, WorkloadClient};

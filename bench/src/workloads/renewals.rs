@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 use super::{connect_all, cpu_rows, rate_rows};
 use crate::BenchResult;

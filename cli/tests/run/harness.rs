@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
-pub(crate) use tenure_tests::eventually;
-use tenure_tests::process::Folder;
-use tenure_tests::{Server, ServerVersion, key_of};
+pub(crate) use tenure_support::eventually;
+use tenure_support::process::Folder;
+use tenure_support::{Server, ServerVersion, key_of};
 
 /// The maximum time to wait for anything. A wait takes this long only if the test fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@ use std::process::Output;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_tests::key_of;
+use tenure_support::key_of;
 
 use crate::harness::{MarkerFiles, Redis, Store, TIMEOUT, Tenure, eventually, on_every_store};
 use crate::statuses::start_holder;

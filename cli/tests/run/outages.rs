@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure_tests::{Proxy, Side};
+use tenure_support::{Proxy, Side};
 
 use crate::harness::{
     MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually, on_every_store,

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
-use tenure_databases::{mysql, postgres};
-use tenure_tests::server::free_port;
-use tenure_tests::{Authority, CertifiedKey, Server, ServerVersion};
+use tenure_support::servers::redis::free_port;
+use tenure_support::servers::{mysql, postgres};
+use tenure_support::{Authority, CertifiedKey, Server, ServerVersion};
 
 /// Certificates and keys, in a folder that the servers can read.
 pub(crate) struct Files {

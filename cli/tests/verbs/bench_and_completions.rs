@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_tests::eventually;
+use tenure_support::eventually;
 
 use crate::harness::{json_output, on_each_server, output_of, server, tenure, tenure_on};
 

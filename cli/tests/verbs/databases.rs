@@ -6,9 +6,9 @@ use std::time::Duration;
 use tenure::Config;
 use tenure::blocking::connect_config;
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_databases::postgres;
-use tenure_tests::process::Folder;
-use tenure_tests::{Proxy, Side};
+use tenure_support::process::Folder;
+use tenure_support::servers::postgres;
+use tenure_support::{Proxy, Side};
 
 use crate::harness::{output_of, tenure, tenure_on};
 
@@ -305,7 +305,7 @@ fn instances_of_the_migration_recipe_leave_connections_for_the_migration() {
 #[test]
 #[ignore = "starts database servers: `cargo xtask verify stores`"]
 fn sql_of_the_migration_recipe_works_on_mysql_and_mariadb() {
-    tenure_databases::mysql::on_both(|server| {
+    tenure_support::servers::mysql::on_both(|server| {
         let recipe = include_str!("../../../docs/recipes.md");
         let between = |start, end| {
             recipe
@@ -339,8 +339,8 @@ fn store_that_was_left_out_names_its_feature() {
 #[cfg(all(feature = "sqlserver", feature = "oracle"))]
 #[ignore = "starts the stand-ins: `cargo xtask verify stores`"]
 fn commands_work_on_sql_server_and_oracle() {
-    let sql_server = tenure_databases::sqlserver::SqlServer::start();
-    let oracle = tenure_databases::oracle::Oracle::start();
+    let sql_server = tenure_support::servers::sqlserver::SqlServer::start();
+    let oracle = tenure_support::servers::oracle::Oracle::start();
     for url in [sql_server.url(), oracle.url()] {
         let run = |arguments: &[&str]| output_of(&mut tenure_on(&url, arguments));
         let (status, out, err) = run(&["doctor"]);
@@ -399,7 +399,7 @@ fn script_of_the_migration_recipe_waits_for_earlier_sessions() {
 #[test]
 #[ignore = "starts database servers: `cargo xtask verify stores`"]
 fn command_works_on_etcd_and_doctor_asks_for_compaction() {
-    let server = tenure_databases::etcd::Server::start(&[]);
+    let server = tenure_support::servers::etcd::Server::start(&[]);
     let run = |arguments: &[&str]| output_of(&mut tenure_on(&server.url(), arguments));
     for expected in ["ran\n", ""] {
         let (status, out, err) = run(&["run", "--once", "1h", "a/b", "--", "echo", "ran"]);

@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::thread;
 
 use serde_json::Value;
-use tenure_tests::process::Folder;
-use tenure_tests::{Authority, Server, ServerVersion};
+use tenure_support::process::Folder;
+use tenure_support::{Authority, Server, ServerVersion};
 
 use crate::harness::{MINUTE, json_output, on_each_server, output_of, server, tenure, tenure_on};
 use crate::snapshots;

@@ -12,7 +12,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tenure::Config;
 use tenure::blocking::{BlockingLock, BlockingLocks};
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use tenure_databases::postgres;
+use tenure_support::servers::postgres;
 
 use crate::harness::{output_of, server};
 

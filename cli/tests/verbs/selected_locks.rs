@@ -1,7 +1,7 @@
 //! Tests that a URL selects the locks that its user means, and that the command shows which ones these are.
 
-use tenure_databases::postgres;
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::servers::postgres;
+use tenure_support::{Server, ServerVersion};
 
 use crate::harness::{json_output, output_of, server, tenure_on};
 

@@ -7,8 +7,8 @@ use crate::harness::{
     MINUTE, acquire, connect, json_output, on_each_server, open_terminal, output_of,
     output_with_input, server, tenure, tenure_on,
 };
-use tenure_tests::process::Folder;
-use tenure_tests::{eventually, key_of};
+use tenure_support::process::Folder;
+use tenure_support::{eventually, key_of};
 
 #[test]
 fn status_reports_that_a_lock_is_free() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure::Config;
 use tenure::blocking::connect_config;
-use tenure_tests::{Authority, Cluster, Sentinels, ServerVersion};
+use tenure_support::{Authority, Cluster, Sentinels, ServerVersion};
 
 use crate::harness::{acquire, output_of, tenure_on};
 use crate::watch_command::WatchCommand;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tenure_tests::{eventually, key_of};
+use tenure_support::{eventually, key_of};
 
 use crate::harness::{
     MINUTE, acquire, connect, json_output, open_terminal, output_of, server, tenure_on,

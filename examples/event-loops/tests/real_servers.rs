@@ -6,7 +6,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
-use tenure_tests::{Cluster, Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of};
+use tenure_support::{
+    Cluster, Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of,
+};
 
 type Outcome = Result<(), Failure>;
 

@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure_client::{Config, Event, LockContext, Locks, ObservedLock, Observer};
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 

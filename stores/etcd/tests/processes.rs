@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingRequest, Config, open_with};
-use tenure_databases::etcd::Cluster;
+use tenure_support::servers::etcd::Cluster;
 
 const TEST: &str = "rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails";
 /// The environment variable that passes the parameters to a child process.
@@ -61,7 +61,7 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
             let read = member.ctl_command().args(["get", "any"]).output();
             read.unwrap().status.success()
         };
-        assert!(tenure_tests::eventually(LONG, has_rejoined));
+        assert!(tenure_support::eventually(LONG, has_rejoined));
         // A lock survives each single fault, but not an endless series in which every renewal meets the next one.
         for racer in &mut racers {
             writeln!(racer.0.stdin.as_mut().unwrap()).unwrap();

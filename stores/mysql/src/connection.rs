@@ -295,7 +295,7 @@ pub(crate) async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenure_databases::mysql::on_both;
+    use tenure_support::servers::mysql::on_both;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 

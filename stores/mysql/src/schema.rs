@@ -172,7 +172,7 @@ impl MySqlTable<'_> {
 
 #[cfg(test)]
 mod tests {
-    use tenure_databases::mysql::on_both;
+    use tenure_support::servers::mysql::on_both;
 
     use crate::table::with_table;
 

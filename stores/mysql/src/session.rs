@@ -301,7 +301,7 @@ impl Session for MySqlSession {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenure_databases::mysql::on_both;
+    use tenure_support::servers::mysql::on_both;
 
     /// A frozen process keeps its connection, so the server has to end the session.
     #[test]

@@ -347,7 +347,7 @@ mod tests {
     use crate::table::{micros, with_table};
     use std::time::Duration;
     use tenure_core::config::Sharing;
-    use tenure_databases::mysql::{Server, on_both};
+    use tenure_support::servers::mysql::{Server, on_both};
 
     const TIMEOUT: Duration = Duration::from_secs(60);
     /// One holder, which has a permit of a lock that at most two can share.

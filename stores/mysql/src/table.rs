@@ -172,7 +172,7 @@ pub(crate) fn value<T: FromValue>(row: &mut Row, column: usize) -> Option<T> {
 /// Runs a test on a new connection.
 #[cfg(test)]
 pub(crate) fn with_table(
-    server: &tenure_databases::mysql::Server,
+    server: &tenure_support::servers::mysql::Server,
     test: impl FnOnce(&mut MySqlTable<'_>),
 ) {
     let (mut address, timeout) = (
@@ -191,7 +191,7 @@ pub(crate) fn with_table(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenure_databases::mysql::on_both;
+    use tenure_support::servers::mysql::on_both;
 
     #[test]
     fn failed_transaction_of_a_frozen_client_does_not_keep_its_rows_locked() {

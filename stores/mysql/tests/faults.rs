@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
-use tenure_databases::mysql::{Server, on_both};
+use tenure_support::servers::mysql::{Server, on_both};
 
 const LONG: Duration = Duration::from_secs(60);
 

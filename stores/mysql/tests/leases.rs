@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, Config, Error, open_with};
-use tenure_databases::mysql::{Server, on_both};
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::servers::mysql::{Server, on_both};
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, LockOptions};
-use tenure_databases::mysql::{Server, on_both};
-use tenure_databases::postgres::wait_until;
+use tenure_support::servers::mysql::{Server, on_both};
+use tenure_support::servers::postgres::wait_until;
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -4,9 +4,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
-use tenure_databases::mysql::Server;
-use tenure_databases::processes::{Race, compete};
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::processes::{Race, compete};
+use tenure_support::servers::mysql::Server;
 
 #[test]
 fn mariadb() {
@@ -45,7 +45,7 @@ fn locks_stay_exclusive_while_connections_are_killed() {
     if compete(connect) {
         return;
     }
-    tenure_databases::mysql::on_both(|server| {
+    tenure_support::servers::mysql::on_both(|server| {
         // On a slow machine, no connection would live long enough to set up the tables.
         server.connect().ready().unwrap();
         let race = Race {

@@ -9,8 +9,8 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause};
-use tenure_databases::mysql::{Server, on_both};
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::servers::mysql::{Server, on_both};
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -1,7 +1,7 @@
 //! Tests of servers with unusual settings.
 
-use tenure_databases::mysql::{Server, on_both};
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::servers::mysql::{Server, on_both};
 
 #[test]
 fn server_with_a_read_only_storage_engine_grants_no_lock() {

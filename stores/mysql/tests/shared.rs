@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, BlockingRequest};
-use tenure_databases::mysql::{Server, on_both};
+use tenure_support::servers::mysql::{Server, on_both};
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);

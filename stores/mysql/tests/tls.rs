@@ -4,8 +4,8 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
-use tenure_databases::mysql::Server;
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::servers::mysql::Server;
 
 #[test]
 fn server_certificate_is_checked() {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, IsolationLevel, Transaction, TxOpts};
 use tenure_client::once::{Keep, Origin, Period};
-use tenure_databases::mysql::{Server, on_both};
-use tenure_databases::postgres::wait_until;
 use tenure_mysql::transaction;
+use tenure_support::servers::mysql::{Server, on_both};
+use tenure_support::servers::postgres::wait_until;
 use tokio::runtime::Runtime;
 
 async fn connect(server: &Server) -> Conn {

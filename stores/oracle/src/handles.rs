@@ -182,7 +182,7 @@ impl Handles {
 
 #[cfg(test)]
 mod tests {
-    use tenure_databases::oracle::Oracle;
+    use tenure_support::servers::oracle::Oracle;
 
     use super::*;
     use crate::session::tests::addresses;

@@ -21,7 +21,7 @@ const EARLIER_JOIN: &str = "insert into tenure_queue (key, token, came_us, alive
 #[test]
 fn earlier_version_and_readers_exclude_each_other_whichever_has_created_the_tables() {
     for tables in [EARLIER_TABLES, tenure_postgres::CREATE_TABLES] {
-        let database = tenure_databases::postgres::Server::shared().database();
+        let database = tenure_support::servers::postgres::Server::shared().database();
         let earlier = database.session();
         earlier.run(tables);
         let locks = database.connect();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
 use tenure_client::engine::Engine as _;
-use tenure_databases::postgres::{Database, LONG, Server, connect, wait_until};
+use tenure_support::servers::postgres::{Database, LONG, Server, connect, wait_until};
 
 const LEASE: Duration = Duration::from_secs(6);
 

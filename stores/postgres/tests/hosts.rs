@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use tenure_blocking::BlockingLocks;
-use tenure_databases::postgres::{LONG, Server, connect, wait_until};
+use tenure_support::servers::postgres::{LONG, Server, connect, wait_until};
 
 /// Returns a URL with the sockets of these servers.
 fn url_of(servers: &[&Server]) -> String {

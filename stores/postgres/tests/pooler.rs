@@ -8,9 +8,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
-use tenure_databases::postgres::{Database, LONG, Server, connect, pgbouncer, wait_until};
-use tenure_databases::witness::race;
 use tenure_postgres::transaction;
+use tenure_support::servers::postgres::{Database, LONG, Server, connect, pgbouncer, wait_until};
+use tenure_support::witness::race;
 use tokio_postgres::NoTls;
 
 struct Pooler {

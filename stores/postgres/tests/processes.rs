@@ -4,8 +4,8 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Config, open_with};
-use tenure_databases::postgres::Server;
-use tenure_databases::processes::{Race, compete};
+use tenure_support::processes::{Race, compete};
+use tenure_support::servers::postgres::Server;
 
 #[test]
 fn rule_s14_locks_stay_exclusive_while_racing_processes_are_killed() {

@@ -4,8 +4,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest};
-use tenure_databases::postgres::{Server, wait_until};
-use tenure_databases::witness::race;
+use tenure_support::servers::postgres::{Server, wait_until};
+use tenure_support::witness::race;
 
 /// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use rcgen::{CertificateParams, KeyPair};
 use tenure_blocking::Error;
-use tenure_databases::postgres::{Server, connect, new_folder, write_private};
+use tenure_support::servers::postgres::{Server, connect, new_folder, write_private};
 
 #[test]
 fn rule_s10_server_with_an_invalid_certificate_is_refused() {
@@ -69,7 +69,7 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
     );
     let parameters = format!("{trusted}&sslcert={0}&sslkey={0}", stranger.display());
     // The end of the connection can overtake the server's alert.
-    tenure_databases::postgres::wait_until("the client is denied", || {
+    tenure_support::servers::postgres::wait_until("the client is denied", || {
         matches!(connect_to("localhost", &parameters), Err(Error::Denied(_)))
     });
     drop(server);

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tenure_blocking::Attempt;
 use tenure_client::once::{Keep, Origin, Period};
-use tenure_databases::postgres::{Database, Server, wait_until};
 use tenure_postgres::{lock_id, transaction};
+use tenure_support::servers::postgres::{Database, Server, wait_until};
 use tokio::runtime::Runtime;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel, NoTls, Transaction};

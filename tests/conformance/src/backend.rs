@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
-use tenure_tests::Failure;
+use tenure_support::Failure;
 
 use crate::Boxed;
 use crate::runtime::TestRuntime;

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error};
 use tenure_sim::{Client as SimClient, ServerHandle, ServerMode, World};
-use tenure_tests::faults::{Busy, ServerFault};
-use tenure_tests::{Client, Cut, Failure, Proxy, Server, ServerVersion, Side};
+use tenure_support::servers::redis::faults::{Busy, ServerFault};
+use tenure_support::{Client, Cut, Failure, Proxy, Server, ServerVersion, Side};
 
 use crate::Boxed;
 use crate::backend::{Backend, Connected, Key, Link, NetworkFault, Refusal, ServerEvent};

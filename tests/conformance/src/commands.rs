@@ -16,7 +16,7 @@ use tenure_core::fence;
 use tenure_core::names::Names;
 use tenure_core::record::Record;
 use tenure_core::store::OwnedCommand;
-use tenure_tests::Failure;
+use tenure_support::Failure;
 
 use generator::Generator;
 

@@ -30,7 +30,7 @@ use std::pin::Pin;
 
 pub use need::Need;
 pub use runtime::open;
-pub use tenure_tests::Failure;
+pub use tenure_support::Failure;
 pub use test_client::{Guard, TestAttempt, TestClient};
 pub use test_context::TestContext;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use tenure_sim::ServerModel;
-use tenure_tests::ServerVersion;
+use tenure_support::ServerVersion;
 
 use crate::backend::Backend;
 use crate::backends::{

@@ -34,7 +34,7 @@ Redis8, Valkey9 and Redis7 are simulated servers of `tenure-sim`. SQL Server and
 protocols of these products. The other stores are real. The first eight rows follow from what each store says that it supports.
 
 `cluster` has three primaries with one replica each. `one node` is a cluster whose only node has all slots. `sentinels` is a primary with two
-replicas behind three sentinels. The scenarios share these servers, so their faults are tested in `tests/tests/cluster`.
+replicas behind three sentinels. The scenarios share these servers, so their faults are tested in `tests/system/tests/cluster`.
 
 ";
 

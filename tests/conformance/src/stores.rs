@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use tenure_client::{Capabilities, Config};
 use tenure_smol::SmolRuntime;
-use tenure_tests::Failure;
+use tenure_support::Failure;
 
 use crate::backends::{Database, SessionServer};
 use crate::runtime::open;

@@ -7,7 +7,7 @@ use tenure_client::{
     Attempt, Error, Event, Held, Holder, Inspection, Listed, Lock, LockOptions, Locks, Lost,
     Observer, OwnerToken, Released, Removed, RunError,
 };
-use tenure_tests::Failure;
+use tenure_support::Failure;
 
 use crate::Boxed;
 use crate::backend::{Link, NetworkFault};

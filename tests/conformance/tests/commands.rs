@@ -11,7 +11,7 @@ use tenure_conformance::Failure;
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::commands::{Quirks, TestedStore, compare, redis};
 use tenure_core::connection::{self, ServerInfo};
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion};
 
 /// The default seeds. Each one gives a sequence of 60 steps.
 const SEEDS: Range<u64> = 0..60;
@@ -35,7 +35,7 @@ fn mysql_replies_match_the_reference() {
 #[cfg(feature = "etcd")]
 #[test]
 fn etcd_replies_match_the_reference() {
-    let server = tenure_databases::etcd::Server::start(&[]);
+    let server = tenure_support::servers::etcd::Server::start(&[]);
     let config = Config::from_url(&server.url()).unwrap();
     check_without_clock(|clock| {
         server.ctl(&["del", "--prefix", "lock:"]);
@@ -46,7 +46,7 @@ fn etcd_replies_match_the_reference() {
 #[cfg(feature = "kubernetes")]
 #[test]
 fn kubernetes_replies_match_the_reference() {
-    use tenure_databases::kubernetes::{ALL_RIGHTS, Server};
+    use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
 
     let namespace = Server::start(&[]).namespace(ALL_RIGHTS);
     // The reference keeps a fence for a day.

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error, Event, Observer, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_tests::{Cut, Proxy, Side, eventually};
+use tenure_support::{Cut, Proxy, Side, eventually};
 use tokio::runtime::Builder;
 
 /// The timeout for anything that a test expects to happen.

@@ -19,8 +19,8 @@ use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::{Failure, Outcome, open};
 use tenure_core::rng::Rng;
-use tenure_databases::{etcd, kubernetes};
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::servers::{etcd, kubernetes};
+use tenure_support::{Server, ServerVersion};
 
 const NAME: &str = "rule_s20_readers_writers_and_permits_never_conflict";
 const CONTENDERS: u64 = 8;

@@ -15,8 +15,8 @@ use tenure_client::{Config, Error, LockOptions};
 use tenure_conformance::runtime::TestRuntime;
 use tenure_conformance::test_client::ClientApi;
 use tenure_conformance::{Boxed, Failure, Guard, Outcome, runtimes};
-use tenure_tests::server::free_port;
-use tenure_tests::{Client, Server, ServerVersion};
+use tenure_support::servers::redis::free_port;
+use tenure_support::{Client, Server, ServerVersion};
 
 /// The first argument of a child process.
 const RUN_ON: &str = "run-on";

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use replica::{Replica, response, send, status};
-use tenure_databases::postgres::{self, wait_until};
-use tenure_tests::{Proxy, Server, ServerVersion, Side};
+use tenure_support::servers::postgres::{self, wait_until};
+use tenure_support::{Proxy, Server, ServerVersion, Side};
 
 #[test]
 fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {

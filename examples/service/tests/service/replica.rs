@@ -4,8 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::{fs, io, thread};
 
-use tenure_databases::postgres::{Database, LONG, signal, wait_until};
-use tenure_tests::process::{Folder, Process};
+use tenure_support::process::{Folder, Process};
+use tenure_support::servers::postgres::{Database, LONG, signal, wait_until};
 
 pub(crate) struct Replica {
     pub(crate) address: SocketAddr,

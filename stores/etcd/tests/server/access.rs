@@ -4,8 +4,8 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::Error;
-use tenure_databases::etcd::Server;
-use tenure_tests::Authority;
+use tenure_support::Authority;
+use tenure_support::servers::etcd::Server;
 
 use crate::{ENDLESS, connect, hold, is_refused, try_connect, watching};
 

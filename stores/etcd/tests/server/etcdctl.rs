@@ -4,8 +4,8 @@ use std::process::Child;
 use std::time::Instant;
 
 use tempfile::NamedTempFile;
-use tenure_databases::etcd::Server;
-use tenure_databases::postgres::signal;
+use tenure_support::servers::etcd::Server;
+use tenure_support::servers::postgres::signal;
 
 use crate::{LONG, SHORT, connect, crash, hold, is_refused, keys, wait_until, watching};
 

@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{Config, open_with};
-use tenure_databases::etcd::{Cluster, Server};
-use tenure_tests::{Cut, Proxy, Side};
+use tenure_support::servers::etcd::{Cluster, Server};
+use tenure_support::{Cut, Proxy, Side};
 
 use crate::{ENDLESS, LONG, SHORT, Waiter, connect, crash, hold, is_refused, wait_until, watching};
 

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use tenure_databases::etcd::Server;
-use tenure_tests::{Cut, Proxy};
+use tenure_support::servers::etcd::Server;
+use tenure_support::{Cut, Proxy};
 
 use crate::{LONG, SHORT, connect, crash, hold, is_refused, keys, wait_until, watching};
 

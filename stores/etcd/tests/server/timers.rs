@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
-use tenure_databases::etcd::Server;
+use tenure_support::servers::etcd::Server;
 use tenure_swap::SystemClock;
 
 use crate::{ENDLESS, LONG, SHORT, connect, crash, hold, is_refused, keys, wait_until};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_databases::clients::{LONG, Waiter, crash, is_refused, wait_until};
+use tenure_support::clients::{LONG, Waiter, crash, is_refused, wait_until};
 
 use crate::{connect, namespace};
 

@@ -3,9 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_blocking::Error;
-use tenure_databases::clients::{
-    ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused, wait_until,
-};
+use tenure_support::clients::{ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused, wait_until};
 
 use crate::{connect, leases, namespace, write_lease};
 

@@ -6,8 +6,8 @@ mod faults;
 mod leases;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Config, Error, open_with};
-use tenure_databases::clients::{ENDLESS, Waiter, wait_until};
-use tenure_databases::kubernetes::{ALL_RIGHTS, Namespace, Server};
+use tenure_support::clients::{ENDLESS, Waiter, wait_until};
+use tenure_support::servers::kubernetes::{ALL_RIGHTS, Namespace, Server};
 
 fn namespace() -> Namespace {
     Server::shared().namespace(ALL_RIGHTS)

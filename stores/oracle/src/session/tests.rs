@@ -3,7 +3,7 @@ use std::net::TcpListener;
 use std::thread;
 
 use tenure_client::Config;
-use tenure_databases::oracle::Oracle;
+use tenure_support::servers::oracle::Oracle;
 
 use super::*;
 use crate::address;

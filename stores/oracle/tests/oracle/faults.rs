@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, Error};
-use tenure_databases::oracle::Oracle;
+use tenure_support::servers::oracle::Oracle;
 
 use crate::{LONG, connect, connect_driver, is_free, request_by_hand};
 

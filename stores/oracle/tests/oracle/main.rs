@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use oracledb::{Connection, DB_TYPE_NUMBER};
 use tenure_blocking::{BlockingLocks, Config, open_with};
-use tenure_databases::oracle::Oracle;
-use tenure_databases::processes::{Race, compete};
+use tenure_support::processes::{Race, compete};
+use tenure_support::servers::oracle::Oracle;
 use tenure_tokio::TokioRuntime;
 
 /// Long enough for anything that must happen.

@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tenure_blocking::{Config, Error, open_with};
-use tenure_databases::oracle::Oracle;
+use tenure_support::servers::oracle::Oracle;
 
 use crate::{connect, connect_driver, is_free, request_by_hand};
 

@@ -3,8 +3,8 @@
 use std::thread;
 
 use oracledb::Connection;
-use tenure_databases::oracle::Oracle;
 use tenure_oracle::transaction::{lock, try_lock};
+use tenure_support::servers::oracle::Oracle;
 
 use crate::{connect, connect_driver, is_free};
 

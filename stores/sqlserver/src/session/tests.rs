@@ -5,7 +5,7 @@ use std::thread;
 
 use futures_util::FutureExt as _;
 use tenure_client::{Config, StoreFault};
-use tenure_databases::sqlserver::SqlServer;
+use tenure_support::servers::sqlserver::SqlServer;
 use tokio::sync::oneshot;
 
 use super::*;

@@ -6,9 +6,9 @@ use std::{env, thread};
 
 use tenure_blocking::{Config, open_with};
 use tenure_client::Error;
-use tenure_databases::mysql;
-use tenure_databases::sqlserver::SqlServer;
-use xtask::servers::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::servers::mysql;
+use tenure_support::servers::sqlserver::SqlServer;
 
 use crate::{connect, is_taken};
 

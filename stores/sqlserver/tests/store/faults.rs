@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_databases::sqlserver::SqlServer;
+use tenure_support::servers::sqlserver::SqlServer;
 
 use crate::{LONG, connect, eventually, is_taken};
 

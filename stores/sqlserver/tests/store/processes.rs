@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tenure_databases::processes::{Race, compete};
-use tenure_databases::sqlserver::SqlServer;
+use tenure_support::processes::{Race, compete};
+use tenure_support::servers::sqlserver::SqlServer;
 
 use crate::connect;
 

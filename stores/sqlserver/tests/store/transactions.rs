@@ -4,8 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tenure_client::{Attempt, Config};
-use tenure_databases::sqlserver::SqlServer;
 use tenure_sqlserver::transaction::{Error, lock, try_lock};
+use tenure_support::servers::sqlserver::SqlServer;
 use tenure_tokio::TokioRuntime;
 use tiberius::AuthMethod;
 use tokio::net::TcpStream;

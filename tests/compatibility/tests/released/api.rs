@@ -132,7 +132,7 @@ fn breaks(released: &Path, current: &Path) -> String {
 
 /// Returns the program cargo-semver-checks. It is built once, and kept beside the servers.
 fn semver_checks() -> PathBuf {
-    let root = xtask::servers::folder().unwrap();
+    let root = tenure_support::installed::folder().unwrap();
     let root = root.join(format!("cargo-semver-checks-{SEMVER_CHECKS}"));
     let program = root.join("bin/cargo-semver-checks");
     if !program.exists() {

@@ -5,9 +5,9 @@ use std::process::Command;
 
 use serde_json::Value;
 use tenure_compatibility::{RELEASES, output};
-use tenure_databases::{mysql, postgres};
-use tenure_tests::server::free_port;
-use tenure_tests::{Authority, Server, ServerVersion};
+use tenure_support::servers::redis::free_port;
+use tenure_support::servers::{mysql, postgres};
+use tenure_support::{Authority, Server, ServerVersion};
 
 use crate::shell::{self, CURRENT};
 

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 use tenure_compatibility::RELEASES;
-use tenure_databases::{mysql, postgres};
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::servers::{mysql, postgres};
+use tenure_support::{Server, ServerVersion};
 
 use crate::shell::{self, CURRENT};
 

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use tenure_compatibility::{RELEASES, cargo, checkout, output, repository, work_folder};
-use tenure_tests::{Server, ServerVersion, key_of};
+use tenure_support::{Server, ServerVersion, key_of};
 
 /// How long a program may stay silent.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tenure_blocking::{Config, Error, open_with};
 use tenure_compatibility::RELEASES;
-use tenure_databases::{mysql, postgres};
-use tenure_tests::{Server, ServerVersion};
+use tenure_support::servers::{mysql, postgres};
+use tenure_support::{Server, ServerVersion};
 
 use crate::shell;
 
@@ -92,11 +92,9 @@ fn check(commit: &'static str, url: &str) {
         }
     });
     // `once` does not wait for the release of its lock.
-    assert!(tenure_tests::eventually(Duration::from_secs(60), || locks
-        .list("")
-        .unwrap()
-        .names
-        .is_empty()));
+    assert!(tenure_support::eventually(Duration::from_secs(60), || {
+        locks.list("").unwrap().names.is_empty()
+    }));
 
     let list: serde_json::Value = serde_json::from_slice(&old(SCRIPT)).unwrap();
     let names = list["locks"]

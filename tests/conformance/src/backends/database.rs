@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
-use tenure_tests::{Failure, Proxy};
+use tenure_support::{Failure, Proxy};
 
 use self::server::{Server, Session};
 use super::{locked, proxy_error, unsupported};

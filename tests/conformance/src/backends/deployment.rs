@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
-use tenure_tests::{Client, Cluster, Failure, Proxy, Sentinels, ServerVersion};
+use tenure_support::{Client, Cluster, Failure, Proxy, Sentinels, ServerVersion};
 
 use super::{NoLink, locked, make_list, proxy_error, read_key, unsupported};
 use crate::Boxed;
@@ -120,7 +120,7 @@ fn proxies_on_new_host(cluster: &Cluster) -> std::io::Result<Vec<Proxy>> {
     static HOSTS: AtomicU16 = AtomicU16::new(1);
     let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let on_host = |port| SocketAddr::from((Ipv4Addr::new(127, 1, high, low), port));
-    let start = |node: &tenure_tests::Server| Proxy::start_on(on_host(node.port()), node.addr());
+    let start = |node: &tenure_support::Server| Proxy::start_on(on_host(node.port()), node.addr());
     cluster.nodes().map(start).collect()
 }
 

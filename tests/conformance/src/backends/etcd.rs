@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
-use tenure_databases::etcd::Server;
-use tenure_tests::{Failure, Proxy};
+use tenure_support::servers::etcd::Server;
+use tenure_support::{Failure, Proxy};
 
 use super::{locked, proxy_error, unsupported};
 use crate::Boxed;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rusqlite::{Connection, OptionalExtension, params};
 use tempfile::TempDir;
 use tenure_client::{Config, Error};
-use tenure_tests::Failure;
+use tenure_support::Failure;
 
 use super::{NoLink, unsupported};
 use crate::Boxed;

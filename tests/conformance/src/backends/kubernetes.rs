@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
-use tenure_databases::kubernetes::{ALL_RIGHTS, Namespace, Server};
 use tenure_kubernetes::name_of;
-use tenure_tests::{Failure, Proxy};
+use tenure_support::servers::kubernetes::{ALL_RIGHTS, Namespace, Server};
+use tenure_support::{Failure, Proxy};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{locked, proxy_error, unsupported};

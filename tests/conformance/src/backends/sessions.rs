@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, open_with};
 use tenure_client::{Config, Error};
-use tenure_tests::{Cut, Failure, Proxy};
+use tenure_support::{Cut, Failure, Proxy};
 
 use self::server::Server;
 pub use self::server::SessionServer;

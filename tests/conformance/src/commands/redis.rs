@@ -16,7 +16,7 @@ use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseRequest, LeaseTable, Op, Options};
 use tenure_core::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, Names};
 use tenure_core::time::Tick;
-use tenure_tests::{Client, Failure, Reply as RedisReply, Server};
+use tenure_support::{Client, Failure, Reply as RedisReply, Server};
 
 use super::{Quirks, TestedStore, generator, names};
 

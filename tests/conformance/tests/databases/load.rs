@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_client::{Config, LockOptions};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_tests::{Proxy, Side};
+use tenure_support::{Proxy, Side};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 

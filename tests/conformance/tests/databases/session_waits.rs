@@ -5,9 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_client::{Attempt, Config, Error, Lock, Locks};
-use tenure_databases::postgres::wait_until;
-use tenure_databases::{mysql, postgres};
-use tenure_tests::ServerVersion;
+use tenure_support::ServerVersion;
+use tenure_support::servers::postgres::wait_until;
+use tenure_support::servers::{mysql, postgres};
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use mysql_async::prelude::Queryable as _;
 use rustix::process::{Signal, getpid, kill_process};
 use tenure_client::once::Origin;
-use tenure_tests::Cluster;
+use tenure_support::Cluster;
 
 use super::*;
 

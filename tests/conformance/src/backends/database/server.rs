@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
-use tenure_databases::{mysql, postgres};
-use tenure_tests::{Failure, ServerVersion};
+use tenure_support::servers::{mysql, postgres};
+use tenure_support::{Failure, ServerVersion};
 
 use super::Database;
 use crate::backends::locked;

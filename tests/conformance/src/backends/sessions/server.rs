@@ -3,9 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 
-use tenure_databases::oracle::Oracle;
-use tenure_databases::sqlserver::SqlServer;
-use tenure_tests::Failure;
+use tenure_support::Failure;
+use tenure_support::servers::oracle::Oracle;
+use tenure_support::servers::sqlserver::SqlServer;
 
 use crate::backends::database::server::Server as DatabaseServer;
 use crate::backends::{Database, locked};

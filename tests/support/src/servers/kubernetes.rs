@@ -1,0 +1,309 @@
+//! Starts an API server of Kubernetes on the loopback interface, with an etcd of its own. There are no nodes and no controllers.
+//!
+//! Every program gets an empty environment and its own kubeconfig, so that it cannot find a real cluster.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::certificates::Authority;
+use crate::installed;
+
+use crate::guarded::{self, Guarded, Port};
+use crate::servers::etcd;
+use crate::servers::postgres::LONG;
+
+/// The verbs that the store uses.
+pub const ALL_RIGHTS: &str = "get, create, update, delete, list, watch";
+const ADMIN_TOKEN: &str = "administrator";
+
+/// An API server.
+pub struct Server {
+    process: Guarded,
+    port: Port,
+    /// The etcd of the server.
+    pub etcd: etcd::Server,
+}
+
+/// A namespace, and its service account `app`.
+pub struct Namespace {
+    /// The server of the namespace.
+    pub server: Arc<Server>,
+    /// The name of the namespace.
+    pub name: String,
+}
+
+/// A running kube-scheduler, which is an elector of client-go. It is killed when this value is dropped.
+pub struct Scheduler(Guarded);
+
+impl Server {
+    /// Starts a server, or returns the one that other tests of this process are using.
+    pub fn shared() -> Arc<Server> {
+        static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let server = shared.upgrade().unwrap_or_else(|| Server::start(&[]));
+        *shared = Arc::downgrade(&server);
+        server
+    }
+
+    /// Starts a server with these further flags.
+    pub fn start(flags: &[&str]) -> Arc<Server> {
+        let (etcd, port, folder) = (etcd::Server::start(&[]), Port::reserve(), guarded::folder());
+        let authority = Authority::new().unwrap();
+        let ca = authority.write(folder.path(), "ca.crt").unwrap();
+        authority
+            .client()
+            .unwrap()
+            .write(folder.path(), "client")
+            .unwrap();
+        let certified = authority.server(&["127.0.0.1"]).unwrap();
+        let (certificate, key) = certified.write(folder.path(), "server").unwrap();
+        let users = folder.path().join("users.csv");
+        fs::write(
+            &users,
+            format!("{ADMIN_TOKEN},admin,admin,system:masters\n"),
+        )
+        .unwrap();
+        let [ca, certificate, key] = [&ca, &certificate, &key].map(|path| path.display());
+        // A loopback address can be advertised only without the endpoint reconciler.
+        let own_flags = format!(
+            "--etcd-servers=http://{} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={} \
+             --endpoint-reconciler-type=none --tls-cert-file={certificate} --tls-private-key-file={key} --token-auth-file={} \
+             --client-ca-file={ca} --authorization-mode=RBAC --anonymous-auth=false --service-account-issuer=https://{} \
+             --service-account-key-file={certificate} --service-account-signing-key-file={key} --service-cluster-ip-range=10.0.0.0/24",
+            etcd.address,
+            port.address.port(),
+            users.display(),
+            port.address,
+        );
+        let flags = own_flags.split(' ').chain(flags.iter().copied());
+        let flags = flags.map(str::to_owned).collect();
+        let process = Guarded::start(program("kube-apiserver"), flags, folder);
+        let server = Server {
+            process,
+            port,
+            etcd,
+        };
+        server.write_kubeconfig(
+            "admin",
+            server.address(),
+            "default",
+            &format!("token: {ADMIN_TOKEN}"),
+        );
+        server.wait_until_ready();
+        Arc::new(server)
+    }
+
+    fn wait_until_ready(&self) {
+        self.process.wait_for_log("Serving securely");
+        self.repeat(&["get", "--raw=/readyz"]);
+    }
+
+    /// Runs `kubectl` until it succeeds.
+    fn repeat(&self, args: &[&str]) {
+        let until = Instant::now() + 4 * LONG;
+        while !self.try_kubectl(args, "").status.success() {
+            assert!(Instant::now() < until, "{args:?}: {}", self.process.log());
+            thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    /// Returns the address for clients.
+    pub fn address(&self) -> SocketAddr {
+        self.port.address
+    }
+
+    /// Returns the folder of the server. It is deleted with the server.
+    pub fn folder(&self) -> &Path {
+        self.process.folder()
+    }
+
+    /// Returns the process id of the server.
+    pub fn id(&self) -> u32 {
+        self.process.id()
+    }
+
+    /// Kills the server, starts it again, and waits until it is ready.
+    pub fn restart(&self) {
+        self.process.restart();
+        self.wait_until_ready();
+    }
+
+    /// Suspends or resumes the server.
+    pub fn freeze(&self, on: bool) {
+        self.process.freeze(on);
+    }
+
+    /// Creates a namespace whose service account has these verbs on Leases.
+    pub fn namespace(self: &Arc<Server>, rights: &str) -> Namespace {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let name = format!("test-{}", COUNT.fetch_add(1, Ordering::Relaxed));
+        let (group, app) = (
+            "rbac.authorization.k8s.io",
+            format!("{{name: app, namespace: {name}}}"),
+        );
+        self.apply(&format!(
+            "{{apiVersion: v1, kind: Namespace, metadata: {{name: {name}}}}}\n---\n\
+             {{apiVersion: v1, kind: ServiceAccount, metadata: {app}}}\n---\n\
+             {{apiVersion: {group}/v1, kind: Role, metadata: {app}, \
+               rules: [{{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{rights}]}}]}}\n---\n\
+             {{apiVersion: {group}/v1, kind: RoleBinding, metadata: {app}, roleRef: {{apiGroup: {group}, kind: Role, name: app}}, \
+               subjects: [{{kind: ServiceAccount, name: app, namespace: {name}}}]}}\n"
+        ));
+        let namespace = Namespace {
+            server: Arc::clone(self),
+            name,
+        };
+        namespace.renew_token(&[]);
+        let (name, verb) = (&namespace.name, rights.split(',').next().unwrap());
+        let account = format!("--as=system:serviceaccount:{name}:app");
+        // New rights take effect after a moment.
+        self.repeat(&["auth", "can-i", verb, "leases", "-n", name, &account]);
+        namespace
+    }
+
+    /// Creates or replaces the objects in this YAML text.
+    pub fn apply(&self, objects: &str) {
+        // Without validation in kubectl, the server need not build its OpenAPI documents.
+        let args = [
+            "apply",
+            "--server-side",
+            "--force-conflicts",
+            "--validate=false",
+            "-f-",
+        ];
+        check(&args, &self.try_kubectl(&args, &format!("---\n{objects}")));
+    }
+
+    /// Runs `kubectl` as the administrator, and returns its output. Panics if it fails.
+    pub fn kubectl(&self, args: &[&str]) -> String {
+        check(args, &self.try_kubectl(args, ""))
+    }
+
+    /// Starts `kubectl` as the administrator, with pipes for its input and its outputs.
+    pub fn start_kubectl(&self, args: &[&str]) -> Child {
+        Command::new(program("kubectl"))
+            .env_clear()
+            .env("HOME", self.folder())
+            .env("KUBECONFIG", self.folder().join("admin"))
+            .args(args)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap()
+    }
+
+    /// Runs `kubectl` as the administrator, with this input.
+    pub fn try_kubectl(&self, args: &[&str], input: &str) -> Output {
+        let mut kubectl = self.start_kubectl(args);
+        let _ = kubectl.stdin.take().unwrap().write_all(input.as_bytes());
+        kubectl.wait_with_output().unwrap()
+    }
+
+    fn write_kubeconfig(
+        &self,
+        file: &str,
+        address: SocketAddr,
+        namespace: &str,
+        user: &str,
+    ) -> PathBuf {
+        let text = format!(
+            "apiVersion: v1\nkind: Config\ncurrent-context: test\n\
+             clusters: [{{name: test, cluster: {{server: 'https://{address}', certificate-authority: ca.crt}}}}]\n\
+             users: [{{name: test, user: {{{user}}}}}]\n\
+             contexts: [{{name: test, context: {{cluster: test, user: test, namespace: {namespace}}}}}]\n"
+        );
+        self.replace_file(file, &text)
+    }
+
+    /// Nobody can see a part of the file.
+    fn replace_file(&self, name: &str, text: &str) -> PathBuf {
+        let mut file = tempfile::NamedTempFile::new_in(self.folder()).unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+        file.persist(self.folder().join(name)).unwrap();
+        self.folder().join(name)
+    }
+}
+
+impl Namespace {
+    /// Returns the URL for the service account. It has a parameter, so further ones follow an `&`.
+    pub fn url(&self) -> String {
+        self.url_through(self.server.address())
+    }
+
+    /// Returns the URL for a proxy of the server.
+    pub fn url_through(&self, address: SocketAddr) -> String {
+        let path = self.kubeconfig(address);
+        format!("kubernetes://{}?kubeconfig={}", self.name, path.display())
+    }
+
+    /// Writes a kubeconfig for the service account. As in a pod, the token is in a file.
+    pub fn kubeconfig(&self, address: SocketAddr) -> PathBuf {
+        let (name, port) = (&self.name, address.port());
+        let user = format!("tokenFile: {name}.token");
+        (self.server).write_kubeconfig(&format!("{name}-{port}"), address, name, &user)
+    }
+
+    /// Returns the file with the token.
+    pub fn token_file(&self) -> PathBuf {
+        self.server.folder().join(format!("{}.token", self.name))
+    }
+
+    /// Replaces the token in the file. The flags are for `kubectl create token`.
+    pub fn renew_token(&self, flags: &[&str]) {
+        let token = self.kubectl(&[&["create", "token", "app"], flags].concat());
+        (self.server).replace_file(&format!("{}.token", self.name), token.trim());
+    }
+
+    /// Runs `kubectl` in this namespace.
+    pub fn kubectl(&self, args: &[&str]) -> String {
+        self.server.kubectl(&[&["-n", &self.name], args].concat())
+    }
+
+    /// Returns a field of a Lease, such as `.spec.holderIdentity`. It is empty if the Lease does not exist.
+    pub fn field(&self, lease: &str, path: &str) -> String {
+        let format = format!("-ojsonpath={{{path}}}");
+        self.kubectl(&["get", "lease", lease, "--ignore-not-found", &format])
+    }
+
+    /// Starts an elector for this Lease. It tries twice a second.
+    pub fn scheduler(&self, lease: &str, duration: Duration) -> Scheduler {
+        let (admin, seconds) = (self.server.folder().join("admin"), duration.as_secs());
+        let flags = format!(
+            "--kubeconfig={} --secure-port=0 --leader-elect-resource-namespace={} --leader-elect-resource-name={lease} \
+             --leader-elect-lease-duration={seconds}s --leader-elect-renew-deadline={}s --leader-elect-retry-period=400ms",
+            admin.display(),
+            self.name,
+            seconds - 1,
+        );
+        let flags = flags.split(' ').map(str::to_owned).collect();
+        let scheduler = Guarded::start(program("kube-scheduler"), flags, guarded::folder());
+        scheduler.wait_for_log("attempting to acquire leader lease");
+        Scheduler(scheduler)
+    }
+}
+
+impl Scheduler {
+    /// Returns whether it has been elected.
+    pub fn has_lease(&self) -> bool {
+        self.0.log().contains("successfully acquired lease")
+    }
+}
+
+fn check(args: &[&str], output: &Output) -> String {
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "kubectl {args:?}: {errors}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn program(name: &str) -> PathBuf {
+    installed::kubernetes_program(name)
+        .expect("Kubernetes is missing: run `cargo xtask servers sql`")
+}
