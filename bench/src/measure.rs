@@ -31,8 +31,8 @@ pub(crate) fn cost_on(
     servers: &[&Server],
     work: impl FnOnce() -> BenchResult<usize>,
 ) -> BenchResult<Cost> {
-    let ids: Option<Vec<u32>> = servers.iter().map(|server| server.pid()).collect();
-    cost_with(&ids.ok_or("the server has ended")?, work)
+    let ids: Vec<u32> = servers.iter().map(|server| server.pid()).collect();
+    cost_with(&ids, work)
 }
 
 /// Like [`cost_on`], for servers with these process ids.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{Server, ServerVersion};
 
 use crate::BenchResult;

@@ -582,7 +582,7 @@ async fn layer_works_without_axum() {
 #[tokio::test]
 async fn once_rule_12_replicas_share_responses_and_refuse_without_their_store() {
     for kind in ServerVersion::selected().into_iter().take(1) {
-        let (mut server, work) = (Server::start(kind, &[]).unwrap(), quick_work());
+        let (server, work) = (Server::start(kind, &[]).unwrap(), quick_work());
         let config = Config::from_url(&server.url()).unwrap();
         let mut replicas = Vec::new();
         for version in VERSIONS {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tenure_support::wait_until;
 
 #[test]
 fn no_order_is_charged_twice() {
@@ -168,13 +169,5 @@ impl Drop for Browser {
         let close = json!({ "id": 2, "method": "Browser.close" });
         let _ = write!(self.commands, "{close}\0");
         let _ = io::copy(&mut self.replies, &mut io::sink());
-    }
-}
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(60), "never: {what}");
-        thread::sleep(Duration::from_millis(20));
     }
 }

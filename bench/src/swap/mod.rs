@@ -41,11 +41,11 @@ pub(crate) fn compare(names: &[&str]) -> BenchResult<()> {
     let etcd = etcd::Server::start(&[&format!("--data-dir={}/data", on_disk.path().display())]);
     let namespace = kubernetes::Server::start(&[]).namespace(kubernetes::ALL_RIGHTS);
     let contenders = [
-        (etcd.url(), vec![etcd.id()]),
-        (format!("http://{}", etcd.address), vec![etcd.id()]),
+        (etcd.url(), vec![etcd.pid()]),
+        (format!("http://{}", etcd.address), vec![etcd.pid()]),
         (
             namespace.url(),
-            vec![namespace.server.id(), namespace.server.etcd.id()],
+            vec![namespace.server.pid(), namespace.server.etcd.pid()],
         ),
     ];
     let contenders = contenders.map(|(url, servers)| Contender { url, servers });

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
+use tenure_support::Folder;
 pub(crate) use tenure_support::eventually;
-use tenure_support::process::Folder;
 use tenure_support::{Server, ServerVersion, key_of};
 
 /// The maximum time to wait for anything. A wait takes this long only if the test fails.
@@ -74,11 +74,11 @@ impl Store for Redis {
     }
 
     fn freeze(&self) {
-        self.0.freeze().unwrap();
+        self.0.freeze(true);
     }
 
     fn thaw(&self) {
-        self.0.thaw().unwrap();
+        self.0.freeze(false);
     }
 }
 

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
-use tenure_support::servers::redis::free_port;
+use tenure_support::free_address;
 use tenure_support::servers::{mysql, postgres};
-use tenure_support::{Authority, CertifiedKey, Server, ServerVersion};
+use tenure_support::{Authority, CertifiedKey, Folder, Server, ServerVersion};
 
 /// Certificates and keys, in a folder that the servers can read.
 pub(crate) struct Files {
-    folder: PathBuf,
+    folder: Folder,
     authority: Authority,
 }
 
@@ -69,7 +69,7 @@ impl Files {
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
-        format!("{}/{name}", self.folder.display())
+        format!("{}/{name}", self.folder.path().display())
     }
 
     /// Writes a file that only the user of the servers may read, and returns its path.
@@ -77,12 +77,6 @@ impl Files {
         let path = self.path(name);
         postgres::write_private(path.as_ref(), text);
         path
-    }
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
@@ -110,7 +104,7 @@ fn start_postgres(files: &Files, [certificate, key]: &[String; 2]) -> TestServer
         hostssl all tenure_client 127.0.0.1/32 trust clientcert=verify-ca
         host all tls_only,plain_only,tenure_client 127.0.0.1/32 reject
         host all all 127.0.0.1/32 scram-sha-256\n";
-    let port = free_port().unwrap();
+    let port = free_address().port();
     let server = postgres::Server::start(&[
         "ssl=on",
         &format!("ssl_cert_file={certificate}"),
@@ -156,33 +150,15 @@ fn start_postgres(files: &Files, [certificate, key]: &[String; 2]) -> TestServer
     }
 }
 
-/// Ends a process when it is dropped.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn start_pgbouncer(files: &Files, pair: &[String; 2]) -> TestServer {
     let server = start_postgres(files, pair);
-    let (port, [certificate, key], folder) = (free_port().unwrap(), pair, server.folder.display());
+    let (port, [certificate, key], folder) = (free_address().port(), pair, server.folder.display());
     let settings = format!(
         "[databases]\n* = host={folder} port={} user=tenure\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
          auth_type = any\nignore_startup_parameters = options\npool_mode = transaction\nclient_tls_sslmode = require\nclient_tls_cert_file = {certificate}\nclient_tls_key_file = {key}\n",
         server.port
     );
-    let mut command = postgres::pgbouncer();
-    let process = command
-        .arg(files.write("pgbouncer.ini", &settings))
-        .stderr(Stdio::null())
-        .spawn();
-    let process = Process(process.unwrap());
-    postgres::wait_until("PgBouncer listens", || {
-        std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
-    });
+    let process = postgres::pgbouncer(&settings);
     TestServer {
         port,
         _companion: Some(Box::new((process, server._companion))),
@@ -196,7 +172,7 @@ fn start_mysql(
     files: &Files,
     [certificate, key]: &[String; 2],
 ) -> TestServer {
-    let port = free_port().unwrap();
+    let port = free_address().port();
     let mut options = vec![
         format!("--port={port}"),
         "--bind-address=127.0.0.1".into(),
@@ -230,7 +206,7 @@ fn start_mysql(
         }
     }
     if variant == "reader" {
-        server.restart_with("--innodb-read-only=1");
+        server.restart_read_only();
     }
     let plain_url = server.url_of("root", "shop");
     TestServer {
@@ -270,7 +246,7 @@ fn start_redis(variant: &str, files: &Files, pair: &[String; 2]) -> TestServer {
     }
     TestServer {
         port: server.port(),
-        folder: server.dir().to_owned(),
+        folder: server.folder().to_owned(),
         plain_url: format!("redis+unix://:hunter2@{}?", server.socket_path().display()),
         set_password: Box::new(move |password| {
             run(&[

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure::Config;
 use tenure::blocking::connect_config;
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::servers::postgres;
 use tenure_support::{Proxy, Side};
 
@@ -291,7 +291,7 @@ fn instances_of_the_migration_recipe_leave_connections_for_the_migration() {
             .spawn()
     };
     let instances: Vec<_> = (0..25).map(start).map(Result::unwrap).collect();
-    postgres::wait_until("doctor finds a free connection", || {
+    tenure_support::wait_until("doctor finds a free connection", || {
         output_of(&mut tenure_on(&database.url(), &["doctor"]))
             .1
             .contains("  connections  ")
@@ -392,7 +392,7 @@ fn script_of_the_migration_recipe_waits_for_earlier_sessions() {
     };
     assert_eq!(migrate(), (9, String::new(), String::new()));
     drop(earlier);
-    postgres::wait_until("the script migrates", || migrate().1 == "migrated\n");
+    tenure_support::wait_until("the script migrates", || migrate().1 == "migrated\n");
 }
 
 #[cfg(feature = "etcd")]

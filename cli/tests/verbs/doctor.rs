@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::thread;
 
 use serde_json::Value;
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{Authority, Server, ServerVersion};
 
 use crate::harness::{MINUTE, json_output, on_each_server, output_of, server, tenure, tenure_on};
@@ -274,7 +274,7 @@ fn doctor_checks_the_tls_certificate() {
     let key_pair = authority.server(&["127.0.0.1"]).unwrap();
     let setup = Server::setup(ServerVersion::Redis86).tls(&key_pair, &authority, "no");
     let server = setup.start().unwrap();
-    let ca_file = authority.write(server.dir(), "ca.pem").unwrap();
+    let ca_file = authority.write(server.folder(), "ca.pem").unwrap();
     let url = format!("{}?ca={}", server.url(), ca_file.display());
     let (status, value) = json_output(&mut tenure_on(&url, &["doctor"]));
     assert_eq!(status, 0);

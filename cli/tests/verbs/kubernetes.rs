@@ -29,7 +29,7 @@ fn printed_role_gives_the_recipes_and_doctor_all_that_they_need_on_kubernetes() 
     apply(&run(&["schema"]).1);
     let token = namespace.kubectl(&["create", "token", "tenure"]);
     std::fs::write(namespace.token_file(), token.trim()).unwrap();
-    tenure_support::clients::wait_until("the rights have taken effect", || {
+    tenure_support::wait_until("the rights have taken effect", || {
         let (status, out, _) = run(&["doctor"]);
         status == 0 && out.contains("has all that it needs") && !out.contains("warn")
     });

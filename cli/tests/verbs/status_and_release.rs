@@ -7,7 +7,7 @@ use crate::harness::{
     MINUTE, acquire, connect, json_output, on_each_server, open_terminal, output_of,
     output_with_input, server, tenure, tenure_on,
 };
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{eventually, key_of};
 
 #[test]

@@ -105,7 +105,7 @@ fn node_that_announces_its_address_may_have_a_certificate_for_the_host_of_the_ur
     let cluster = setup
         .start_with(|_, node| node.tls(&key_pair, &authority, "no"))
         .unwrap();
-    let ca = authority.write(cluster.node(0).dir(), "ca.pem").unwrap();
+    let ca = authority.write(cluster.node(0).folder(), "ca.pem").unwrap();
     let url = |scheme, host| format!("{scheme}://{host}:{}?ca={}", cluster.port(0), ca.display());
     let texts = [
         "the certificate is trusted",

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tenure::Config;
 use tenure::blocking::{BlockingLocks, connect_config};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{eventually, key_of};
 
 use crate::harness::{MINUTE, acquire, json_output, on_each_server, output_of, server, tenure_on};

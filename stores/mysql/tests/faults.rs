@@ -45,11 +45,11 @@ fn unanswered_attempt_on_a_frozen_server_leaves_no_lock_behind() {
     on_both(|server| {
         let ours = server.connect_by(&format!("{}&reply_timeout=1s", server.url()));
         assert_can_lock(&ours);
-        server.signal("STOP");
+        server.freeze(true);
         let error = ours.try_acquire("a").unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
         assert_contains(&error, "no reply within");
-        server.signal("CONT");
+        server.freeze(false);
         // The server may still execute the attempt. The client then cleans it up.
         let theirs = server.connect();
         let lock = theirs.lock("a").wait(LONG / 4).acquire().unwrap();

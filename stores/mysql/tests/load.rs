@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, LockOptions};
 use tenure_support::servers::mysql::{Server, on_both};
-use tenure_support::servers::postgres::wait_until;
+use tenure_support::wait_until;
 
 const LONG: Duration = Duration::from_secs(60);
 

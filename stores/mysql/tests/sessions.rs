@@ -1,16 +1,15 @@
 //! Tests of session locks, which use `GET_LOCK` and are shared with other programs. The conformance scenarios test what all session
 //! locks have in common.
 
-use std::io::{self, Read as _, Write as _};
-use std::net::TcpListener;
-use std::os::unix::net::UnixStream;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause};
-use tenure_support::ServerVersion;
 use tenure_support::servers::mysql::{Server, on_both};
+use tenure_support::{Proxy, ServerVersion, free_address};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -136,35 +135,34 @@ fn read_only_server_is_refused() {
     });
 }
 
-/// Starts a proxy that announces its own connection ids, as ProxySQL does. Returns its URL.
-fn start_pooler(server: &Server) -> String {
-    let socket = server.sql("select @@socket").remove(0);
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("mysql://root@{}/tenure", listener.local_addr().unwrap());
-    thread::spawn(move || -> io::Result<()> {
-        loop {
-            let (mut client, _) = listener.accept()?;
-            let mut server = UnixStream::connect(&socket)?;
-            let mut header = [0; 4];
-            server.read_exact(&mut header)?;
-            let mut greeting = vec![0; u32::from_le_bytes(header) as usize];
-            server.read_exact(&mut greeting)?;
-            // The id follows the version of the server, which ends with a zero byte.
-            let version_end = greeting.iter().position(|byte| *byte == 0).unwrap();
-            greeting[version_end + 1] ^= 0x80;
-            client.write_all(&[&header[..], &greeting].concat())?;
-            let (mut requests, mut replies) = (client.try_clone()?, server.try_clone()?);
-            thread::spawn(move || io::copy(&mut requests, &mut server));
-            thread::spawn(move || io::copy(&mut replies, &mut client));
-        }
+/// Starts a proxy that announces its own connection ids, as ProxySQL does.
+fn start_pooler(server: SocketAddr) -> Proxy {
+    let pooler = Proxy::start(server).unwrap();
+    pooler.filter(|| {
+        let greeting = Once::new();
+        Arc::new(move |_, bytes| {
+            greeting.call_once(|| {
+                // The id follows the header and the version, which ends with a zero byte.
+                let version = bytes[4..].iter().position(|byte| *byte == 0).unwrap();
+                bytes[4 + version + 1] ^= 0x80;
+            });
+        })
     });
-    url
+    pooler
 }
 
 #[test]
 fn pooler_is_refused_for_session_locks_but_not_for_leases() {
-    on_both(|server| {
-        let url = start_pooler(server);
+    for kind in ServerVersion::SQL {
+        let address = free_address();
+        let options = [
+            format!("--port={}", address.port()),
+            "--bind-address=127.0.0.1".to_owned(),
+        ];
+        let server = Server::start_with(kind, options.into());
+        server.sql("create user app; grant all on tenure.* to app");
+        let pooler = start_pooler(address);
+        let url = format!("mysql://app@{}/tenure", pooler.addr());
         let locks = server.connect_by(&format!("{url}?mode=session"));
         let error = locks
             .lock("a")
@@ -181,7 +179,7 @@ fn pooler_is_refused_for_session_locks_but_not_for_leases() {
                 .acquire()
                 .is_ok()
         );
-    });
+    }
 }
 
 #[test]

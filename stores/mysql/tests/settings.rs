@@ -7,7 +7,7 @@ use tenure_support::servers::mysql::{Server, on_both};
 fn server_with_a_read_only_storage_engine_grants_no_lock() {
     on_both(|server| {
         server.connect().ready().unwrap();
-        server.restart_with("--innodb-read-only=1");
+        server.restart_read_only();
         for mode in ["lease", "session"] {
             let locks = server.connect_by(&format!("{}&mode={mode}", server.url()));
             let error = locks.try_acquire("a").unwrap_err();

@@ -1,7 +1,6 @@
 //! TLS to a real server.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
 use tenure_support::ServerVersion;
@@ -16,9 +15,7 @@ fn server_certificate_is_checked() {
     fs::write(path("key"), pair.signing_key.serialize_pem()).unwrap();
     for kind in ServerVersion::SQL {
         println!("on {kind}");
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = listener.local_addr().unwrap().port();
-        drop(listener);
+        let port = tenure_support::free_address().port();
         let options = [
             format!("--port={port}"),
             "--bind-address=127.0.0.1".to_owned(),

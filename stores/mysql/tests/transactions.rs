@@ -8,7 +8,7 @@ use mysql_async::{Conn, IsolationLevel, Transaction, TxOpts};
 use tenure_client::once::{Keep, Origin, Period};
 use tenure_mysql::transaction;
 use tenure_support::servers::mysql::{Server, on_both};
-use tenure_support::servers::postgres::wait_until;
+use tenure_support::wait_until;
 use tokio::runtime::Runtime;
 
 async fn connect(server: &Server) -> Conn {

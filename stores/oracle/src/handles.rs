@@ -206,7 +206,7 @@ mod tests {
             assert_eq!(owners.unwrap(), [Owner::Nobody]);
         }
         assert_eq!(server.count("allocations"), 4);
-        server.control("delete_names");
+        server.ask("delete_names");
         let checked = handles.keep_alive(&connection, false, start + 2 * REFRESH_INTERVAL);
         assert_eq!(checked, Err(error::lost_lock()));
     }

@@ -9,7 +9,9 @@ use tenure_client::engine::{
 use tenure_client::{Config, StoreFault};
 use tenure_core::config::Sharing;
 use tenure_core::names::Names;
-use tenure_support::servers::postgres::{Database, LONG, Server, wait_until};
+use tenure_support::servers::postgres::{Database, Server};
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
 use tenure_client::engine::Engine as _;
-use tenure_support::servers::postgres::{Database, LONG, Server, connect, wait_until};
+use tenure_support::servers::postgres::{Database, Server, connect};
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 
 const LEASE: Duration = Duration::from_secs(6);
 
@@ -34,7 +36,7 @@ fn assert_error(error: &Error, is_retryable: bool, expected: &str) {
 
 #[test]
 fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
-    let mut server = Server::start(&[]);
+    let server = Server::start(&[]);
     let database = server.database();
     let url = database.url();
     let locks = connect(&url, FAST_RECONNECT).unwrap();
@@ -44,7 +46,7 @@ fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert_error(&error, true, "that the server is running");
     let waiting = spawn_waiter(&locks, "b");
-    server.start_again();
+    server.restart();
     assert!(waiting.join().unwrap().unwrap());
     held.renew_now().unwrap();
     assert!(held.release().unwrap().confirmed);
@@ -57,7 +59,7 @@ fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
     server.kill();
     let lost = held.lost_timeout(LONG).expect("nothing renews it");
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
-    server.start_again();
+    server.restart();
 }
 
 #[test]
@@ -67,12 +69,12 @@ fn rule_s7_lock_survives_a_server_that_is_frozen_for_a_short_time() {
     let limited = "max_reconnect_delay=200ms&reply_timeout=300ms";
     let (locks, others) = (database.connect_with(limited).unwrap(), database.connect());
     let held = locks.lock("a").lease(LEASE).acquire().unwrap();
-    let frozen = server.freeze();
+    server.freeze(true);
     let error = locks.try_acquire("b").unwrap_err();
     assert_error(&error, true, "no reply within");
     let (b, c) = (spawn_waiter(&locks, "b"), spawn_waiter(&others, "c"));
     thread::sleep(Duration::from_millis(500));
-    drop(frozen);
+    server.freeze(false);
     assert!(b.join().unwrap().unwrap() && c.join().unwrap().unwrap());
     held.renew_now().unwrap();
     assert!(held.release().unwrap().confirmed);
@@ -88,11 +90,11 @@ fn rule_s1_lock_is_lost_when_the_server_is_frozen_for_longer_than_the_lease() {
     let lease = Duration::from_secs(1);
     let began = Instant::now();
     let held = locks.lock("a").lease(lease).acquire().unwrap();
-    let frozen = server.freeze();
+    server.freeze(true);
     let lost = held.lost_timeout(LONG).expect("nothing renews it");
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
     assert!(!held.is_held() && began.elapsed() >= lease / 2);
-    drop(frozen);
+    server.freeze(false);
     drop(held);
     assert!(
         spawn_waiter(&database.connect(), "a")

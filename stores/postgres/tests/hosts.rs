@@ -3,7 +3,9 @@
 use std::net::TcpListener;
 
 use tenure_blocking::BlockingLocks;
-use tenure_support::servers::postgres::{LONG, Server, connect, wait_until};
+use tenure_support::servers::postgres::{Server, connect};
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 
 /// Returns a URL with the sockets of these servers.
 fn url_of(servers: &[&Server]) -> String {
@@ -41,8 +43,8 @@ fn first_attempt_succeeds_although_the_first_host_never_replies() {
 
 #[test]
 fn clients_use_the_new_primary_although_the_old_one_accepts_writes_again() {
-    let mut old = Server::start(&[]);
-    let mut new = old.start_standby();
+    let old = Server::start(&[]);
+    let new = old.start_standby();
     let url = url_of(&[&old, &new]);
     assert_eq!(
         states(&connect(&url_of(&[&new, &old]), "target_session_attrs=read-write").unwrap()),
@@ -64,7 +66,7 @@ fn clients_use_the_new_primary_although_the_old_one_accepts_writes_again() {
         )
     });
 
-    old.start_again();
+    old.restart();
     for (mode, ..) in &holders {
         let locks = connect(&url, &format!("mode={mode}")).unwrap();
         assert!(

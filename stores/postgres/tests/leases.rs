@@ -5,7 +5,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Cause, Config, Error};
-use tenure_support::servers::postgres::{Database, LONG, Server, wait_until};
+use tenure_support::servers::postgres::{Database, Server};
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 use tenure_tokio::TokioRuntime;
 
 const LEASE: Duration = Duration::from_secs(30);

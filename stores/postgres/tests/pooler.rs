@@ -1,20 +1,20 @@
 //! Tests through PgBouncer in transaction mode. Each statement may use a different session, and notifications do not work.
 
 use std::fs;
-use std::net::TcpListener;
-use std::os::unix::net::UnixStream;
-use std::process::{Child, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
 use tenure_postgres::transaction;
-use tenure_support::servers::postgres::{Database, LONG, Server, connect, pgbouncer, wait_until};
+use tenure_support::process::Process;
+use tenure_support::servers::postgres::{Database, Server, connect, pgbouncer};
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 use tenure_support::witness::race;
 use tokio_postgres::NoTls;
 
 struct Pooler {
-    process: Child,
+    _process: Process,
     url: String,
 }
 
@@ -26,8 +26,7 @@ impl Pooler {
     fn start_with(database: &Database<'_>, change: impl FnOnce(String) -> String) -> Pooler {
         let folder = database.server.folder();
         // The port is used only in the name of the Unix socket.
-        let port = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = port.local_addr().unwrap().port();
+        let port = tenure_support::free_address().port();
         let settings = format!(
             "[databases]\n* = host={folder} port=5432\n[pgbouncer]\nlisten_addr =\nunix_socket_dir = {folder}\n\
              listen_port = {port}\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 3\nuser = nobody\n",
@@ -35,32 +34,15 @@ impl Pooler {
         );
         // With `auth_type = any`, all clients connect as this user.
         let settings = settings.replace("port=5432", "port=5432 user=tenure");
-        let file = folder.join(format!("{port}.ini"));
-        fs::write(&file, change(settings)).unwrap();
-        let process = pgbouncer()
-            .arg(&file)
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
         let name = format!("/{}", database.name);
-        let socket = folder.join(format!(".s.PGSQL.{port}"));
-        let pooler = Pooler {
-            process,
+        Pooler {
+            _process: pgbouncer(&change(settings)),
             url: database.url().replace(&name, &format!(":{port}{name}")),
-        };
-        wait_until("PgBouncer listens", || UnixStream::connect(&socket).is_ok());
-        pooler
+        }
     }
 
     fn connect(&self) -> BlockingLocks {
         connect(&self.url, "").unwrap()
-    }
-}
-
-impl Drop for Pooler {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
@@ -261,7 +243,7 @@ fn no_statement_scans_tables_that_have_grown_since_it_was_planned() {
 
 #[test]
 fn error_behind_a_pooler_names_its_pause_after_a_restart() {
-    let mut server = Server::start(&[]);
+    let server = Server::start(&[]);
     let pooler = Pooler::start(&server.database());
     let parameters = "connect_timeout=500ms&reply_timeout=500ms";
     let mut locks = None;

@@ -4,7 +4,8 @@ use std::sync::Barrier;
 use std::thread;
 
 use tenure_blocking::Error;
-use tenure_support::servers::postgres::{Database, LONG, Server, connect};
+use tenure_support::servers::postgres::{Database, Server, connect};
+use tenure_support::wait::LONG;
 
 /// Creates users who each own a schema, as PostgreSQL 15 suggests.
 fn add_owners(database: &Database<'_>, users: [&str; 2]) {

@@ -9,7 +9,9 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause, Config};
-use tenure_support::servers::postgres::{Database, LONG, Server, Session, wait_until};
+use tenure_support::servers::postgres::{Database, Server, Session};
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::Runtime;
 

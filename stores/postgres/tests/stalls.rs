@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use tenure_blocking::LockOptions;
-use tenure_support::servers::postgres::{LONG, Server, connect, wait_until};
+use tenure_support::servers::postgres::{Server, connect};
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 
 /// A trigger function. Its first call waits until the test releases the advisory lock 1, even if the client cancels it.
 const STALL_ONCE: &str = "create sequence calls; select pg_advisory_lock(1);

@@ -1,8 +1,5 @@
 //! Tests that the server's certificate is verified with `require`, `verify-ca` and `verify-full`.
 
-use std::fs;
-use std::net::TcpListener;
-
 use rcgen::{CertificateParams, KeyPair};
 use tenure_blocking::Error;
 use tenure_support::servers::postgres::{Server, connect, new_folder, write_private};
@@ -10,14 +7,15 @@ use tenure_support::servers::postgres::{Server, connect, new_folder, write_priva
 #[test]
 fn rule_s10_server_with_an_invalid_certificate_is_refused() {
     let folder = new_folder();
-    let (certificate, key) = (folder.join("server.pem"), folder.join("server.key"));
+    let (certificate, key) = (
+        folder.path().join("server.pem"),
+        folder.path().join("server.key"),
+    );
     let pair = KeyPair::generate().unwrap();
     let names = CertificateParams::new(["localhost".to_owned()]).unwrap();
     write_private(&certificate, &names.self_signed(&pair).unwrap().pem());
     write_private(&key, &pair.serialize_pem());
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    drop(listener);
+    let port = tenure_support::free_address().port();
     let server = Server::start(&[
         "ssl=on",
         &format!("ssl_cert_file={}", certificate.display()),
@@ -57,7 +55,7 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
         }
     }
     // The server does not trust this client certificate.
-    let stranger = folder.join("stranger.pem");
+    let stranger = folder.path().join("stranger.pem");
     let pair = KeyPair::generate().unwrap();
     let mut names = CertificateParams::default();
     names
@@ -69,9 +67,7 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
     );
     let parameters = format!("{trusted}&sslcert={0}&sslkey={0}", stranger.display());
     // The end of the connection can overtake the server's alert.
-    tenure_support::servers::postgres::wait_until("the client is denied", || {
+    tenure_support::wait_until("the client is denied", || {
         matches!(connect_to("localhost", &parameters), Err(Error::Denied(_)))
     });
-    drop(server);
-    fs::remove_dir_all(folder).unwrap();
 }

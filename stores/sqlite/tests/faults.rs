@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
+use tenure_support::wait_until;
 
 const LEASE: Duration = Duration::from_secs(3);
 /// The timeout for anything that a test expects to happen.
@@ -42,17 +43,6 @@ fn lock_file(path: &Path) -> Connection {
 
 fn unlock(other: &Connection) {
     other.execute_batch("commit").unwrap();
-}
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + LONG;
-    while !condition() {
-        assert!(
-            Instant::now() < until,
-            "timed out while waiting until {what}"
-        );
-        std::thread::yield_now();
-    }
 }
 
 #[test]

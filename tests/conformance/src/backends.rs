@@ -110,8 +110,10 @@ impl Backend for RealServer {
                 }
                 ServerEvent::Flush => client.ok(&["FLUSHALL"]).map(drop),
                 ServerEvent::ForgetScripts => client.ok(&["SCRIPT", "FLUSH"]).map(drop),
-                ServerEvent::Freeze(true) => server.freeze(),
-                ServerEvent::Freeze(false) => server.thaw(),
+                ServerEvent::Freeze(on) => {
+                    server.freeze(on);
+                    Ok(())
+                }
                 ServerEvent::PrimaryDown(on) => set_fault(ServerFault::PrimaryDown, on),
                 ServerEvent::Busy(on) => {
                     *busy = on.then(|| Busy::start(server)).transpose()?;

@@ -15,7 +15,7 @@ use tenure_client::{Config, Error, LockOptions};
 use tenure_conformance::runtime::TestRuntime;
 use tenure_conformance::test_client::ClientApi;
 use tenure_conformance::{Boxed, Failure, Guard, Outcome, runtimes};
-use tenure_support::servers::redis::free_port;
+use tenure_support::free_address;
 use tenure_support::{Client, Server, ServerVersion};
 
 /// The first argument of a child process.
@@ -68,7 +68,7 @@ fn run_on(runtime: &str) -> Outcome {
     let newest = kinds.iter().find(|kind| **kind == ServerVersion::Redis86);
     let server = Server::start(*newest.or(kinds.first()).ok_or("no server")?, &[])?;
     let (config, server_client) = (Config::from_url(&server.url())?, server.client()?);
-    let unreachable = format!("redis://127.0.0.1:{}/", free_port()?);
+    let unreachable = format!("redis://127.0.0.1:{}/", free_address().port());
     let unreachable = Config::from_url(&unreachable)?;
     (runtime.run)(Box::new(|runtime| {
         Box::pin(async {

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, Error};
 
+use crate::wait_until;
+
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(45);
 /// A lease that is neither renewed nor over during a test.
@@ -50,15 +52,5 @@ impl Waiter {
     pub fn lock(self) -> BlockingLock {
         wait_until("the waiter has the lock", || !self.is_waiting());
         self.0.join().unwrap().unwrap()
-    }
-}
-
-/// Polls slowly, because many conditions start a process.
-#[track_caller]
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + LONG;
-    while !condition() {
-        assert!(Instant::now() < until, "waited in vain until {what}");
-        thread::sleep(Duration::from_millis(50));
     }
 }

@@ -10,21 +10,26 @@
 pub mod certificates;
 #[cfg(feature = "databases")]
 pub mod clients;
+mod folder;
 pub mod frames;
-#[cfg(feature = "databases")]
-mod guarded;
 pub mod installed;
+mod port;
 pub mod process;
 #[cfg(feature = "databases")]
 pub mod processes;
 pub mod proxy;
 pub mod servers;
+pub mod wait;
 #[cfg(feature = "databases")]
 pub mod witness;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 #[cfg(feature = "redis")]
 pub use certificates::{Authority, CertifiedKey};
+pub use folder::Folder;
 pub use installed::ServerVersion;
+pub use port::free_address;
 pub use proxy::{Cut, Proxy, Side};
 #[cfg(feature = "redis")]
 pub use servers::redis::{
@@ -37,40 +42,11 @@ pub use servers::redis::{
     sentinels::Sentinels,
     tenure::{CommandLog, Observed, Recorder, TestClient, key_of},
 };
+pub use wait::{eventually, out_of_time, wait_until};
 
 /// Any error in a test.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Polls until the condition is true. Returns `false` on timeout.
-pub fn eventually(within: std::time::Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let until = std::time::Instant::now() + within;
-    loop {
-        if condition() {
-            return true;
-        }
-        if std::time::Instant::now() >= until {
-            return false;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(2));
-    }
-}
-
-/// Polls until the condition is true. An error counts as `false`.
-///
-/// # Errors
-/// After 30 s. The error names `what` was awaited, and the last result.
-pub fn wait_until(
-    what: &str,
-    mut condition: impl FnMut() -> Result<bool, Failure>,
-) -> Result<(), Failure> {
-    let until = std::time::Instant::now() + std::time::Duration::from_secs(30);
-    loop {
-        match condition() {
-            Ok(true) => return Ok(()),
-            last if std::time::Instant::now() >= until => {
-                return Err(format!("waited in vain for {what}: {last:?}").into());
-            }
-            _ => std::thread::sleep(std::time::Duration::from_millis(10)),
-        }
-    }
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt::set_socket_linger;
 
 use crate::frames::FrameCounter;
+use crate::locked;
 
 /// Forwards every connection to one address.
 ///
 /// Faults can be changed at any time, and apply to existing and new connections. Dropping the proxy joins all of its threads.
-#[derive(Debug)]
 pub struct Proxy {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -23,6 +23,9 @@ pub struct Proxy {
 
 /// The number of bytes at the end of a chunk that [`Proxy::trickle`] forwards one at a time.
 const TRICKLED_BYTES: usize = 32;
+
+/// Sees each chunk of one connection before it is forwarded. It can change the chunk, or block.
+pub type Filter = Arc<dyn Fn(Side, &mut [u8]) + Send + Sync>;
 
 /// The direction of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +149,11 @@ impl Proxy {
         self.control(side, |control| control.trickle = on);
     }
 
+    /// Gives each new connection a filter.
+    pub fn filter(&self, new: impl Fn() -> Filter + Send + 'static) {
+        self.shared.lock().new_filter = Some(Box::new(new));
+    }
+
     /// Forwards new connections to this address.
     pub fn redirect(&self, upstream: SocketAddr) {
         self.shared.lock().upstream = Some(upstream);
@@ -221,6 +229,12 @@ impl Proxy {
     }
 }
 
+impl std::fmt::Debug for Proxy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "proxy at {}", self.address)
+    }
+}
+
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.shared.lock().stopped = true;
@@ -239,13 +253,13 @@ impl Drop for Proxy {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     controls: [Control; 2],
     counts: Counts,
@@ -253,6 +267,7 @@ struct State {
     links: Vec<Link>,
     handles: Vec<JoinHandle<()>>,
     upstream: Option<SocketAddr>,
+    new_filter: Option<Box<dyn Fn() -> Filter + Send>>,
     refuse: bool,
     shut_out: Vec<IpAddr>,
     stopped: bool,
@@ -313,15 +328,16 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener) {
         };
         state.links.retain(Link::is_open);
         state.links.push(link);
+        let filter = state.new_filter.as_ref().map(|new| new());
         for (side, from, to) in [
             (Side::ToServer, &client, &server),
             (Side::ToClient, &server, &client),
         ] {
             let (from, to) = (Arc::clone(from), Arc::clone(to));
             let queue = Arc::new(Mutex::new(Queue::default()));
-            let work = Arc::clone(&queue);
+            let (work, filter) = (Arc::clone(&queue), filter.clone());
             spawn(shared, &mut state, move |shared| {
-                receive(shared, side, &from, &work);
+                receive(shared, side, &from, &work, filter);
             });
             spawn(shared, &mut state, move |shared| {
                 forward(shared, side, &to, &queue);
@@ -341,7 +357,7 @@ fn spawn(shared: &Arc<Shared>, state: &mut State, work: impl FnOnce(&Shared) + S
 }
 
 /// Reads from a socket into the queue, without delay.
-fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>) {
+fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>, filter: Option<Filter>) {
     let mut counter = FrameCounter::default();
     let mut frames = 0;
     let mut buffer = vec![0; 64 * 1024];
@@ -350,6 +366,9 @@ fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>) {
             Ok(length) if length > 0 && !from.is_dead() => length,
             _ => break,
         };
+        if let Some(filter) = &filter {
+            filter(side, &mut buffer[..length]);
+        }
         let seen = counter.feed(&buffer[..length]);
         let mut state = shared.lock();
         if state.last_side.replace(side) == Some(Side::ToServer) && side == Side::ToClient {
@@ -455,10 +474,6 @@ fn kill(end: &Weak<End>, how: Cut) {
     if let Some(end) = end.upgrade() {
         end.kill(how);
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl End {

@@ -14,3 +14,5 @@ pub mod postgres;
 pub mod redis;
 #[cfg(feature = "databases")]
 pub mod sqlserver;
+#[cfg(feature = "databases")]
+mod stand_in;

@@ -2,7 +2,7 @@
 
 Usage: oracle.py PORT [CERTIFICATE KEY]
 
-Prints its port. Then it answers each line of its input with one line, and ends
+Logs its port. Then it answers each line of its input with one line, and ends
 with its input. The commands are the methods of `Control`.
 
 The lock rules are from the chapter on DBMS_LOCK in Oracle's "PL/SQL Packages and
@@ -392,7 +392,7 @@ def main(port: str, *certificate_and_key: str) -> None:
         tls.load_cert_chain(*certificate_and_key)
     listener = listen(int(port), tls)
     threading.Thread(target=listener.serve_forever, daemon=True).start()
-    print(listener.port, flush=True)
+    print("listening on", listener.port, file=sys.stderr, flush=True)
     for line in sys.stdin:
         command, _, argument = line.removesuffix("\n").partition(" ")
         with mutex:

@@ -3,7 +3,7 @@
 The lock rules are those that Microsoft documents for sp_getapplock, sp_releaseapplock,
 APPLOCK_MODE and APPLOCK_TEST. Only the modes Shared and Exclusive exist.
 
-The program prints its port, answers each line of its input with a line, and ends with its input.
+The program logs its port, answers each line of its input with a line, and ends with its input.
 """
 
 import argparse
@@ -415,7 +415,7 @@ if __name__ == "__main__":
     extend_interpreter()
     listener = Listener((OPTIONS.host, OPTIONS.port), socketserver.BaseRequestHandler)
     threading.Thread(target=listener.serve_forever, daemon=True).start()
-    print(listener.server_address[1], flush=True)
+    print("listening on", listener.server_address[1], file=sys.stderr, flush=True)
     for line in sys.stdin:
         command, _, argument = line.rstrip("\n").partition(" ")
         with state:

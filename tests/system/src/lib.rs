@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_client::{Held, LockOptions, Locks, Wait};
 
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{Failure, wait_until};
 
 /// The locks of [`Contest::EveryKind`]. Each name says how it is requested.
@@ -115,7 +115,8 @@ impl Contenders {
                 Some(name) => Err(format!("nobody got {name}; errors: {:?}", errors(&log)).into()),
                 None => Ok(true),
             }
-        })
+        });
+        Ok(())
     }
 
     /// Lets the processes close their clients and end. Then checks the witness.
@@ -127,7 +128,7 @@ impl Contenders {
             drop(process.stdin.take());
         }
         for process in &mut self.processes {
-            wait_until("the end of a process", || Ok(process.try_wait()?.is_some()))?;
+            wait_until("the end of a process", || Ok(process.try_wait()?.is_some()));
             if !process.wait()?.success() {
                 return Err("a process has failed".into());
             }

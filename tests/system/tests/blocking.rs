@@ -102,7 +102,7 @@ fn host_names_are_resolved_and_every_address_is_tried() -> Outcome {
     assert!(locks.acquire("a")?.release()?.confirmed);
     let error = tenure_blocking::connect("redis://no-such-host.invalid/").unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    let port = tenure_support::servers::redis::free_port()?;
+    let port = tenure_support::free_address().port();
     let error = tenure_blocking::connect(&format!("redis://127.0.0.1:{port}/")).unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     Ok(())

@@ -338,7 +338,7 @@ fn forked_process_inherits_no_locks_over_tls() -> Outcome {
     let authority = Authority::new()?;
     let pair = authority.server(&["127.0.0.1"])?;
     let server = setup.tls(&pair, &authority, "no").start()?;
-    let ca = server.dir().join("ca.pem");
+    let ca = server.folder().join("ca.pem");
     let url = format!("{}?ca={}", server.url(), ca.display());
     check_fork(&server, &url)
 }

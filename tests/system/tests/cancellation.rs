@@ -381,7 +381,7 @@ fn frozen(kind: ServerVersion, instants: usize) -> Outcome {
         let acquiring = test.tenure.locks().lock(&name).lease(LEASE).acquire();
         let faults = || test.count(|event| matches!(event, Observed::Disconnected(_)));
         let known = faults();
-        test.server.freeze()?;
+        test.server.freeze(true);
         drop_after(acquiring, span, number % 4 < 2);
         let given_up = number % 2 == 0;
         if given_up {
@@ -389,7 +389,7 @@ fn frozen(kind: ServerVersion, instants: usize) -> Outcome {
                 matches!(event, Observed::Disconnected(_))
             })?;
         }
-        test.server.thaw()?;
+        test.server.freeze(false);
         test.assert_deleted(&name, &format!("{span:?}, {given_up}"))?;
     }
     test.assert_nothing_left()

@@ -88,7 +88,7 @@ fn special_characters_in_user_password_prefix_and_client_name_work() -> Outcome 
 fn timeouts_in_the_url_are_applied() -> Outcome {
     let kinds = ServerVersion::selected();
     let server = Server::start(*kinds.first().ok_or("no server")?, &[])?;
-    server.freeze()?;
+    server.freeze(true);
     let port = server.port();
     // The kernel still accepts connections for a frozen server, but no reply arrives.
     let connects_within = |limit: &str| {

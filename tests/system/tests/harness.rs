@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use tenure_support::free_address;
 use tenure_support::servers::redis::fake::OtherProtocol;
 use tenure_support::servers::redis::faults::{Busy, ServerFault, load_slowly, moved_away};
-use tenure_support::servers::redis::free_port;
 use tenure_support::{
     Client, Cut, Failure, Handshake, Hello, Model, Proxy, Reply, ScriptedReply, ScriptedServer,
     Server, ServerVersion, Side, eventually,
@@ -75,11 +75,11 @@ fn frozen_server_replies_after_it_resumes() -> Outcome {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
         client.set("k", "v", Some(Duration::from_millis(150)))?;
-        server.freeze()?;
+        server.freeze(true);
         client.set_reply_timeout(Some(Duration::from_millis(200)))?;
         client.send(&["GET", "k"])?;
         assert!(client.receive().is_err(), "a frozen server answered");
-        server.thaw()?;
+        server.freeze(false);
         client.set_reply_timeout(Some(SOON))?;
         // The key expired while the server was frozen.
         assert_eq!(client.receive()?, Reply::Nil);
@@ -116,7 +116,7 @@ fn data_survives_a_kill_only_if_requested() -> Outcome {
 
 #[test]
 fn server_starts_on_the_requested_port_or_fails() -> Outcome {
-    let port = free_port()?;
+    let port = free_address().port();
     let first = Server::start_on(port, any_kind(), &[])?;
     assert_eq!(first.port(), port);
     let second = Server::start_on(port, any_kind(), &[]);
@@ -138,9 +138,9 @@ fn wrong_server_arguments_are_reported() {
 #[test]
 fn dropped_server_leaves_no_process_and_no_files() -> Outcome {
     let server = Server::start(any_kind(), &[])?;
-    let (address, folder) = (server.addr(), server.dir().to_owned());
+    let (address, folder) = (server.addr(), server.folder().to_owned());
     // Frozen, so that only a kill can end it.
-    server.freeze()?;
+    server.freeze(true);
     drop(server);
     assert!(Client::connect(address).is_err());
     assert!(!folder.exists());
@@ -152,7 +152,7 @@ fn dropped_server_leaves_no_process_and_no_files() -> Outcome {
 fn sacrifice() -> Outcome {
     if std::env::var_os("TENURE_SACRIFICE").is_some() {
         let server = Server::start(any_kind(), &[])?;
-        println!("\nstarted {} {}", server.port(), server.dir().display());
+        println!("\nstarted {} {}", server.port(), server.folder().display());
         std::thread::sleep(Duration::from_secs(60));
     }
     Ok(())

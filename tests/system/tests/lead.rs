@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tenure_client::{Config, Held};
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{Cut, Failure, Proxy, Server, ServerVersion, eventually};
 use tokio::runtime::Builder;
 use tokio::sync::watch;

@@ -77,7 +77,7 @@ fn rule_s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let mut client = server.client()?;
         tenure.release(hold(tenure)?)?;
-        replica.freeze()?;
+        replica.freeze(true);
         assert_eq!(failure_of(try_once(tenure, options())?)?, NONE_OF_ONE);
         assert!(eventually(SOON, || !client
             .exists(&key_of("a"))
@@ -86,7 +86,7 @@ fn rule_s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
         let plain = LockOptions::new().lease(LEASE);
         let attempt = try_once(tenure, plain)??;
         tenure.release(attempt.acquired().ok_or("held")?)?;
-        replica.thaw()?;
+        replica.freeze(false);
         tenure.release(hold(tenure)?)?;
         Ok(())
     })
@@ -96,7 +96,7 @@ fn rule_s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
 fn rule_s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let mut client = server.client()?;
-        replica.freeze()?;
+        replica.freeze(true);
         let waiting = tenure.spawn(tenure.locks().lock("a").options(options()).acquire());
         let mut first = None;
         // Wait until the first token was replaced by a second one.
@@ -106,7 +106,7 @@ fn rule_s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
             now.is_some() && now != first
         }));
         assert!(!waiting.is_finished());
-        replica.thaw()?;
+        replica.freeze(false);
         let lock = tenure.wait(waiting)???;
         assert!(lock.is_held());
         tenure.release(lock)
@@ -117,7 +117,7 @@ fn rule_s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
 fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
     on_each_server(|server, replica, tenure| {
         let lock = hold(tenure)?;
-        replica.freeze()?;
+        replica.freeze(true);
         let lost = tenure.lost(&lock.held(), SOON)?;
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
         let unconfirmed = |event: &Observed| matches!(event, Observed::RenewalFailed(_, Error::Unavailable(Reason::Failure { failure, .. })) if *failure == NONE_OF_ONE);
@@ -129,7 +129,8 @@ fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
         assert!(eventually(SOON, || !client
             .exists(&key_of("a"))
             .unwrap_or(true)));
-        replica.thaw()
+        replica.freeze(false);
+        Ok(())
     })
 }
 
@@ -161,20 +162,20 @@ fn rule_s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
 #[test]
 fn rule_s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcome {
     on_each_server(|server, replica, tenure| {
-        replica.freeze()?;
+        replica.freeze(true);
         let waiting = tenure.spawn(tenure.locks().lock("a").options(options()).acquire());
         let mut client = server.client()?;
         assert!(eventually(SOON, || client
             .exists(&key_of("a"))
             .unwrap_or(false)));
         // The replica is promoted before the client has a confirmation, and grants the lock to another client.
-        server.freeze()?;
-        replica.thaw()?;
+        server.freeze(true);
+        replica.freeze(false);
         replica.promote()?;
         let other = TestClient::connect(&replica.url(), "the other")?;
         let plain = LockOptions::new().lease(LEASE).wait(SOON);
         let next = other.wait(other.locks().lock("a").options(plain).acquire())??;
-        server.thaw()?;
+        server.freeze(false);
         let result = tenure.wait_at_most(2 * SOON, waiting)??;
         assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
         assert!(next.is_held());
@@ -189,7 +190,7 @@ fn rule_s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome 
         let url = format!("redis://{}/", proxy.addr());
         let tenure = TestClient::connect(&url, "me")?;
         tenure.release(hold(&tenure)?)?;
-        replica.freeze()?;
+        replica.freeze(true);
         let mut client = server.client()?;
         let waiting = tenure.spawn(tenure.locks().lock("a").options(options()).acquire());
         let mut seen = Vec::new();
@@ -208,7 +209,7 @@ fn rule_s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome 
         // The client replaces its token on the new connection. It then writes again, because that write is not confirmed either.
         assert!(changes(3));
         assert!(!waiting.is_finished());
-        replica.thaw()?;
+        replica.freeze(false);
         let lock = tenure.wait(waiting)???;
         proxy.release(Side::ToClient);
         tenure.release(lock)
@@ -249,10 +250,10 @@ fn rule_s16_on_disk_requires_an_append_only_file() -> Outcome {
         let lock = tenure.wait(request.acquire())??;
         tenure.wait(lock.renew_now())??;
         tenure.release(lock)?;
-        replica.freeze()?;
+        replica.freeze(true);
         let refused = failure_of(try_once(&tenure, options())?)?;
         assert_eq!(refused, NONE_OF_ONE, "{kind}");
-        replica.thaw()?;
+        replica.freeze(false);
     }
     Ok(())
 }
@@ -313,7 +314,7 @@ fn rule_s16_only_requests_with_replicas_need_the_right_to_use_wait() -> Outcome 
 #[test]
 fn locks_that_wait_for_replicas_do_not_delay_other_locks() -> Outcome {
     on_each_server(|_, replica, tenure| {
-        replica.freeze()?;
+        replica.freeze(true);
         let slow = LockOptions::new()
             .lease(Duration::from_secs(60))
             .replicas(1, Duration::from_secs(14));
@@ -325,7 +326,8 @@ fn locks_that_wait_for_replicas_do_not_delay_other_locks() -> Outcome {
         tenure.release(lock)?;
         assert!(!waiting.is_finished());
         waiting.abort();
-        replica.thaw()
+        replica.freeze(false);
+        Ok(())
     })
 }
 

@@ -366,9 +366,9 @@ fn tls_shows_no_secret() -> Outcome {
     for kind in ServerVersion::selected() {
         let pair = authority.server(&["127.0.0.1"])?;
         let server = Server::setup(kind).tls(&pair, &authority, "yes").start()?;
-        let (cert, key) = client_certificate.write(server.dir(), "mine")?;
-        let ca = authority.write(server.dir(), "own.pem")?;
-        let other_ca = other.write(server.dir(), "other.pem")?;
+        let (cert, key) = client_certificate.write(server.folder(), "mine")?;
+        let ca = authority.write(server.folder(), "own.pem")?;
+        let other_ca = other.write(server.folder(), "other.pem")?;
         let url = with_password(&server, &server.addr().to_string())?;
         let url = url.replacen("redis:", "rediss:", 1);
         let (ca, other_ca) = (format!("?ca={}", ca.display()), other_ca.display());

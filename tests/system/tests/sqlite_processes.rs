@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use fork::{Fork, fork, waitpid};
 use libtest_mimic::{Arguments, Failed, Trial};
 use tenure_blocking::{BlockingLocks, Config, Error, LockOptions};
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{Failure, eventually};
 use tokio::runtime::Builder;
 

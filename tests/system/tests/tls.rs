@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use smol::io::{AsyncRead, AsyncWrite};
 use tenure_client::{Cause, Config, Error, Lost, Tls};
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::{
     Authority, CertifiedKey, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side,
     TestClient, eventually, key_of,
@@ -297,7 +297,7 @@ fn renewed_certificates_are_used_without_a_new_client() -> Outcome {
         assert!(matches!(first, Err(Error::Misconfigured(_))), "{first:?}");
         // Replace first the server's certificate, and then the authority.
         let fresh = tls.authority.server(NAMES)?;
-        fresh.write(server.dir(), "server")?;
+        fresh.write(server.folder(), "server")?;
         server.rerun(&[])?;
         assert!(eventually(SOON, || matches!(
             tenure.wait(tenure.locks().ready()),
@@ -305,7 +305,7 @@ fn renewed_certificates_are_used_without_a_new_client() -> Outcome {
         )));
         let lock = tenure.hold(NAME, MINUTE)?;
         let authority = Authority::new()?;
-        authority.server(NAMES)?.write(server.dir(), "server")?;
+        authority.server(NAMES)?.write(server.folder(), "server")?;
         authority.write(tls.folder.path(), "ca.pem")?;
         let is_connected = |event: &Observed| matches!(event, Observed::Connected);
         let connections = tenure.events().count(is_connected);
@@ -364,14 +364,14 @@ fn a_thousand_requests_complete_after_a_frozen_server_resumes() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let tenure = TestClient::connect(&tls.url(server.port()), "me")?;
-        server.freeze()?;
+        server.freeze(true);
         // With these long names, the commands do not fit into the socket buffers.
         let name = |i: usize| format!("{i:01000}");
         let requests: Vec<_> = (0..1000)
             .map(|i| tenure.spawn(tenure.locks().lock(name(i)).lease(MINUTE).acquire()))
             .collect();
         std::thread::sleep(Duration::from_millis(200));
-        server.thaw()?;
+        server.freeze(false);
         let mut locks = Vec::new();
         for request in requests {
             locks.push(tenure.wait(request)???);

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use replica::{Replica, response, send, status};
-use tenure_support::servers::postgres::{self, wait_until};
+use tenure_support::process::Signal;
+use tenure_support::servers::postgres::{self};
+use tenure_support::wait_until;
 use tenure_support::{Proxy, Server, ServerVersion, Side};
 
 #[test]
@@ -44,7 +46,7 @@ fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
     wait_until("an old replica leads", || count("terms") > 0);
 
     let (mut new, mut ended) = (Vec::new(), Vec::new());
-    for (number, mut replica) in (1..).zip(old) {
+    for (number, replica) in (1..).zip(old) {
         wait_for_payments();
 
         // The signal always meets the hardest case: a payment has begun, its client has left, and it has no permit yet.
@@ -63,12 +65,15 @@ fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
             count("pg_locks WHERE locktype = 'advisory' AND NOT granted") > 0
         });
         drop(request);
-        replica.signal("-TERM");
+        replica.process.signal(Signal::TERM);
         wait_until("the replica drains", || replica.health() != Some(200));
         let addresses = || balancer.addresses.write().unwrap();
         addresses().retain(|address| *address != replica.address);
         witness.run(&format!("SELECT pg_advisory_unlock({order})"));
-        ended.push((replica.exit_code(), replica.output()));
+        ended.push((
+            replica.process.wait(tenure_support::wait::LONG).code(),
+            replica.process.log(),
+        ));
 
         let replica = start(format!("new{number}"));
         addresses().push(replica.address);
@@ -80,9 +85,12 @@ fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
     });
     drop(balancer);
     let responses = clients.map(|client| client.join().unwrap()).concat();
-    for mut replica in new {
-        replica.signal("-INT");
-        ended.push((replica.exit_code(), replica.output()));
+    for replica in new {
+        replica.process.signal(Signal::INT);
+        ended.push((
+            replica.process.wait(tenure_support::wait::LONG).code(),
+            replica.process.log(),
+        ));
     }
 
     for view in ["cut_off", "overlapped", "overlapping_terms"] {
@@ -105,7 +113,7 @@ fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
 #[test]
 fn health_and_metrics_show_that_the_lock_server_is_gone() {
     let postgres = postgres::Server::start(&[]);
-    let mut redis = start_redis();
+    let redis = start_redis();
     let replica = Replica::start("only", &postgres.database(), &redis.url());
     let has_connections = |count| {
         let metrics = replica.get("/metrics");

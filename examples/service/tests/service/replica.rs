@@ -2,38 +2,40 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::{fs, io, thread};
+use std::{io, thread};
 
-use tenure_support::process::{Folder, Process};
-use tenure_support::servers::postgres::{Database, LONG, signal, wait_until};
+use tenure_support::Folder;
+use tenure_support::process::{Launch, Process};
+use tenure_support::servers::postgres::Database;
+use tenure_support::wait::LONG;
+use tenure_support::wait_until;
 
 pub(crate) struct Replica {
     pub(crate) address: SocketAddr,
-    process: Process,
-    output: Output,
+    pub(crate) process: Process,
 }
 
 impl Replica {
     /// Starts a replica, which the database knows by `name`, and waits until it is healthy.
     pub(crate) fn start(name: &str, database: &Database, locks_url: &str) -> Replica {
-        let output = Output(Folder::new().unwrap());
-        let arguments = [
-            "-c",
-            r#"exec env "$@" >output 2>&1"#,
-            "sh",
-            "LISTEN=127.0.0.1:0",
-            &format!("DATABASE_URL={}?application_name={name}", database.url()),
-            &format!("LOCKS_URL={locks_url}"),
+        let mut launch = Launch::new(
             env!("CARGO_BIN_EXE_tenure-service"),
-        ];
-        let process = Process::start("sh", &arguments.map(String::from), output.0.path()).unwrap();
-        wait_until("the replica prints a line", || output.text().contains('\n'));
-        let text = output.text();
+            &Folder::new().unwrap(),
+        );
+        launch.command.envs([
+            ("LISTEN", "127.0.0.1:0"),
+            (
+                "DATABASE_URL",
+                &format!("{}?application_name={name}", database.url()),
+            ),
+            ("LOCKS_URL", locks_url),
+        ]);
+        let process = launch.start(|it| it.log().contains('\n')).unwrap();
+        let text = process.log();
         let address = text.lines().next().unwrap().strip_prefix("listening on ");
         let replica = Replica {
             address: address.unwrap().parse().unwrap(),
             process,
-            output,
         };
         wait_until("the replica is healthy", || replica.health() == Some(200));
         replica
@@ -48,34 +50,12 @@ impl Replica {
         let request = send(self.address, "GET", path);
         request.map(response).unwrap_or_default()
     }
-
-    pub(crate) fn signal(&self, which: &str) {
-        signal(which, &[self.process.pid().to_string()]);
-    }
-
-    pub(crate) fn exit_code(&mut self) -> Option<i32> {
-        wait_until("the replica ends", || self.process.ended().is_some());
-        self.process.ended().unwrap().code()
-    }
-
-    pub(crate) fn output(&self) -> String {
-        self.output.text()
-    }
 }
 
-/// What a replica has printed. It is shown if the test fails.
-struct Output(Folder);
-
-impl Output {
-    fn text(&self) -> String {
-        fs::read_to_string(self.0.path().join("output")).unwrap_or_default()
-    }
-}
-
-impl Drop for Output {
+impl Drop for Replica {
     fn drop(&mut self) {
         if thread::panicking() {
-            eprintln!("{}", self.text());
+            eprintln!("{}", self.process.log());
         }
     }
 }

@@ -4,8 +4,8 @@ use std::process::Child;
 use std::time::Instant;
 
 use tempfile::NamedTempFile;
+use tenure_support::process::{Signal, signal};
 use tenure_support::servers::etcd::Server;
-use tenure_support::servers::postgres::signal;
 
 use crate::{LONG, SHORT, connect, crash, hold, is_refused, keys, wait_until, watching};
 
@@ -30,7 +30,7 @@ impl Etcdctl {
     }
 
     fn release(mut self) {
-        signal("-TERM", &[self.process.id().to_string()]);
+        signal(self.process.id(), Signal::TERM);
         self.process.wait().unwrap();
     }
 }

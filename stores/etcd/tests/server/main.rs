@@ -7,8 +7,9 @@ mod storage;
 mod timers;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Config, Error, open_with};
-use tenure_support::clients::{ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused, wait_until};
+use tenure_support::clients::{ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused};
 use tenure_support::servers::etcd::Server;
+use tenure_support::wait_until;
 
 fn try_connect(url: &str) -> Result<BlockingLocks, Error> {
     // Without polling, only a watch or the end of a lease wakes a waiter.

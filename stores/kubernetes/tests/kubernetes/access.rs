@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use tenure_support::clients::{ENDLESS, hold, is_refused, wait_until};
+use tenure_support::clients::{ENDLESS, hold, is_refused};
 use tenure_support::servers::kubernetes::Server;
+use tenure_support::wait_until;
 use tenure_support::{Authority, Cut, Proxy};
 
 use crate::{connect, leases, namespace, queued, try_connect};

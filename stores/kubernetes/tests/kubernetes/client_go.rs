@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_support::clients::{LONG, Waiter, crash, is_refused, wait_until};
+use tenure_support::clients::{LONG, Waiter, crash, is_refused};
+use tenure_support::wait_until;
 
 use crate::{connect, namespace};
 

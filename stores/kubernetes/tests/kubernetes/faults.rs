@@ -4,8 +4,9 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use tenure_blocking::BlockingLock;
-use tenure_support::clients::{ENDLESS, LONG, Waiter, hold, is_refused, wait_until};
+use tenure_support::clients::{ENDLESS, LONG, Waiter, hold, is_refused};
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
+use tenure_support::wait_until;
 use tenure_support::{Cut, Proxy, Side};
 
 use crate::{connect, namespace, queued, try_connect};

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use tenure_blocking::Error;
-use tenure_support::clients::{ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused, wait_until};
+use tenure_support::clients::{ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused};
+use tenure_support::wait_until;
 
 use crate::{connect, leases, namespace, write_lease};
 

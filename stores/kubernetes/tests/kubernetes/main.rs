@@ -6,8 +6,9 @@ mod faults;
 mod leases;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Config, Error, open_with};
-use tenure_support::clients::{ENDLESS, Waiter, wait_until};
+use tenure_support::clients::{ENDLESS, Waiter};
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Namespace, Server};
+use tenure_support::wait_until;
 
 fn namespace() -> Namespace {
     Server::shared().namespace(ALL_RIGHTS)

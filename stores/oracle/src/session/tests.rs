@@ -92,7 +92,7 @@ fn on_a_silent_server_every_call_returns_by_its_deadline() {
         |session, name| (session.wait_for_lock(&name[0], SHORT, SHORT, pending())).err(),
     ];
     let sessions = calls.map(|call| (open(&server), call));
-    server.freeze();
+    server.freeze(true);
     for (mut session, call) in sessions {
         let started_at = Instant::now();
         assert_eq!(
@@ -102,7 +102,7 @@ fn on_a_silent_server_every_call_returns_by_its_deadline() {
         session.close();
         assert!(started_at.elapsed() < MAX_SILENCE / 2);
     }
-    server.resume();
+    server.freeze(false);
     server.wait_for_count("sessions", |count| count == 0);
 }
 
@@ -111,10 +111,10 @@ fn impatient_call_keeps_the_session_and_its_late_lock_can_be_released() {
     let server = Oracle::start_stand_in();
     let (mut session, both) = (open(&server), names(["held", "late"]));
     session.try_lock(&both[..1], LONG).unwrap();
-    server.freeze();
+    server.freeze(true);
     let error = session.try_lock(&both[1..], SHORT).unwrap_err();
     assert!(error.maybe_executed && !session.has_ended());
-    server.resume();
+    server.freeze(false);
     session.unlock(&both[1..], LONG).unwrap();
     assert_eq!(open(&server).try_lock(&both, LONG).unwrap(), [false, true]);
 }
@@ -132,7 +132,7 @@ fn threads_do_not_pile_up_on_a_silent_server() {
     let server = Oracle::start_stand_in();
     let addresses = addresses(&server.url());
     let mut session = OracleSession::new(addresses.clone());
-    server.freeze();
+    server.freeze(true);
     for _ in 0..200 {
         session.open(SHORT).unwrap_err();
         session.close();
@@ -150,10 +150,10 @@ fn lock_that_is_gone_can_be_released_and_fails_the_keep_alive() {
     let server = Oracle::start_stand_in();
     let (mut session, names) = (open(&server), names(["a", "b", "c"]));
     session.try_lock(&names, LONG).unwrap();
-    server.control("unlock b");
+    server.ask("unlock b");
     session.unlock(&names, LONG).unwrap();
     assert_eq!(session.try_lock(&names, LONG).unwrap(), [true; 3]);
-    server.control("unlock b");
+    server.ask("unlock b");
     let error = (0..3).find_map(|_| session.owners(&[], LONG).err());
     assert_eq!(error.unwrap().text, error::lost_lock().text);
     assert!(session.has_ended());
@@ -164,7 +164,7 @@ fn lock_that_is_gone_can_be_released_and_fails_the_keep_alive() {
 fn only_a_timeout_is_a_refusal_and_each_other_status_has_its_own_error() {
     let server = Oracle::start_stand_in();
     let try_lock = |status| {
-        server.control(&format!("set request_status={status}"));
+        server.ask(&format!("set request_status={status}"));
         open(&server).try_lock(&names(["a"]), LONG)
     };
     assert_eq!(try_lock(1).unwrap(), [false]);
@@ -176,7 +176,7 @@ fn only_a_timeout_is_a_refusal_and_each_other_status_has_its_own_error() {
 #[test]
 fn first_host_that_is_a_primary_is_used() {
     let (standby, primary) = (Oracle::start_stand_in(), Oracle::start_stand_in());
-    standby.control("set database_role=PHYSICAL STANDBY");
+    standby.ask("set database_role=PHYSICAL STANDBY");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let hosts = [
         silent.local_addr().unwrap(),

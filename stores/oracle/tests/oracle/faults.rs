@@ -17,7 +17,7 @@ fn hold(locks: &BlockingLocks) -> BlockingLock {
 #[test]
 fn held_lock_survives_a_server_that_ends_idle_sessions() {
     let server = Oracle::start_stand_in();
-    server.control("set idle_seconds=2");
+    server.ask("set idle_seconds=2");
     let lock = hold(&connect(&server.url()));
     let _idle = connect_driver(&server);
     server.wait_for_count("sessions", |count| count == 1);
@@ -30,7 +30,7 @@ fn held_lock_survives_a_server_that_ends_idle_sessions() {
 fn end_of_the_session_is_a_loss_and_the_next_request_succeeds() {
     let server = Oracle::start_stand_in();
     let locks = connect(&server.url());
-    for end in [Oracle::end_sessions, Oracle::restart] {
+    for end in [Oracle::end_sessions, |it: &Oracle| it.restart()] {
         let lock = hold(&locks);
         end(&server);
         assert!(lock.lost_timeout(Duration::from_secs(10)).is_some());
@@ -47,11 +47,11 @@ fn silence_of_the_server_is_a_loss_whatever_the_lease_is() {
     let server = Oracle::start_stand_in();
     let locks = connect(&server.url());
     let lock = hold(&locks);
-    server.freeze();
+    server.freeze(true);
     let frozen_at = Instant::now();
     assert!(lock.lost_timeout(Duration::from_secs(25)).is_some());
     assert!(frozen_at.elapsed() > Duration::from_secs(10));
-    server.resume();
+    server.freeze(false);
     hold(&connect(&server.url())).release().unwrap();
 }
 
@@ -95,7 +95,7 @@ fn forced_release_explains_how_to_end_a_sleeping_holder() {
 #[test]
 fn missing_privilege_is_named() {
     let server = Oracle::start_stand_in();
-    server.control("set revoked=yes");
+    server.ask("set revoked=yes");
     let error = connect(&server.url()).try_acquire("a").unwrap_err();
     assert!(matches!(error, Error::Denied(_)), "{error:?}");
     assert!(error.to_string().contains("grant execute on sys.dbms_lock"));

@@ -63,7 +63,7 @@ fn long_name_is_hashed_only_if_the_character_set_needs_it() {
         ("AL32UTF8", tenure_oracle::lock_name(&name)),
         ("WE8MSWIN1252", name.clone()),
     ] {
-        server.control(&format!("set language=GERMAN_GERMANY.{character_set}"));
+        server.ask(&format!("set language=GERMAN_GERMANY.{character_set}"));
         let connections = [(); 2].map(|()| connect_driver(&server));
         assert_eq!(request_by_hand(&connections[0], &sent), 0);
         assert!(!is_free(&connect(&server.url()), &name));

@@ -2,10 +2,10 @@
 
 use std::io::{self, Write as _};
 use std::net::TcpListener;
-use std::{fs, thread};
+use std::thread;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tenure_blocking::{Config, Error, open_with};
+use tenure_support::Authority;
 use tenure_support::servers::oracle::Oracle;
 
 use crate::{connect, connect_driver, is_free, request_by_hand};
@@ -47,7 +47,7 @@ fn failed_connections_say_what_to_do() {
     let error = failure(&url.replace(":secret", ""), "add a user and a password");
     assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
     failure("memory:", "no Oracle database");
-    server.control("set database_role=PHYSICAL STANDBY");
+    server.ask("set database_role=PHYSICAL STANDBY");
     assert!(failure(&url, "connect to the primary").is_retryable());
     assert_eq!(server.count("requests"), 0);
     server.kill();
@@ -75,23 +75,10 @@ fn reply_that_the_driver_cannot_handle_is_an_error() {
 
 #[test]
 fn tls_checks_the_authority_and_the_name() {
-    let mut authority = CertificateParams::new([]).unwrap();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
-    let (key, names) = (KeyPair::generate().unwrap(), ["127.0.0.1".to_owned()]);
-    let mut certificate = CertificateParams::new(names).unwrap();
-    certificate.distinguished_name = rcgen::DistinguishedName::new();
-    let certificate = certificate.signed_by(&key, &authority).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let write = |name: &str, text: String| {
-        fs::write(folder.path().join(name), text).unwrap();
-        folder.path().join(name)
-    };
-    write("ewallet.pem", authority.pem());
-    let files = (
-        write("c", certificate.pem()),
-        write("k", key.serialize_pem()),
-    );
+    let (authority, folder) = (Authority::new().unwrap(), tempfile::tempdir().unwrap());
+    authority.write(folder.path(), "ewallet.pem").unwrap();
+    let certified = authority.server(&["127.0.0.1"]).unwrap();
+    let files = certified.write(folder.path(), "server").unwrap();
     let server = Oracle::start_stand_in_with_tls(&files.0, &files.1);
     let url = format!(
         "{}?wallet_location={}",

@@ -151,7 +151,7 @@ fn every_call_returns_by_its_deadline_on_a_silent_server() {
     let server = SqlServer::start();
     let [mut session, mut waiter, mut canceller] = [(); 3].map(|()| open(&server));
     let names = ["silent".to_owned()];
-    server.freeze();
+    server.freeze(true);
     let started_at = Instant::now();
     let errors = [
         session.duplicate().unwrap().open(SHORT).err(),
@@ -178,10 +178,10 @@ async fn late_reply_costs_no_lock_and_answers_no_other_call() {
     let mut session = open(&server);
     let names = ["early", "late", "never"].map(str::to_owned);
     assert_eq!(session.try_lock(&names[..1], LONG).unwrap(), [true]);
-    server.freeze();
+    server.freeze(true);
     session.try_lock(&names[1..2], SHORT).unwrap_err();
     session.try_lock(&names[2..], SHORT).unwrap_err();
-    server.resume();
+    server.freeze(false);
     let expected = [Owner::ThisSession, Owner::ThisSession, Owner::Nobody];
     assert_eq!(session.owners(&names, LONG).unwrap(), expected);
 }

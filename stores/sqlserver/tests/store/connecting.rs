@@ -1,6 +1,6 @@
 //! Logins, TLS, redirects and named instances.
 
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::process::{self, Command};
 use std::{env, thread};
 
@@ -149,9 +149,7 @@ fn tls_works_beside_that_of_mysql() {
     }
     let server = SqlServer::stand_in(&[]);
     let [chain, key] = server.certificate().map(|path| path.display().to_string());
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let port = listener.local_addr().unwrap().port();
-    drop(listener);
+    let port = tenure_support::free_address().port();
     let options = [
         format!("--port={port}"),
         "--bind-address=127.0.0.1".to_owned(),

@@ -16,7 +16,7 @@ fn lock_survives_a_server_that_ends_idle_sessions() {
     let (holder, idle) = (connect(&server.url()), connect(&server.url()));
     let lock = holder.lock("idle").lease(LONG_LEASE).acquire().unwrap();
     idle.ready().unwrap();
-    eventually(|| server.connections() == 1);
+    assert!(eventually(crate::LONG, || server.connections() == 1));
     assert!(is_taken(&idle, "idle") && lock.is_held());
 }
 
@@ -25,7 +25,7 @@ fn lock_survives_a_server_that_ends_idle_sessions() {
 fn end_of_the_session_is_reported_and_the_next_request_succeeds() {
     let server = SqlServer::start();
     let locks = connect(&server.url());
-    for end in [SqlServer::end_sessions, SqlServer::restart] {
+    for end in [SqlServer::end_sessions, |it: &SqlServer| it.restart()] {
         let lock = locks.lock("ended").lease(LONG_LEASE).acquire().unwrap();
         end(&server);
         assert!(lock.held().lost_timeout(LONG).is_some());
@@ -43,13 +43,13 @@ fn silence_is_a_loss_before_the_server_would_end_the_session() {
     let clients = [connect(&server.url()), connect(&patient)];
     let acquire = |at: usize| clients[at].lock(format!("silent {at}")).lease(LONG_LEASE);
     let locks = [0, 1].map(|at| acquire(at).acquire().unwrap());
-    server.freeze();
+    server.freeze(true);
     let frozen_at = Instant::now();
     for lock in locks {
         assert!(lock.held().lost_timeout(LONG).is_some());
         assert!((10..30).contains(&frozen_at.elapsed().as_secs()));
     }
-    server.resume();
+    server.freeze(false);
     let _lock = acquire(0).wait(LONG).acquire().unwrap();
 }
 
@@ -61,7 +61,7 @@ fn dropping_the_client_ends_its_session() {
     let lock = locks.lock("dropped").lease(LONG_LEASE).acquire().unwrap();
     lock.abandon();
     drop(locks);
-    eventually(|| server.connections() == 0);
+    assert!(eventually(crate::LONG, || server.connections() == 0));
     let other = connect(&server.url());
     let _lock = other.lock("dropped").wait(LONG).acquire().unwrap();
 }
@@ -75,7 +75,7 @@ fn lock_that_is_gone_is_lost_and_does_not_disturb_the_others() {
     let [a, b, c, gone] = ["a", "b", "c", "d"].map(acquire);
     // No renewal is due, so the keep-alive has to notice this.
     server.forget("d");
-    eventually(|| !gone.is_held());
+    assert!(eventually(crate::LONG, || !gone.is_held()));
     server.forget("b");
     a.release().unwrap();
     // The keep-alive may have noticed this loss too.
@@ -110,7 +110,7 @@ fn frozen_holder_keeps_its_lock_and_force_release_says_how_to_end_it() {
     );
     let lease = Duration::from_secs(1);
     let lock = holder.lock("frozen").lease(lease).acquire().unwrap();
-    relay.freeze();
+    relay.freeze(true);
     assert!(lock.held().lost_timeout(LONG).is_some());
     assert!(other.lock("frozen").wait(lease).acquire().is_err());
     let advice = other.force_release("frozen").unwrap_err().to_string();

@@ -5,11 +5,11 @@ mod faults;
 mod processes;
 mod transactions;
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
 use tenure_client::Attempt;
+use tenure_support::eventually;
 
 /// Only a test that fails waits this long.
 const LONG: Duration = Duration::from_secs(60);
@@ -20,13 +20,4 @@ fn connect(url: &str) -> BlockingLocks {
 
 fn is_taken(locks: &BlockingLocks, name: &str) -> bool {
     matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
-}
-
-#[track_caller]
-fn eventually(mut is_done: impl FnMut() -> bool) {
-    let until = Instant::now() + LONG;
-    while !is_done() {
-        assert!(Instant::now() < until);
-        thread::sleep(Duration::from_millis(5));
-    }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use tenure_compatibility::{RELEASES, output};
-use tenure_support::servers::redis::free_port;
+use tenure_support::free_address;
 use tenure_support::servers::{mysql, postgres};
 use tenure_support::{Authority, Server, ServerVersion};
 
@@ -104,10 +104,10 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
     let (cert, key) = authority
         .client()
         .unwrap()
-        .write(tls.dir(), "client")
+        .write(tls.folder(), "client")
         .unwrap();
     let postgres = postgres::Server::start(&[]);
-    let (pem, port) = (postgres.folder().join("server.pem"), free_port().unwrap());
+    let (pem, port) = (postgres.folder().join("server.pem"), free_address().port());
     postgres::write_private(&pem, &(certificate.certificate + &certificate.key));
     let _postgres_with_tls = postgres::Server::start(&[
         "ssl=on",
@@ -121,7 +121,7 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
         ("REDIS", redis.addr().to_string()),
         ("SOCKET", redis.socket_path().display().to_string()),
         ("TLS", tls.addr().to_string()),
-        ("CA", tls.dir().join("ca.pem").display().to_string()),
+        ("CA", tls.folder().join("ca.pem").display().to_string()),
         ("CERT", cert.display().to_string()),
         ("KEY", key.display().to_string()),
         ("POSTGRES", postgres.database().url()),

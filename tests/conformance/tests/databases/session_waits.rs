@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tenure_client::{Attempt, Config, Error, Lock, Locks};
 use tenure_support::ServerVersion;
-use tenure_support::servers::postgres::wait_until;
 use tenure_support::servers::{mysql, postgres};
+use tenure_support::wait_until;
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;

@@ -22,19 +22,6 @@ pub const STAND_INS: Packages = Packages {
     list: include_str!("../../stand-ins/packages.txt"),
 };
 
-/// Returns a command that runs Python with the packages of the stand-ins.
-///
-/// # Errors
-/// If the packages are not installed.
-pub fn command() -> io::Result<Command> {
-    let folder = STAND_INS.installed()?.ok_or_else(|| {
-        io::Error::other("run `cargo xtask servers sql` to install the stand-ins")
-    })?;
-    let mut python = Command::new("python3");
-    python.env("PYTHONPATH", folder);
-    Ok(python)
-}
-
 impl Packages {
     /// Installs the packages in the folder of the servers, unless they are there. Returns their folder.
     ///
@@ -61,7 +48,7 @@ impl Packages {
         Ok(folder)
     }
 
-    fn installed(self) -> io::Result<Option<PathBuf>> {
+    pub(crate) fn installed(self) -> io::Result<Option<PathBuf>> {
         let folder = installed::folder()?.join(self.folder);
         let list = fs::read_to_string(folder.join("packages"));
         Ok(list.is_ok_and(|list| list == self.list).then_some(folder))

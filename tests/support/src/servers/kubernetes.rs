@@ -5,19 +5,16 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::certificates::Authority;
-use crate::installed;
-
-use crate::guarded::{self, Guarded, Port};
-use crate::servers::etcd;
-use crate::servers::postgres::LONG;
+use super::etcd;
+use crate::process::{Launch, Process};
+use crate::{Authority, Folder, free_address, installed, wait_until};
 
 /// The verbs that the store uses.
 pub const ALL_RIGHTS: &str = "get, create, update, delete, list, watch";
@@ -25,8 +22,8 @@ const ADMIN_TOKEN: &str = "administrator";
 
 /// An API server.
 pub struct Server {
-    process: Guarded,
-    port: Port,
+    process: Process,
+    address: SocketAddr,
     /// The etcd of the server.
     pub etcd: etcd::Server,
 }
@@ -40,7 +37,7 @@ pub struct Namespace {
 }
 
 /// A running kube-scheduler, which is an elector of client-go. It is killed when this value is dropped.
-pub struct Scheduler(Guarded);
+pub struct Scheduler(Process);
 
 impl Server {
     /// Starts a server, or returns the one that other tests of this process are using.
@@ -54,7 +51,8 @@ impl Server {
 
     /// Starts a server with these further flags.
     pub fn start(flags: &[&str]) -> Arc<Server> {
-        let (etcd, port, folder) = (etcd::Server::start(&[]), Port::reserve(), guarded::folder());
+        let (etcd, address) = (etcd::Server::start(&[]), free_address());
+        let folder = Folder::in_memory().unwrap();
         let authority = Authority::new().unwrap();
         let ca = authority.write(folder.path(), "ca.crt").unwrap();
         authority
@@ -78,66 +76,32 @@ impl Server {
              --client-ca-file={ca} --authorization-mode=RBAC --anonymous-auth=false --service-account-issuer=https://{} \
              --service-account-key-file={certificate} --service-account-signing-key-file={key} --service-cluster-ip-range=10.0.0.0/24",
             etcd.address,
-            port.address.port(),
+            address.port(),
             users.display(),
-            port.address,
+            address,
         );
-        let flags = own_flags.split(' ').chain(flags.iter().copied());
-        let flags = flags.map(str::to_owned).collect();
-        let process = Guarded::start(program("kube-apiserver"), flags, folder);
-        let server = Server {
-            process,
-            port,
+        let admin = kubeconfig(address, "default", &format!("token: {ADMIN_TOKEN}"));
+        fs::write(folder.path().join("admin"), admin).unwrap();
+        let mut launch = Launch::new(program("kube-apiserver"), &folder);
+        launch
+            .command
+            .env_clear()
+            .args(own_flags.split(' '))
+            .args(flags);
+        let process = launch.start(|it| {
+            let mut ask = kubectl(it.folder(), &["get", "--raw=/readyz"]);
+            it.log().contains("Serving securely") && ask.output().unwrap().status.success()
+        });
+        Arc::new(Server {
+            process: process.unwrap(),
+            address,
             etcd,
-        };
-        server.write_kubeconfig(
-            "admin",
-            server.address(),
-            "default",
-            &format!("token: {ADMIN_TOKEN}"),
-        );
-        server.wait_until_ready();
-        Arc::new(server)
-    }
-
-    fn wait_until_ready(&self) {
-        self.process.wait_for_log("Serving securely");
-        self.repeat(&["get", "--raw=/readyz"]);
-    }
-
-    /// Runs `kubectl` until it succeeds.
-    fn repeat(&self, args: &[&str]) {
-        let until = Instant::now() + 4 * LONG;
-        while !self.try_kubectl(args, "").status.success() {
-            assert!(Instant::now() < until, "{args:?}: {}", self.process.log());
-            thread::sleep(Duration::from_millis(200));
-        }
+        })
     }
 
     /// Returns the address for clients.
     pub fn address(&self) -> SocketAddr {
-        self.port.address
-    }
-
-    /// Returns the folder of the server. It is deleted with the server.
-    pub fn folder(&self) -> &Path {
-        self.process.folder()
-    }
-
-    /// Returns the process id of the server.
-    pub fn id(&self) -> u32 {
-        self.process.id()
-    }
-
-    /// Kills the server, starts it again, and waits until it is ready.
-    pub fn restart(&self) {
-        self.process.restart();
-        self.wait_until_ready();
-    }
-
-    /// Suspends or resumes the server.
-    pub fn freeze(&self, on: bool) {
-        self.process.freeze(on);
+        self.address
     }
 
     /// Creates a namespace whose service account has these verbs on Leases.
@@ -164,7 +128,10 @@ impl Server {
         let (name, verb) = (&namespace.name, rights.split(',').next().unwrap());
         let account = format!("--as=system:serviceaccount:{name}:app");
         // New rights take effect after a moment.
-        self.repeat(&["auth", "can-i", verb, "leases", "-n", name, &account]);
+        let can_i = ["auth", "can-i", verb, "leases", "-n", name, &account];
+        wait_until("the account has its rights", || {
+            self.try_kubectl(&can_i, "").status.success()
+        });
         namespace
     }
 
@@ -188,11 +155,7 @@ impl Server {
 
     /// Starts `kubectl` as the administrator, with pipes for its input and its outputs.
     pub fn start_kubectl(&self, args: &[&str]) -> Child {
-        Command::new(program("kubectl"))
-            .env_clear()
-            .env("HOME", self.folder())
-            .env("KUBECONFIG", self.folder().join("admin"))
-            .args(args)
+        kubectl(self.folder(), args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -207,28 +170,20 @@ impl Server {
         kubectl.wait_with_output().unwrap()
     }
 
-    fn write_kubeconfig(
-        &self,
-        file: &str,
-        address: SocketAddr,
-        namespace: &str,
-        user: &str,
-    ) -> PathBuf {
-        let text = format!(
-            "apiVersion: v1\nkind: Config\ncurrent-context: test\n\
-             clusters: [{{name: test, cluster: {{server: 'https://{address}', certificate-authority: ca.crt}}}}]\n\
-             users: [{{name: test, user: {{{user}}}}}]\n\
-             contexts: [{{name: test, context: {{cluster: test, user: test, namespace: {namespace}}}}}]\n"
-        );
-        self.replace_file(file, &text)
-    }
-
     /// Nobody can see a part of the file.
     fn replace_file(&self, name: &str, text: &str) -> PathBuf {
         let mut file = tempfile::NamedTempFile::new_in(self.folder()).unwrap();
         file.write_all(text.as_bytes()).unwrap();
         file.persist(self.folder().join(name)).unwrap();
         self.folder().join(name)
+    }
+}
+
+impl Deref for Server {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
     }
 }
 
@@ -248,7 +203,7 @@ impl Namespace {
     pub fn kubeconfig(&self, address: SocketAddr) -> PathBuf {
         let (name, port) = (&self.name, address.port());
         let user = format!("tokenFile: {name}.token");
-        (self.server).write_kubeconfig(&format!("{name}-{port}"), address, name, &user)
+        (self.server).replace_file(&format!("{name}-{port}"), &kubeconfig(address, name, &user))
     }
 
     /// Returns the file with the token.
@@ -283,10 +238,10 @@ impl Namespace {
             self.name,
             seconds - 1,
         );
-        let flags = flags.split(' ').map(str::to_owned).collect();
-        let scheduler = Guarded::start(program("kube-scheduler"), flags, guarded::folder());
-        scheduler.wait_for_log("attempting to acquire leader lease");
-        Scheduler(scheduler)
+        let mut launch = Launch::new(program("kube-scheduler"), &Folder::new().unwrap());
+        launch.command.env_clear().args(flags.split(' '));
+        let process = launch.start(|it| it.log().contains("attempting to acquire leader lease"));
+        Scheduler(process.unwrap())
     }
 }
 
@@ -295,6 +250,22 @@ impl Scheduler {
     pub fn has_lease(&self) -> bool {
         self.0.log().contains("successfully acquired lease")
     }
+}
+
+fn kubectl(folder: &Path, args: &[&str]) -> Command {
+    let mut command = Command::new(program("kubectl"));
+    command.env_clear().env("HOME", folder);
+    command.env("KUBECONFIG", folder.join("admin")).args(args);
+    command
+}
+
+fn kubeconfig(address: SocketAddr, namespace: &str, user: &str) -> String {
+    format!(
+        "apiVersion: v1\nkind: Config\ncurrent-context: test\n\
+         clusters: [{{name: test, cluster: {{server: 'https://{address}', certificate-authority: ca.crt}}}}]\n\
+         users: [{{name: test, user: {{{user}}}}}]\n\
+         contexts: [{{name: test, context: {{cluster: test, user: test, namespace: {namespace}}}}}]\n"
+    )
 }
 
 fn check(args: &[&str], output: &Output) -> String {

@@ -1,28 +1,30 @@
-//! Starts a separate MariaDB or MySQL server for each test.
+//! Starts MariaDB and MySQL.
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::ops::Deref;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use crate::installed::{InstalledServer, Manifest, ServerVersion};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Opts, Row};
-use tempfile::TempDir;
 use tenure_blocking::{BlockingLocks, Config, open_with};
 use tokio::runtime::{Builder, Runtime};
 
-/// A server with a folder of its own.
+use crate::Folder;
+use crate::installed::{InstalledServer, Manifest, ServerVersion};
+use crate::process::{Launch, Process, Signal};
+use crate::wait::LONG;
+
+/// A server, and the database that a test uses on it.
 pub struct Server {
     /// MariaDB or MySQL.
     pub kind: ServerVersion,
-    folder: TempDir,
-    process: Mutex<Child>,
-    options: Vec<String>,
+    process: Arc<Process>,
+    database: String,
 }
 
 /// A session of an administrator.
@@ -31,11 +33,29 @@ pub struct Session {
     conn: Conn,
 }
 
-/// Runs a test on MariaDB and on MySQL.
+/// Runs a test on a MariaDB and on a MySQL of its own.
 pub fn on_both(test: impl Fn(&Server)) {
     for kind in ServerVersion::SQL {
         println!("on {kind}");
         test(&Server::start(kind));
+    }
+}
+
+/// Runs a test in new databases, on the MariaDB and the MySQL that the tests of a process share.
+///
+/// The test must leave alone what belongs to a whole server: settings, users and session locks.
+pub fn on_shared(test: impl Fn(&Server)) {
+    static SERVERS: OnceLock<[Server; 2]> = OnceLock::new();
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    for shared in SERVERS.get_or_init(|| ServerVersion::SQL.map(Server::start)) {
+        println!("on {}", shared.kind);
+        let database = format!("tenure{}", COUNT.fetch_add(1, Ordering::Relaxed));
+        shared.sql(&format!("create database {database}"));
+        test(&Server {
+            kind: shared.kind,
+            process: Arc::clone(&shared.process),
+            database,
+        });
     }
 }
 
@@ -47,68 +67,33 @@ impl Server {
 
     /// Starts a server with these options.
     pub fn start_with(kind: ServerVersion, options: Vec<String>) -> Server {
-        let template = template(kind);
-        let folder = tempfile::Builder::new()
-            .prefix("tenure-sql")
-            .tempdir()
-            .unwrap();
-        copy(&template, &folder.path().join("data"));
-        let process = launch(kind, folder.path(), &options);
-        let server = Server {
+        let folder = Folder::new().unwrap();
+        let data = folder.path().join("data");
+        copy(&template(kind), &data);
+        let (command, socket) = (program(kind, &data), socket(folder.path()));
+        let mut launch = Launch::new(command.get_program(), &folder);
+        launch.command.args(command.get_args()).args(options);
+        launch.command.arg(format!("--socket={}", socket.display()));
+        let process = launch.start(move |_| UnixStream::connect(&socket).is_ok());
+        Server {
             kind,
-            folder,
-            process: Mutex::new(process),
-            options,
-        };
-        server.wait_until_up();
-        server
-    }
-
-    /// Kills the server with `SIGKILL`.
-    pub fn kill(&self) {
-        let mut process = self.process.lock().unwrap();
-        process.kill().unwrap();
-        process.wait().unwrap();
-    }
-
-    /// Starts it again after [`kill`](Server::kill).
-    pub fn restart(&self) {
-        *self.process.lock().unwrap() = launch(self.kind, self.folder.path(), &self.options);
-        self.wait_until_up();
-    }
-
-    /// Shuts the server down cleanly, and starts it again with one more option.
-    pub fn restart_with(&self, option: &str) {
-        self.signal("TERM");
-        let mut process = self.process.lock().unwrap();
-        process.wait().unwrap();
-        let options = [&self.options[..], &[option.to_owned()]].concat();
-        *process = launch(self.kind, self.folder.path(), &options);
-        self.wait_until_up();
-    }
-
-    /// Returns the folder with the data, the log and the socket.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
-    }
-
-    /// Suspends (`STOP`) or resumes (`CONT`) the server.
-    pub fn signal(&self, name: &str) {
-        let process = self.process.lock().unwrap().id().to_string();
-        let sent = Command::new("kill").args(["-s", name, &process]).status();
-        assert!(sent.unwrap().success());
-        // A thread stops only when it is next scheduled.
-        let is_stopped = |thread: &str| thread.contains(") T ") || thread.is_empty();
-        while name == "STOP" && !threads(&process).iter().all(|thread| is_stopped(thread)) {
-            thread::sleep(Duration::from_millis(1));
+            process: Arc::new(process.unwrap()),
+            database: "tenure".to_owned(),
         }
+    }
+
+    /// Shuts the server down cleanly, and starts it again with read-only storage.
+    pub fn restart_read_only(&self) {
+        self.signal(Signal::TERM);
+        self.wait(4 * LONG);
+        self.restart_with(&["--innodb-read-only=1"]);
     }
 
     /// Ends the connections of all clients.
     pub fn kill_connections(&self) {
         let mut session = self.session();
         let others = session.sql(
-            "select id from information_schema.processlist where db = 'tenure' and id != connection_id()",
+            "select id from information_schema.processlist where db = database() and id != connection_id()",
         );
         for id in others {
             // The connection may have ended in the meantime.
@@ -118,7 +103,7 @@ impl Server {
 
     /// Opens a session that bypasses Tenure.
     pub fn session(&self) -> Session {
-        self.session_in("tenure")
+        self.session_in(&self.database)
     }
 
     /// Opens a session in the given database.
@@ -136,12 +121,12 @@ impl Server {
 
     /// The URL for the administrator.
     pub fn url(&self) -> String {
-        self.url_of("root", "tenure")
+        self.url_of("root", &self.database)
     }
 
     /// The URL for another user, or another database.
     pub fn url_of(&self, user: &str, database: &str) -> String {
-        let socket = socket(self.folder.path()).display().to_string();
+        let socket = socket(self.folder()).display().to_string();
         let socket = socket.replace('/', "%2F");
         format!("mysql://{user}@localhost/{database}?socket={socket}")
     }
@@ -155,26 +140,13 @@ impl Server {
     pub fn connect_by(&self, url: &str) -> BlockingLocks {
         open_with(&Config::from_url(url).unwrap(), tenure_mysql::open).unwrap()
     }
-
-    fn wait_until_up(&self) {
-        let until = Instant::now() + Duration::from_secs(120);
-        while UnixStream::connect(socket(self.folder.path())).is_err() {
-            assert!(
-                Instant::now() < until,
-                "{} does not start: {}",
-                self.kind,
-                fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
-            );
-            thread::sleep(Duration::from_millis(10));
-        }
-    }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let process = self.process.get_mut().unwrap();
-        let _ = process.kill();
-        let _ = process.wait();
+impl Deref for Server {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
     }
 }
 
@@ -197,18 +169,6 @@ impl Session {
 
 fn socket(folder: &Path) -> PathBuf {
     folder.join("socket")
-}
-
-fn launch(kind: ServerVersion, folder: &Path, options: &[String]) -> Child {
-    let log = File::create(folder.join("log")).unwrap();
-    let mut command = program(kind, &folder.join("data"));
-    command
-        .arg(format!("--socket={}", socket(folder).display()))
-        .args(options)
-        .stdin(Stdio::null())
-        .stdout(log.try_clone().unwrap())
-        .stderr(log);
-    command.spawn().unwrap()
 }
 
 /// Returns the server command with the options that are always needed.
@@ -320,15 +280,4 @@ fn copy(from: &Path, to: &Path) {
             false => drop(fs::copy(entry.path(), target).unwrap()),
         }
     }
-}
-
-/// Returns the `stat` line of each thread of a process.
-fn threads(process: &str) -> Vec<String> {
-    let threads = fs::read_dir(format!("/proc/{process}/task")).unwrap();
-    let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat"));
-    threads
-        .flatten()
-        .map(stat)
-        .map(Result::unwrap_or_default)
-        .collect()
 }

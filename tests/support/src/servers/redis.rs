@@ -10,21 +10,16 @@ mod replica;
 pub mod sentinels;
 pub mod tenure;
 
-use std::fs;
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use crate::installed::{InstalledServer, Manifest, ServerVersion};
-use rustix::process::Signal;
+use crate::process::{Launch, Process};
+use crate::{Authority, CertifiedKey, Client, Failure, Folder, Monitor, Reply, free_address};
 
-use crate::process::{Folder, Process};
-use crate::{Authority, CertifiedKey, Client, Failure, Monitor};
-
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const SOCKET: &str = "s";
 
 /// A real server on a TCP port of the loopback and on a Unix socket, in a folder of its own.
 ///
@@ -34,8 +29,7 @@ pub struct Server {
     entry: InstalledServer,
     setup: Setup,
     port: u16,
-    // Declared before `folder`, so that the process is killed before its folder is removed.
-    process: Option<Process>,
+    process: Process,
     folder: Folder,
 }
 
@@ -127,19 +121,7 @@ impl Server {
     /// Returns the path of the Unix socket.
     #[must_use]
     pub fn socket_path(&self) -> PathBuf {
-        self.folder.path().join("s")
-    }
-
-    /// Returns the folder of the server.
-    #[must_use]
-    pub fn dir(&self) -> &Path {
-        self.folder.path()
-    }
-
-    /// Returns the content of the log file.
-    #[must_use]
-    pub fn log(&self) -> String {
-        fs::read_to_string(self.dir().join("log")).unwrap_or_default()
+        self.folder.path().join(SOCKET)
     }
 
     /// Connects an independent client over the Unix socket.
@@ -158,34 +140,13 @@ impl Server {
         Monitor::start(self.client()?)
     }
 
-    /// Kills the server with `SIGKILL`.
-    pub fn kill(&mut self) {
-        self.process = None;
-    }
-
-    /// Suspends the server. Its sockets stay open, and its TTLs keep running.
-    ///
-    /// # Errors
-    /// If the server is not running.
-    pub fn freeze(&self) -> Result<(), Failure> {
-        self.signal(Signal::STOP)
-    }
-
-    /// Resumes a frozen server.
-    ///
-    /// # Errors
-    /// If the server is not running.
-    pub fn thaw(&self) -> Result<(), Failure> {
-        self.signal(Signal::CONT)
-    }
-
     /// Kills the server and restarts it on the same port, without any data.
     ///
     /// # Errors
     /// If the server does not start.
     pub fn restart_empty(&mut self) -> Result<(), Failure> {
         self.kill();
-        for entry in fs::read_dir(self.dir())? {
+        for entry in fs::read_dir(self.folder())? {
             let path = entry?.path();
             if path.is_dir() {
                 fs::remove_dir_all(path)?;
@@ -193,8 +154,8 @@ impl Server {
                 fs::remove_file(path)?;
             }
         }
-        self.setup.write_files(self.dir())?;
-        self.run(&[])
+        self.setup.write_files(self.folder())?;
+        self.run(&[], has_loaded)
     }
 
     /// Kills the server and restarts it on the same port, with all acknowledged writes.
@@ -205,8 +166,7 @@ impl Server {
         if !self.setup.keep_data {
             return Err("this server was not started to keep its data".into());
         }
-        self.kill();
-        self.run(&[])
+        self.run(&[], has_loaded)
     }
 
     /// Kills the server and restarts it with additional arguments, on the same port and with the same files. Returns at its first reply,
@@ -215,9 +175,7 @@ impl Server {
     /// # Errors
     /// If the server does not start.
     pub fn rerun(&mut self, arguments: &[&str]) -> Result<(), Failure> {
-        self.kill();
-        self.spawn(arguments)?;
-        self.wait_for(|_| true)
+        self.run(arguments, |_| true)
     }
 
     /// Returns whether acknowledged writes survive a kill.
@@ -226,88 +184,19 @@ impl Server {
         self.setup.keep_data
     }
 
-    /// Returns the process ID, if the server is running.
-    #[must_use]
-    pub fn pid(&self) -> Option<u32> {
-        self.process.as_ref().map(Process::pid)
-    }
-
-    fn signal(&self, signal: Signal) -> Result<(), Failure> {
-        let process = self.process.as_ref().ok_or("the server is not running")?;
-        Ok(process.signal(signal)?)
-    }
-
-    fn run(&mut self, arguments: &[&str]) -> Result<(), Failure> {
-        self.spawn(arguments)?;
-        // Other errors, such as `NOAUTH` or `MASTERDOWN`, mean that the server has started.
-        self.wait_for(|reply| !reply.is_error("LOADING"))
-    }
-
-    fn spawn(&mut self, extra_arguments: &[&str]) -> Result<(), Failure> {
-        let (program, prefix) = self.entry.argv.split_first().ok_or("an empty argv")?;
-        let folder = self.dir();
-        let text = |path: PathBuf| path.to_string_lossy().into_owned();
-        let (port, other) = match self.setup.tls {
-            true => ("--tls-port", "--port"),
-            false => ("--port", "--tls-port"),
-        };
-        let append = if self.setup.keep_data { "yes" } else { "no" };
-        let mut arguments: Vec<String> = prefix.to_vec();
-        if self.setup.is_sentinel {
-            arguments.extend(["sentinel.conf", "--sentinel"].map(str::to_owned));
-        }
-        arguments.extend(
-            [
-                (port, self.port.to_string()),
-                (other, "0".to_owned()),
-                ("--bind", "127.0.0.1".to_owned()),
-                ("--unixsocket", text(self.socket_path())),
-                ("--dir", text(folder.to_owned())),
-                ("--logfile", text(folder.join("log"))),
-                ("--save", String::new()),
-                ("--appendonly", append.to_owned()),
-                // The server writes to the file before it replies, so a kill loses nothing. Without `fsync`, a busy disk causes no delay.
-                ("--appendfsync", "no".to_owned()),
-                ("--enable-debug-command", "local".to_owned()),
-            ]
-            .into_iter()
-            .flat_map(|(name, value)| [name.to_owned(), value]),
-        );
-        arguments.extend(self.setup.arguments.iter().cloned());
-        arguments.extend(extra_arguments.iter().map(|&argument| argument.to_owned()));
-        fs::remove_file(self.socket_path()).ok();
-        fs::remove_file(folder.join("log")).ok();
-        self.process = Some(Process::start(program, &arguments, folder)?);
+    fn run(&mut self, arguments: &[&str], is_ready: fn(&Reply) -> bool) -> Result<(), Failure> {
+        self.kill();
+        let setup = self.setup.clone().arguments(arguments);
+        self.process = setup.launch(&self.entry, self.port, &self.folder, is_ready)?;
         Ok(())
     }
+}
 
-    /// Sends `PING` until `is_ready` accepts the reply.
-    fn wait_for(&mut self, is_ready: impl Fn(&crate::Reply) -> bool) -> Result<(), Failure> {
-        let until = Instant::now() + START_TIMEOUT;
-        loop {
-            if let Ok(mut client) = self.client()
-                && client.cmd(&["PING"]).is_ok_and(|reply| is_ready(&reply))
-            {
-                return Ok(());
-            }
-            let ended = self.process.as_mut().and_then(Process::ended);
-            if ended.is_some() || Instant::now() >= until {
-                let log = self.log();
-                let taken = log.contains("Address already in use");
-                self.kill();
-                let status =
-                    ended.map_or("does not answer".to_owned(), |status| status.to_string());
-                let error = format!("{} {}: {status}\n{log}", self.kind(), self.version());
-                return Err(Box::new(io::Error::new(
-                    match taken {
-                        true => io::ErrorKind::AddrInUse,
-                        false => io::ErrorKind::Other,
-                    },
-                    error,
-                )));
-            }
-            thread::sleep(Duration::from_millis(3));
-        }
+impl Deref for Server {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
     }
 }
 
@@ -374,33 +263,60 @@ impl Setup {
     /// If the server is not installed or does not start.
     pub fn start(self) -> Result<Server, Failure> {
         let entry = entry(self.kind)?;
-        let mut attempts = 0;
-        loop {
-            let folder = Folder::new()?;
-            self.write_files(folder.path())?;
-            let mut server = Server {
-                entry: entry.clone(),
-                port: match self.port {
-                    Some(port) => port,
-                    None => free_port()?,
-                },
-                setup: self.clone(),
-                process: None,
-                folder,
-            };
-            attempts += 1;
-            match server.run(&[]) {
-                Ok(()) => return Ok(server),
-                // Another process has taken the port in the meantime.
-                Err(error)
-                    if self.port.is_none()
-                        && attempts < 20
-                        && error
-                            .downcast_ref::<io::Error>()
-                            .is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse) => {}
-                Err(error) => return Err(error),
-            }
+        let folder = Folder::new()?;
+        self.write_files(folder.path())?;
+        let port = self.port.unwrap_or_else(|| free_address().port());
+        Ok(Server {
+            process: self.launch(&entry, port, &folder, has_loaded)?,
+            entry,
+            port,
+            setup: self,
+            folder,
+        })
+    }
+
+    /// Starts the process, and sends `PING` until `is_ready` accepts the reply.
+    fn launch(
+        &self,
+        entry: &InstalledServer,
+        number: u16,
+        folder: &Folder,
+        is_ready: fn(&Reply) -> bool,
+    ) -> Result<Process, Failure> {
+        let (program, prefix) = entry.argv.split_first().ok_or("an empty argv")?;
+        let text = |path: PathBuf| path.to_string_lossy().into_owned();
+        let (port, other) = match self.tls {
+            true => ("--tls-port", "--port"),
+            false => ("--port", "--tls-port"),
+        };
+        let append = if self.keep_data { "yes" } else { "no" };
+        let mut arguments: Vec<String> = prefix.to_vec();
+        if self.is_sentinel {
+            arguments.extend(["sentinel.conf", "--sentinel"].map(str::to_owned));
         }
+        arguments.extend(
+            [
+                (port, number.to_string()),
+                (other, "0".to_owned()),
+                ("--bind", "127.0.0.1".to_owned()),
+                ("--unixsocket", text(folder.path().join(SOCKET))),
+                ("--dir", text(folder.path().to_owned())),
+                ("--save", String::new()),
+                ("--appendonly", append.to_owned()),
+                // The server writes to the file before it replies, so a kill loses nothing. Without `fsync`, a busy disk causes no delay.
+                ("--appendfsync", "no".to_owned()),
+                ("--enable-debug-command", "local".to_owned()),
+            ]
+            .into_iter()
+            .flat_map(|(name, value)| [name.to_owned(), value]),
+        );
+        arguments.extend(self.arguments.iter().cloned());
+        let mut launch = Launch::new(program, folder);
+        launch.command.args(arguments).env("LC_ALL", "C");
+        launch.start(move |process| {
+            let client = Client::connect_unix(&process.folder().join(SOCKET));
+            client.is_ok_and(|mut it| it.cmd(&["PING"]).is_ok_and(|reply| is_ready(&reply)))
+        })
     }
 
     fn write_files(&self, folder: &Path) -> io::Result<()> {
@@ -411,23 +327,9 @@ impl Setup {
     }
 }
 
-/// Returns a loopback port that is free now.
-///
-/// The port is below the range for outgoing connections, so it stays free while a server is down.
-///
-/// # Errors
-/// If no free port is found.
-pub fn free_port() -> io::Result<u16> {
-    let random = RandomState::new();
-    for attempt in 0..1000_u64 {
-        let mut hasher = random.build_hasher();
-        hasher.write_u64(attempt);
-        let port = 10_240 + u16::try_from(hasher.finish() % 20_000).unwrap_or_default();
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    Err(io::Error::other("no free port"))
+/// Other errors, such as `NOAUTH` or `MASTERDOWN`, mean that the server has started.
+fn has_loaded(reply: &Reply) -> bool {
+    !reply.is_error("LOADING")
 }
 
 fn entry(kind: ServerVersion) -> Result<InstalledServer, Failure> {

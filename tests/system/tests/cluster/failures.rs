@@ -57,8 +57,8 @@ impl Servers {
 
     fn set_fault(&mut self, fault: Fault, on: bool) -> Outcome {
         match (fault, &mut *self) {
-            (Fault::Frozen, _) if on => self.primary_and_replica().0.freeze()?,
-            (Fault::Frozen, _) => self.primary_and_replica().0.thaw()?,
+            (Fault::Frozen, _) if on => self.primary_and_replica().0.freeze(true),
+            (Fault::Frozen, _) => self.primary_and_replica().0.freeze(false),
             (Fault::Killed, Self::Cluster(cluster)) if on => cluster.kill(0),
             (Fault::Killed, Self::Cluster(cluster)) => cluster.restart(0)?,
             (Fault::Killed, Self::Sentinels(sentinels)) if on => sentinels.kill(0),
@@ -128,12 +128,12 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
         client.release(unsafe_lock)?;
         assert_unconfirmed(&client, &replicated, &confirmed())?;
     }
-    wait_until("the promotion", is_promoted)?;
+    wait_until("the promotion", is_promoted);
     let promoted = start.elapsed();
     wait_until("a grant by the new primary", || {
         let _lock = acquire(&client, &fresh, defaults())?;
         has_lock(new, &fresh)
-    })?;
+    });
     let granted = start.elapsed();
     println!("{title}, {fault:?}: promoted after {promoted:.1?}, granted after {granted:.1?}");
 
@@ -144,7 +144,7 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
     assert_unconfirmed(&client, &replicated, &confirmed())?;
     wait_until("the removal of an unconfirmed lock", || {
         Ok(!has_lock(new, &replicated)?)
-    })?;
+    });
     servers.set_fault(fault, false)?;
     client.release(acquire(&client, &replicated, confirmed())?)?;
     contenders.wait_for_progress()?;
@@ -168,7 +168,8 @@ fn assert_unconfirmed(client: &TestClient, name: &str, options: &LockOptions) ->
             Err(error) => Err(error.into()),
             Ok(attempt) => panic!("{attempt:?}"),
         }
-    })
+    });
+    Ok(())
 }
 
 #[test]

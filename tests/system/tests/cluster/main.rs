@@ -37,7 +37,8 @@ fn has_lock(server: &Server, name: &str) -> Result<bool, Failure> {
 
 /// Waits until a replica has a lock, so that a failover keeps it.
 fn wait_for_copy(replica: &Server, name: &str) -> Outcome {
-    wait_until("the copy of a lock", || has_lock(replica, name))
+    wait_until("the copy of a lock", || has_lock(replica, name));
+    Ok(())
 }
 
 fn start_contenders(urls: &[String], contest: Contest) -> Result<Contenders, Failure> {

@@ -27,7 +27,8 @@ fn contend_during(
             true => Ok(true),
             false => Err(format!("{keys:?}").into()),
         }
-    })
+    });
+    Ok(())
 }
 
 /// Moves the slot of every lock to the next primary and back.
@@ -120,7 +121,8 @@ fn wait_for_tryagain(cluster: &Cluster) -> Outcome {
     wait_until("a reply of TRYAGAIN", || {
         let errors = cluster.node(0).client()?.info("errorstats")?;
         Ok(errors.contains("TRYAGAIN"))
-    })
+    });
+    Ok(())
 }
 
 #[test]
@@ -150,7 +152,8 @@ fn fair_lock_that_is_released_in_an_open_slot_is_free_when_the_slot_closes() -> 
     client.wait(releasing)???;
     assert!(has_lock(cluster.node(0), &name)?);
     cluster.close_slot(slot, 0, 1)?;
-    wait_until("the release", || Ok(cluster.keys()?.is_empty()))
+    wait_until("the release", || Ok(cluster.keys()?.is_empty()));
+    Ok(())
 }
 
 // https://github.com/phpredis/phpredis/issues/1693

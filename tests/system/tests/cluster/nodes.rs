@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use tenure_client::{Cause, Config, Error};
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::servers::redis::tenure::LONG;
 use tenure_support::{
     Authority, Cluster, Failure, Observed, Proxy, ServerVersion, TestClient, wait_until,
@@ -80,7 +80,7 @@ fn client_leaves_a_removed_node_for_good() -> Outcome {
     }
     cluster.node(1).client()?.ok(&["CLUSTER", "RESET"])?;
     let removed = cluster.proxy(1);
-    wait_until("the end of the connection", || Ok(removed.open() == 0))?;
+    wait_until("the end of the connection", || Ok(removed.open() == 0));
     let connections = removed.counts().connections;
     let is_renewal = |event: &Observed| matches!(event, Observed::Renewed(_));
     client.events().wait_for_more(10, LONG, is_renewal)?;

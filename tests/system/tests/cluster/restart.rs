@@ -17,7 +17,7 @@ fn restarted_server_renews_locks_at_once_but_grants_them_only_after_the_wait() -
     server.kill();
     let restart = Instant::now();
     server.restart_with_data()?;
-    wait_until("a renewal", || Ok(client.wait(kept.renew_now())?.is_ok()))?;
+    wait_until("a renewal", || Ok(client.wait(kept.renew_now())?.is_ok()));
     let refused = client.wait(client.locks().try_acquire("new"))?;
     let Err(Error::Unavailable(Reason::Failure { failure, .. })) = &refused else {
         return Err(format!("{refused:?}").into());

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_client::Error;
-use tenure_support::process::Folder;
+use tenure_support::Folder;
 use tenure_support::servers::redis::Setup;
 use tenure_support::{
     Authority, Failure, Sentinels, Server, ServerVersion, TestClient, eventually, wait_until,
@@ -139,7 +139,8 @@ fn tls_covers_the_sentinel_and_the_primary() -> Outcome {
     let lock = client.hold("job", MINUTE)?;
     assert!(has_lock(&primary, "job")?);
     drop(lock);
-    wait_until("the release", || Ok(!has_lock(&primary, "job")?))
+    wait_until("the release", || Ok(!has_lock(&primary, "job")?));
+    Ok(())
 }
 
 #[test]

@@ -1,13 +1,15 @@
 //! Database servers. Scenarios share one server, unless they inject server faults.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
+use tenure_support::process::Process;
 use tenure_support::servers::{mysql, postgres};
-use tenure_support::{Failure, ServerVersion};
+use tenure_support::{Failure, ServerVersion, free_address};
 
 use super::Database;
 use crate::backends::locked;
@@ -24,14 +26,13 @@ pub(crate) struct Server {
 }
 
 enum Program {
-    /// The first field is set while the server is frozen. It is dropped first, because a frozen server cannot shut down.
-    PostgreSql(Mutex<Option<postgres::Frozen>>, Mutex<postgres::Server>),
+    PostgreSql(postgres::Server),
     MySql(mysql::Server),
 }
 
 impl Server {
     pub(crate) fn start(kind: Database) -> Result<Server, Failure> {
-        let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        let address = free_address();
         let port = format!("port={}", address.port());
         let on_mysql = |kind| {
             let options = ["bind-address=127.0.0.1", "max-connections=500", &port];
@@ -45,10 +46,7 @@ impl Server {
         let program = match kind {
             Database::PostgreSql => {
                 let settings = ["listen_addresses=127.0.0.1", "max_connections=500", &port];
-                Program::PostgreSql(
-                    Mutex::default(),
-                    Mutex::new(postgres::Server::start(&settings)),
-                )
+                Program::PostgreSql(postgres::Server::start(&settings))
             }
             Database::MariaDb => on_mysql(ServerVersion::MariaDb),
             Database::MySql => on_mysql(ServerVersion::MySql),
@@ -96,28 +94,13 @@ impl Server {
     /// Opens a session as an administrator.
     pub(crate) fn session(&self, database: &str) -> Session {
         match &self.program {
-            Program::PostgreSql(_, server) => {
-                let session = locked(server).session(database, "postgres");
+            Program::PostgreSql(server) => {
+                let session = server.session(database, "postgres");
                 Box::new(move |sql| session.run(sql))
             }
             Program::MySql(server) => {
                 let mut session = server.session_in(database);
                 Box::new(move |sql| session.sql(sql))
-            }
-        }
-    }
-
-    /// Kills the server and starts it again.
-    pub(crate) fn restart(&self) {
-        match &self.program {
-            Program::PostgreSql(_, server) => {
-                let mut server = locked(server);
-                server.kill();
-                server.start_again();
-            }
-            Program::MySql(server) => {
-                server.kill();
-                server.restart();
             }
         }
     }
@@ -152,16 +135,6 @@ impl Server {
         }
     }
 
-    /// Stops the processes of the server, or lets them continue.
-    pub(crate) fn freeze(&self, on: bool) {
-        match &self.program {
-            Program::PostgreSql(frozen, server) => {
-                *locked(frozen) = on.then(|| locked(server).freeze());
-            }
-            Program::MySql(server) => server.signal(if on { "STOP" } else { "CONT" }),
-        }
-    }
-
     /// Sets whether the server refuses writes.
     pub(crate) fn set_read_only(&self, on: bool) {
         match &self.program {
@@ -181,6 +154,17 @@ impl Server {
                 }
             }
             Program::MySql(server) => drop(server.sql(&format!("set global read_only = {on}"))),
+        }
+    }
+}
+
+impl Deref for Server {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        match &self.program {
+            Program::PostgreSql(server) => server,
+            Program::MySql(server) => server,
         }
     }
 }

@@ -1,9 +1,11 @@
 //! The servers that have session locks.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Deref;
 use std::sync::{Arc, Mutex, Weak};
 
 use tenure_support::Failure;
+use tenure_support::process::Process;
 use tenure_support::servers::oracle::Oracle;
 use tenure_support::servers::sqlserver::SqlServer;
 
@@ -56,13 +58,11 @@ impl SessionServer {
 }
 
 /// A running server. It ends when this is dropped.
-pub(super) trait Server: Send + Sync {
+pub(super) trait Server: Deref<Target = Process> + Send + Sync {
     fn address(&self) -> SocketAddr;
     /// Returns the URL for session locks, with this address.
     fn url_at(&self, address: SocketAddr) -> String;
     fn end_sessions(&self);
-    fn restart(&self);
-    fn freeze(&self, on: bool);
 }
 
 /// Starts a server, or returns one that the scenarios of this process share.
@@ -106,14 +106,6 @@ impl Server for DatabaseServer {
     fn end_sessions(&self) {
         DatabaseServer::end_sessions(self);
     }
-
-    fn restart(&self) {
-        DatabaseServer::restart(self);
-    }
-
-    fn freeze(&self, on: bool) {
-        DatabaseServer::freeze(self, on);
-    }
 }
 
 impl Server for SqlServer {
@@ -127,17 +119,6 @@ impl Server for SqlServer {
 
     fn end_sessions(&self) {
         SqlServer::end_sessions(self);
-    }
-
-    fn restart(&self) {
-        SqlServer::restart(self);
-    }
-
-    fn freeze(&self, on: bool) {
-        match on {
-            true => SqlServer::freeze(self),
-            false => self.resume(),
-        }
     }
 }
 
@@ -156,16 +137,5 @@ impl Server for Oracle {
 
     fn end_sessions(&self) {
         Oracle::end_sessions(self);
-    }
-
-    fn restart(&self) {
-        Oracle::restart(self);
-    }
-
-    fn freeze(&self, on: bool) {
-        match on {
-            true => Oracle::freeze(self),
-            false => self.resume(),
-        }
     }
 }

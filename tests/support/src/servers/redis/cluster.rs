@@ -3,7 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use super::{Setup, free_port};
+use super::Setup;
+use crate::free_address;
 use crate::{Client, Failure, Proxy, Reply, Server, ServerVersion, wait_until};
 
 const SLOTS: usize = 16_384;
@@ -253,7 +254,7 @@ impl Cluster {
         // A node refuses while it cleans up after the previous migration.
         wait_until("the start of a migration", || {
             client.ok(&command).map(|_| true)
-        })?;
+        });
         self.wait_for_owner(slot, to)
     }
 
@@ -267,7 +268,7 @@ impl Cluster {
         wait_until("the failover", || {
             let info = client.info("replication")?;
             Ok(info.contains("role:master") && info.contains("state=online"))
-        })?;
+        });
         self.wait_until_settled()
     }
 
@@ -289,14 +290,16 @@ impl Cluster {
                 maps.push(owners.collect::<Vec<_>>());
             }
             Ok(maps.windows(2).all(|pair| pair[0] == pair[1]))
-        })
+        });
+        Ok(())
     }
 
     fn wait_for_owner(&self, slot: u16, owner: usize) -> Result<(), Failure> {
         self.running().try_for_each(|(_, mut client)| {
             wait_until("the new owner of a slot", || {
                 Ok(self.owner_in_view(&mut client, slot)? == owner)
-            })
+            });
+            Ok(())
         })
     }
 
@@ -343,13 +346,13 @@ impl Cluster {
         }
         for (index, mut client) in self.running().skip(primaries) {
             let command = ["CLUSTER", "REPLICATE", self.id(index % primaries)];
-            wait_until("a replica", || client.ok(&command).map(|_| true))?;
+            wait_until("a replica", || client.ok(&command).map(|_| true));
         }
         for (_, mut client) in self.running() {
             wait_until("a map with all nodes", || {
                 let listed = ranges(&mut client)?.into_iter().map(|(.., ids)| ids.len());
                 Ok(listed.sum::<usize>() == self.nodes.len())
-            })?;
+            });
         }
         self.wait_until_settled()?;
         for (_, mut client) in self.running() {
@@ -418,7 +421,7 @@ impl ClusterSetup {
         index: usize,
         adjust: impl Fn(usize, Setup) -> Setup,
     ) -> Result<Node, Failure> {
-        let mut bus_port = free_port()?;
+        let mut bus_port = free_address().port();
         let arguments: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
         let setup = Server::setup(self.kind)
             .arguments(&["--cluster-enabled", "yes"])

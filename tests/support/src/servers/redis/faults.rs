@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::client::Closer;
-use super::free_port;
+use crate::free_address;
 use crate::{Client, Failure, Server, ServerVersion, eventually};
 
 /// A fault that can be switched on and off on a running server.
@@ -36,7 +36,7 @@ impl ServerFault {
                 let setting = if self == Self::ReadOnly { "yes" } else { "no" };
                 client.config_set("replica-serve-stale-data", setting)?;
                 client.config_set("replica-read-only", setting)?;
-                let unused_port = free_port()?.to_string();
+                let unused_port = free_address().port().to_string();
                 client
                     .ok(&["REPLICAOF", "127.0.0.1", &unused_port])
                     .map(drop)
@@ -128,7 +128,7 @@ pub fn load_slowly(server: &mut Server, duration: Duration) -> Result<(), Failur
 /// # Errors
 /// If the server does not reach this state.
 pub fn moved_away(kind: ServerVersion) -> Result<Server, Failure> {
-    let unused_port = free_port()?;
+    let unused_port = free_address().port();
     let (me, other) = ("1".repeat(40), "2".repeat(40));
     let nodes = format!(
         "{me} 127.0.0.1:0@0 myself,master - 0 0 1 connected\n\

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use super::cluster::source_address;
-use crate::{Client, Failure, Proxy, Server, ServerVersion, wait_until};
+use crate::wait::LONG;
+use crate::{
+    Client, Failure, Proxy, Server, ServerVersion, assert_in_time, eventually, wait_until,
+};
 
 const SENTINELS: usize = 3;
 
@@ -133,7 +136,7 @@ impl Sentinels {
         let command = ["SENTINEL", "FAILOVER", Self::NAME];
         wait_until("the start of a failover", || {
             client.ok(&command).map(|_| true)
-        })?;
+        });
         self.wait_for_other_primary(old)
     }
 
@@ -142,10 +145,9 @@ impl Sentinels {
     /// # Errors
     /// On timeout.
     pub fn wait_for_other_primary(&self, old: usize) -> Result<usize, Failure> {
-        wait_until("a failover", || Ok(self.primary()? != old)).map_err(|error| {
-            let logs: Vec<_> = self.watchers.iter().map(Server::log).collect();
-            format!("{error}\n{}", logs.join("\n"))
-        })?;
+        let has_changed = eventually(LONG, || self.primary().is_ok_and(|new| new != old));
+        let logs = self.watchers.iter().map(|watcher| watcher.log());
+        assert_in_time!(has_changed, "no failover\n{}", String::from_iter(logs));
         self.primary()
     }
 
@@ -158,7 +160,8 @@ impl Sentinels {
         self.running().try_for_each(|mut client| {
             wait_until("the end of the failover", || {
                 Ok(client.info("sentinel")?.contains(&address))
-            })
+            });
+            Ok(())
         })
     }
 
@@ -213,7 +216,7 @@ impl SentinelsSetup {
         let mut primary = all.servers[0].client()?;
         wait_until("the replicas", || {
             Ok(primary.info("replication")?.matches("state=online").count() == self.replicas)
-        })?;
+        });
         for _ in 0..SENTINELS {
             all.watchers.push(self.start_sentinel(all.port(0))?);
         }
@@ -221,7 +224,7 @@ impl SentinelsSetup {
         for mut client in all.running() {
             wait_until("the other sentinels", || {
                 Ok(client.info("sentinel")?.contains(&complete))
-            })?;
+            });
         }
         Ok(all)
     }
