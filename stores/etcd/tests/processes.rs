@@ -1,21 +1,17 @@
 //! Ten processes race for one lock on three members, while the leader is killed, frozen and cut off in turn.
 //!
-//! Each holder appends to a file, the witness, which is checked independently of Tenure. `TENURE_ETCD_FAULTS` sets the number of faults.
+//! A witness checks the holders. `TENURE_ETCD_FAULTS` sets the number of faults.
 
-use std::env;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, io, thread};
 
 use tenure_blocking::{BlockingLock, BlockingRequest, Config, open_with};
+use tenure_support::process::Process;
 use tenure_support::servers::etcd::Cluster;
+use tenure_support::witness::Witness;
+use tenure_support::{assert_in_time, eventually};
 
 const TEST: &str = "rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails";
-/// The environment variable that passes the parameters to a child process.
-const VARIABLE: &str = "TENURE_ETCD_RACE";
 const PROCESSES: usize = 10;
 /// The longest time without a grant.
 const LONG: Duration = Duration::from_secs(90);
@@ -26,17 +22,21 @@ const LEFT_AT_RENEWAL: Duration = Duration::from_secs(21);
 
 #[test]
 fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
-    if let Ok(parameters) = env::var(VARIABLE) {
-        return compete(&parameters);
+    if let Some((witness, words)) = Witness::of_parent() {
+        return compete(&witness, words[0].parse().unwrap(), &words[1]);
     }
     let faults = env::var("TENURE_ETCD_FAULTS").map_or(6, |count| count.parse().unwrap());
     let cluster = Cluster::start(&[]);
-    let folder = tempfile::tempdir().unwrap();
-    let witness = folder.path().join("witness");
-    File::create(&witness).unwrap();
-    let start = |number| Racer::start(number, &cluster.url_from(number), &witness);
-    let mut racers: Vec<Racer> = (0..PROCESSES).map(start).collect();
-    wait_for_lines(&witness, "ready", PROCESSES);
+    let witness = Witness::start();
+    let start =
+        |number: usize| witness.spawn(TEST, &[&number.to_string(), &cluster.url_from(number)]);
+    let racers = Vec::from_iter((0..PROCESSES).map(start));
+    let grants = || witness.log().holds().len();
+    let wait_for_notes = |kind, count| {
+        let have_come = eventually(LONG, || witness.log().notes(kind).len() >= count);
+        assert_in_time!(have_come, "too few are {kind}");
+    };
+    wait_for_notes("ready", PROCESSES);
 
     let mut pauses = Vec::new();
     for fault in 0..faults {
@@ -49,7 +49,8 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
             _ => cluster.cut_off(Some(leader)),
         }
         cluster.leader_without(leader);
-        wait_for_lines(&witness, "took", count(&witness, "took") + PROCESSES);
+        let goal = grants() + PROCESSES;
+        assert_in_time!(eventually(LONG, || grants() >= goal));
         pauses.push(began.elapsed());
         match fault % 3 {
             0 => member.restart(),
@@ -61,22 +62,16 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
             let read = member.ctl_command().args(["get", "any"]).output();
             read.unwrap().status.success()
         };
-        assert!(tenure_support::eventually(LONG, has_rejoined));
+        assert!(eventually(LONG, has_rejoined));
         // A lock survives each single fault, but not an endless series in which every renewal meets the next one.
-        for racer in &mut racers {
-            writeln!(racer.0.stdin.as_mut().unwrap()).unwrap();
-        }
-        wait_for_lines(&witness, "recovered", (fault + 1) * PROCESSES);
+        racers.iter().for_each(|racer| racer.tell(""));
+        wait_for_notes("recovered", (fault + 1) * PROCESSES);
     }
 
-    for racer in &mut racers {
-        drop(racer.0.stdin.take());
-    }
-    for racer in &mut racers {
-        assert!(racer.0.wait().unwrap().success());
-    }
-    assert_eq!(count(&witness, "done"), PROCESSES);
-    let grants = check(&fs::read_to_string(&witness).unwrap());
+    racers.iter().for_each(Process::close_input);
+    assert!(racers.iter().all(|racer| racer.wait(4 * LONG).success()));
+    assert_eq!(witness.log().notes("done").len(), PROCESSES);
+    let grants = grants();
     pauses.sort();
     println!(
         "{faults} faults, {grants} grants; time from a fault to {PROCESSES} more grants: median {:?}, longest {:?}",
@@ -85,41 +80,12 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
     );
 }
 
-/// A child process. It answers each line of input when no renewal is overdue, and stops racing when the input is closed.
-struct Racer(Child);
-
-impl Racer {
-    fn start(number: usize, url: &str, witness: &Path) -> Racer {
-        let child = Command::new(env::current_exe().unwrap())
-            .args([TEST, "--exact", "--nocapture"])
-            .env(VARIABLE, format!("{number} {url} {}", witness.display()))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .spawn();
-        Racer(child.unwrap())
-    }
-}
-
-impl Drop for Racer {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Takes the common lock again and again, and holds another lock all the time. Both have the default lease.
-fn compete(parameters: &str) {
-    let words: Vec<&str> = parameters.splitn(3, ' ').collect();
-    let number: usize = words[0].parse().unwrap();
-    let config = Config::from_url(words[1]).unwrap();
-    let locks = open_with(&config, tenure_etcd::open).unwrap();
-    let witness = File::options().append(true).open(words[2]).unwrap();
-    let mut answers = witness.try_clone().unwrap();
-    let write = |line: &str| {
-        (&witness)
-            .write_all(format!("{line}\n").as_bytes())
-            .unwrap()
-    };
+///
+/// Answers each line of input when no renewal is overdue, and stops when the input is closed.
+fn compete(witness: &Witness, number: usize, url: &str) {
+    let locks = open_with(&Config::from_url(url).unwrap(), tenure_etcd::open).unwrap();
+    let (answers, _) = Witness::of_parent().unwrap();
 
     let own = acquire(&locks.lock(format!("own {number}")));
     let held = own.held();
@@ -128,21 +94,19 @@ fn compete(parameters: &str) {
             while held.remaining() < LEFT_AT_RENEWAL {
                 assert_eq!(held.lost_timeout(WORK), None);
             }
-            answers.write_all(b"recovered\n").unwrap();
+            answers.note("recovered", "");
         }
     });
-    write("ready");
+    witness.note("ready", "");
     let request = match number % 2 {
         0 => locks.lock("common").fenced(),
         _ => locks.lock("common").fenced().fair(),
     };
     loop {
         let lock = acquire(&request);
-        let fence = lock.fence().unwrap();
-        write(&format!("took {fence}"));
-        let lost = lock.lost_timeout(WORK);
-        write(&format!("left {fence}"));
-        assert_eq!(lost, None, "the common lock was lost");
+        assert!(lock.fence().is_some());
+        witness.watch(&lock.held(), 1, || thread::sleep(WORK));
+        assert_eq!(lock.check(), Ok(()), "the common lock was lost");
         assert_eq!(own.lost_timeout(Duration::ZERO), None);
         // If a release fails, the client repeats it in the background.
         let _ = lock.release();
@@ -153,7 +117,7 @@ fn compete(parameters: &str) {
     own.renew_now().unwrap();
     own.release().unwrap();
     locks.close_within(LONG);
-    write("done");
+    witness.note("done", "");
 }
 
 fn acquire(request: &BlockingRequest) -> BlockingLock {
@@ -164,34 +128,4 @@ fn acquire(request: &BlockingRequest) -> BlockingLock {
             Err(error) => assert!(error.is_retryable() && Instant::now() < until, "{error}"),
         }
     }
-}
-
-fn count(witness: &Path, start: &str) -> usize {
-    let log = fs::read_to_string(witness).unwrap();
-    log.lines().filter(|line| line.starts_with(start)).count()
-}
-
-fn wait_for_lines(witness: &Path, start: &str, lines: usize) {
-    let until = Instant::now() + LONG;
-    while count(witness, start) < lines {
-        assert!(Instant::now() < until, "too few lines say `{start}`");
-        thread::sleep(WORK);
-    }
-}
-
-/// Checks that no holds overlap and that fences grow. Returns the number of grants.
-fn check(log: &str) -> usize {
-    let (mut holder, mut last_fence, mut grants) = (None, 0, 0);
-    for (event, fence) in log.lines().filter_map(|line| line.split_once(' ')) {
-        let fence: u64 = fence.parse().unwrap();
-        if event == "left" {
-            assert_eq!(holder.take(), Some(fence));
-            continue;
-        }
-        assert_eq!(holder.replace(fence), None, "{fence} is a second holder");
-        assert!(fence > last_fence, "{fence} came after {last_fence}");
-        last_fence = fence;
-        grants += 1;
-    }
-    grants
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
 use tenure_support::ServerVersion;
-use tenure_support::processes::{Race, compete};
+use tenure_support::race::{Race, compete};
 use tenure_support::servers::mysql::Server;
 
 #[test]

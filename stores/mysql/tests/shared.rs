@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, BlockingRequest};
+use tenure_support::race::race;
 use tenure_support::servers::mysql::{Server, on_both};
 
 /// The timeout for anything that a test expects to happen.
@@ -24,23 +25,11 @@ fn wait_for_waiters(server: &Server, count: usize) {
 
 #[test]
 fn rule_s20_number_of_permits_never_exceeds_the_limit() {
-    const LIMIT: u32 = 3;
     on_both(|server| {
-        let (holders, granted) = (AtomicU32::new(0), AtomicU32::new(0));
-        let until = Instant::now() + Duration::from_secs(3);
-        let work = || {
-            let locks = server.connect();
-            while Instant::now() < until {
-                let permit = locks.lock("a").lease(LEASE).limit(LIMIT).acquire().unwrap();
-                assert!(holders.fetch_add(1, Ordering::SeqCst) < LIMIT);
-                thread::yield_now();
-                holders.fetch_sub(1, Ordering::SeqCst);
-                assert!(permit.release().unwrap().confirmed);
-                granted.fetch_add(1, Ordering::Relaxed);
-            }
-        };
-        thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(work))));
-        println!("{granted:?} permits granted");
+        let clients = [(); 8].map(|()| server.connect());
+        let three = |request: BlockingRequest| request.lease(LEASE).limit(3);
+        let granted = race(&clients, 1, (3, three), Duration::from_secs(3));
+        println!("{granted} permits granted");
     });
 }
 

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
 use tenure_postgres::transaction;
 use tenure_support::process::Process;
+use tenure_support::race::race;
 use tenure_support::servers::postgres::{Database, Server, connect, pgbouncer};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
-use tenure_support::witness::race;
 use tokio_postgres::NoTls;
 
 struct Pooler {

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Config, open_with};
-use tenure_support::processes::{Race, compete};
+use tenure_support::race::{Race, compete};
 use tenure_support::servers::postgres::Server;
 
 #[test]

@@ -4,9 +4,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest};
+use tenure_support::race::race;
 use tenure_support::servers::postgres::Server;
 use tenure_support::wait_until;
-use tenure_support::witness::race;
 
 /// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);

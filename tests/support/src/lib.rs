@@ -15,12 +15,12 @@ pub mod frames;
 pub mod installed;
 mod port;
 pub mod process;
-#[cfg(feature = "databases")]
-pub mod processes;
 pub mod proxy;
+#[cfg(feature = "databases")]
+pub mod race;
 pub mod servers;
 pub mod wait;
-#[cfg(feature = "databases")]
+#[cfg(feature = "redis")]
 pub mod witness;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

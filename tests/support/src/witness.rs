@@ -1,96 +1,173 @@
-//! Clients that race for locks. Atomic counters check the holders independently of Tenure.
+//! Checks a race independently of Tenure. Threads and processes append their holds to one file.
+//!
+//! A time is recorded only if the lock was still held after the clock was read. So a stalled
+//! process causes no false overlap.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
+mod log;
 
-use tenure_blocking::{BlockingLocks, BlockingRequest, Error};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+use std::{env, thread};
 
-#[derive(Default)]
-struct NameState {
-    holders: AtomicU32,
-    last_fence: AtomicU64,
-}
+use rustix::time::{ClockId, clock_gettime};
+use tenure_client::Held;
 
-/// Lets every client acquire and release random locks for `span`. `configure` sets the options of each request. Returns the number of
-/// grants.
+pub use self::log::{Hold, Log};
+use crate::process::{Launch, Process};
+use crate::{Folder, locked};
+
+/// Passes the path of the file and the parameters to a racing process, one on each line.
+const VARIABLE: &str = "TENURE_RACE";
+
+/// A kill can cut a write where it crosses a page. So lines are padded to a size that divides one.
+const LINE: usize = 128;
+
+/// The record of a race.
 ///
-/// Panics if a lock has more than `max_holders` holders, or if its fences do not increase.
-pub fn race(
-    clients: &[BlockingLocks],
-    names: usize,
-    (max_holders, configure): (u32, fn(BlockingRequest) -> BlockingRequest),
-    span: Duration,
-) -> u64 {
-    let state: Vec<NameState> = (0..names).map(|_| NameState::default()).collect();
-    let until = Instant::now() + span;
-    let granted = AtomicU64::new(0);
-    thread::scope(|scope| {
-        for (number, locks) in clients.iter().enumerate() {
-            let (state, granted) = (&state, &granted);
-            scope.spawn(move || {
-                let mut random = number as u64 + 1;
-                while Instant::now() < until {
-                    random = random
-                        .wrapping_mul(6_364_136_223_846_793_005)
-                        .wrapping_add(1_442_695_040_888_963_407);
-                    let random = (random >> 33) as usize;
-                    hold(
-                        locks,
-                        random % names,
-                        &state[random % names],
-                        (max_holders, configure),
-                        random % 500 < 1,
-                    );
-                    granted.fetch_add(1, Ordering::Relaxed);
-                }
-            });
-        }
-    });
-    granted.into_inner()
+/// The witness of the test checks the record when it is dropped, and panics after a violation. So
+/// a test that ends early, even with a timeout, cannot hide one.
+pub struct Witness {
+    file: File,
+    /// The unread part of the file, and what came before it.
+    unread: File,
+    log: Mutex<Log>,
+    /// Only the witness of the test has the folder.
+    folder: Option<Folder>,
 }
 
-fn hold(
-    locks: &BlockingLocks,
-    name: usize,
-    state: &NameState,
-    (max_holders, configure): (u32, fn(BlockingRequest) -> BlockingRequest),
-    abandon: bool,
-) {
-    let request = configure(locks.lock(format!("{name}")));
-    let request = match abandon {
-        true => request.lease(Duration::from_secs(1)),
-        false => request,
-    };
-    let lock = match request.acquire() {
-        // A busy server can be too slow for the short lease.
-        Err(Error::Unavailable(_)) if abandon => return,
-        lock => lock.unwrap(),
-    };
-    let fence = lock.fence();
-    let others = state.holders.fetch_add(1, Ordering::SeqCst);
-    let last = state
-        .last_fence
-        .swap(fence.unwrap_or_default(), Ordering::SeqCst);
-    match max_holders {
-        1 => thread::yield_now(),
-        // Hold shared locks long enough for their holders to overlap.
-        _ => thread::sleep(Duration::from_millis(10)),
+impl Witness {
+    /// Begins the record of a test.
+    pub fn start() -> Witness {
+        let folder = Folder::new().unwrap();
+        Witness::open(&folder.path().join("witness"), Some(folder))
     }
-    let is_valid = lock.is_held();
-    state.holders.fetch_sub(1, Ordering::SeqCst);
-    // If the machine stalls for a whole lease, the lock is lost, and `is_held` shows that.
-    assert!(
-        others < max_holders || !is_valid,
-        "{others} others hold {name}"
-    );
-    if let Some(fence) = fence {
-        // Concurrent holders of a shared lock have the same fence.
-        let is_right = fence > last || (fence == last && max_holders > 1);
-        assert!(is_right, "the fence {fence} of {name} follows {last}");
+
+    /// If a witness has started this process, returns that witness and the parameters.
+    pub fn of_parent() -> Option<(Witness, Vec<String>)> {
+        let text = env::var(VARIABLE).ok()?;
+        let mut lines = text.split('\n');
+        let witness = Witness::open(lines.next()?.as_ref(), None);
+        Some((witness, lines.map(str::to_owned).collect()))
     }
-    match abandon {
-        true => lock.abandon(),
-        false => drop(lock.release()),
+
+    fn open(path: &Path, folder: Option<Folder>) -> Witness {
+        Witness {
+            file: File::options()
+                .create(true)
+                .append(true)
+                .open(path)
+                .unwrap(),
+            unread: File::open(path).unwrap(),
+            log: Mutex::default(),
+            folder,
+        }
     }
+
+    /// Runs one test of this program in a new process. It must call [`Witness::of_parent`] first.
+    pub fn spawn(&self, test: &str, parameters: &[&str]) -> Process {
+        let arguments = [test, "--exact", "--nocapture"];
+        self.spawn_program(env::current_exe().unwrap(), &arguments, parameters)
+    }
+
+    /// Like [`Witness::spawn`], for another program.
+    pub fn spawn_program(
+        &self,
+        program: impl AsRef<OsStr>,
+        arguments: &[&str],
+        parameters: &[&str],
+    ) -> Process {
+        let path = self.folder.as_ref().unwrap().path().join("witness");
+        let lines = [&[path.to_str().unwrap()], parameters].concat();
+        let mut launch = Launch::new(program, &Folder::new().unwrap());
+        launch
+            .command
+            .args(arguments)
+            .env(VARIABLE, lines.join("\n"));
+        launch.command.stderr(Stdio::inherit());
+        launch.start(|_| true).unwrap()
+    }
+
+    /// Records that a lock is held now. Returns `None` if it is already lost.
+    ///
+    /// `limit` is the number of holders that this one allows, including itself.
+    pub fn begin(&self, lock: &Held, limit: u32) -> Option<Hold> {
+        let hold = Hold {
+            fence: lock.fence(),
+            limit,
+            ..Hold::new(&String::from_utf8_lossy(lock.name()))
+        };
+        self.confirm(&hold, lock).then_some(hold)
+    }
+
+    /// Records that a hold has lasted until now. Returns `false` if the lock is lost.
+    pub fn confirm(&self, hold: &Hold, lock: &Held) -> bool {
+        let time = now();
+        lock.is_held().then(|| self.record(hold, time)).is_some()
+    }
+
+    /// Does the work, and records the hold around it. Returns `false` if the lock is lost.
+    pub fn watch(&self, lock: &Held, limit: u32, work: impl FnOnce()) -> bool {
+        self.begin(lock, limit).is_some_and(|hold| {
+            work();
+            self.confirm(&hold, lock)
+        })
+    }
+
+    /// Records that a hold lasts until this time.
+    pub fn record(&self, hold: &Hold, until: Duration) {
+        self.write(&hold.line(until));
+    }
+
+    /// Records the stored result that a caller of `once` has got.
+    pub fn result(&self, name: &str, value: u64) {
+        self.write(&log::result_line(name, value, now()));
+    }
+
+    /// Records something for the test. The witness does not check it.
+    pub fn note(&self, kind: &str, text: &str) {
+        self.write(&log::note_line(kind, text));
+    }
+
+    /// Returns all that has been recorded.
+    pub fn log(&self) -> MutexGuard<'_, Log> {
+        let mut log = locked(&self.log);
+        log.feed(&io::read_to_string(&self.unread).unwrap());
+        log
+    }
+
+    /// Appends a line with one write, so that the lines of processes do not mix.
+    fn write(&self, line: &str) {
+        let padding = " ".repeat(LINE - 1 - line.len() % LINE);
+        (&self.file)
+            .write_all(format!("{line}{padding}\n").as_bytes())
+            .unwrap();
+    }
+}
+
+impl Drop for Witness {
+    fn drop(&mut self) {
+        if self.folder.is_some()
+            && let Err(violation) = self.log().check()
+        {
+            assert!(thread::panicking(), "{violation}");
+            // In this form, it counts as a further failure of the test.
+            eprintln!("Error: {violation}");
+        }
+    }
+}
+
+/// Returns the time of a clock that all processes share, and that nobody can set.
+pub fn now() -> Duration {
+    clock_gettime(ClockId::Monotonic).try_into().unwrap()
+}
+
+/// Returns a number that differs between processes and calls.
+pub fn random() -> u64 {
+    RandomState::new().hash_one(0)
 }

@@ -12,6 +12,7 @@ use fork::{Fork, fork, waitpid};
 use libtest_mimic::{Arguments, Failed, Trial};
 use tenure_blocking::{BlockingLocks, Config, Error, LockOptions};
 use tenure_support::Folder;
+use tenure_support::witness::Witness;
 use tenure_support::{Failure, eventually};
 use tokio::runtime::Builder;
 
@@ -97,35 +98,9 @@ fn wait_for_success(child: Child) -> Result<String, Failure> {
     }
 }
 
-/// A marker file that detects a second holder, independently of the library.
-struct Witness(PathBuf);
-
-impl Witness {
-    fn enter(dir: &Path, name: &str) -> Result<Witness, Failure> {
-        let path = dir.join(format!("{name}.taken"));
-        match OpenOptions::new().write(true).create_new(true).open(&path) {
-            Ok(_) => Ok(Witness(path)),
-            Err(error) => Err(format!("{name} has two holders: {error}").into()),
-        }
-    }
-
-    /// Fails unless the fence is higher than the previous one.
-    fn record_fence(&self, fence: u64) -> Outcome {
-        let path = self.0.with_extension("fence");
-        let last = fs::read_to_string(&path).unwrap_or_default();
-        if last.parse().is_ok_and(|last: u64| fence <= last) {
-            return Err(format!("{fence} after {last}").into());
-        }
-        Ok(fs::write(path, fence.to_string())?)
-    }
-
-    fn leave(self) -> Outcome {
-        Ok(fs::remove_file(self.0)?)
-    }
-}
-
-/// Acquires and releases locks for a while, and prints their number.
+/// Acquires and releases locks for a while.
 fn contend(dir: &Path, names: &str) -> Outcome {
+    let (witness, _) = Witness::of_parent().ok_or("no witness")?;
     let names: usize = names.parse()?;
     let locks = connect(dir)?;
     let began = Instant::now();
@@ -137,39 +112,30 @@ fn contend(dir: &Path, names: &str) -> Outcome {
             0 => request.fenced().fair().acquire()?,
             _ => request.fenced().acquire()?,
         };
-        let witness = Witness::enter(dir, &name)?;
-        witness.record_fence(lock.fence().ok_or("no fence")?)?;
+        lock.fence().ok_or("no fence")?;
+        witness.watch(&lock.held(), 1, std::thread::yield_now);
         lock.check()?;
-        witness.leave()?;
         if !lock.release()?.confirmed {
             return Err("a release was not confirmed".into());
         }
         taken += 1;
     }
     locks.close();
-    println!("{taken}");
     Ok(())
 }
 
 fn processes(names: usize) -> Outcome {
     let folder = Folder::new()?;
+    let witness = Witness::start();
     // The processes also race to create the file.
-    let children: Result<Vec<_>, _> = (0..PROCESSES)
-        .map(|_| start("contend", folder.path(), &names.to_string()))
-        .collect();
-    let mut taken = 0;
-    for child in children? {
-        let output = wait_for_success(child)?;
-        let count: usize = output.trim().parse()?;
-        assert!(count > 0, "a process never got a lock");
-        taken += count;
+    let (program, names) = (std::env::current_exe()?, names.to_string());
+    let arguments = ["contend", &folder.path().to_string_lossy(), &names];
+    for child in [(); PROCESSES].map(|()| witness.spawn_program(&program, &arguments, &[])) {
+        assert!(child.wait(CONTENTION_TIME + 2 * LONG).success());
+        let has_held = witness.log().holds().any(|it| it.process == child.pid());
+        assert!(has_held, "a process never got a lock");
     }
-    assert!(taken > PROCESSES * 4, "{taken}");
-    let left = fs::read_dir(folder.path())?.filter_map(Result::ok);
-    let left: Vec<_> = left
-        .filter(|entry| entry.path().extension().is_some_and(|end| end == "taken"))
-        .collect();
-    assert!(left.is_empty(), "{left:?}");
+    assert!(witness.log().holds().len() > PROCESSES * 4);
     assert!(connect(folder.path())?.list("")?.names.is_empty());
     Ok(())
 }

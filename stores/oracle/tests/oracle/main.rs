@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use oracledb::{Connection, DB_TYPE_NUMBER};
 use tenure_blocking::{BlockingLocks, Config, open_with};
-use tenure_support::processes::{Race, compete};
+use tenure_support::race::{Race, compete};
 use tenure_support::servers::oracle::Oracle;
 use tenure_tokio::TokioRuntime;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_support::processes::{Race, compete};
+use tenure_support::race::{Race, compete};
 use tenure_support::servers::sqlserver::SqlServer;
 
 use crate::connect;

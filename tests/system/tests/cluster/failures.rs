@@ -103,7 +103,7 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
         ["contended", "kept", "fresh", "replicated"].map(|name| servers.name_on_primary(name));
     let (kept, fresh, replicated) = (kept?, fresh?, replicated?);
     let urls = [servers.url(), servers.url(), servers.url_of_old_primary()];
-    let contenders = start_contenders(&urls, Contest::Replicated(contended?, 1))?;
+    let contenders = start_contenders(&urls, Contest::Replicated(contended?, 1));
     let client = TestClient::connect(&servers.url(), "me")?;
     let defaults = LockOptions::new;
     let confirmed = || defaults().replicas(1, Duration::from_millis(200));
@@ -147,8 +147,9 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
     });
     servers.set_fault(fault, false)?;
     client.release(acquire(&client, &replicated, confirmed())?)?;
-    contenders.wait_for_progress()?;
-    contenders.finish().map(drop)
+    contenders.wait_for_progress();
+    contenders.finish();
+    Ok(())
 }
 
 /// Checks that a request fails for lack of a replica. It may first meet a connection that has not noticed the failover.

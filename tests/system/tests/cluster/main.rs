@@ -41,8 +41,8 @@ fn wait_for_copy(replica: &Server, name: &str) -> Outcome {
     Ok(())
 }
 
-fn start_contenders(urls: &[String], contest: Contest) -> Result<Contenders, Failure> {
-    let contenders = Contenders::start(env!("CARGO_BIN_EXE_tenure-child"), urls, contest)?;
-    contenders.wait_for_progress()?;
-    Ok(contenders)
+fn start_contenders(urls: &[String], contest: Contest) -> Contenders {
+    let contenders = Contenders::start(env!("CARGO_BIN_EXE_tenure-child"), urls, contest);
+    contenders.wait_for_progress();
+    contenders
 }

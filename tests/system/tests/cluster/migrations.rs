@@ -15,9 +15,9 @@ fn contend_during(
 ) -> Outcome {
     let cluster = Cluster::start(kind)?;
     let urls = [cluster.url(), cluster.url_of(4), cluster.url_with_seeds()];
-    let contenders = start_contenders(&urls, Contest::EveryKind)?;
+    let contenders = start_contenders(&urls, Contest::EveryKind);
     disturb(&cluster, &contenders)?;
-    let verdict = contenders.finish()?;
+    let verdict = contenders.finish();
     println!("{kind}: {} holds", verdict.holds);
     assert_eq!(verdict.errors, [""; 0]);
     wait_until("the end of all keys", || {
@@ -42,7 +42,7 @@ fn move_back_and_forth(
             let from = cluster.owner(&key)?;
             move_slot(cluster.slot(&key)?, from, (from + step) % 3)?;
         }
-        contenders.wait_for_progress()?;
+        contenders.wait_for_progress();
     }
     Ok(())
 }
@@ -52,9 +52,9 @@ fn contend_while_keys_move(kind: ServerVersion) -> Outcome {
         move_back_and_forth(cluster, contenders, |slot, from, to| {
             // A plain lock works in an open slot. Its holds give the other requests time to meet each stage.
             cluster.open_slot(slot, from, to)?;
-            contenders.wait_for_holds(&["replicated"])?;
+            contenders.wait_for_holds(&["replicated"]);
             cluster.move_keys(slot, from, to)?;
-            contenders.wait_for_holds(&["replicated"])?;
+            contenders.wait_for_holds(&["replicated"]);
             cluster.close_slot(slot, from, to)
         })
     })
@@ -73,7 +73,8 @@ fn contend_during_planned_failovers(kind: ServerVersion) -> Outcome {
     contend_during(kind, |cluster, contenders| {
         [3, 4, 5, 0, 1, 2].into_iter().try_for_each(|replica| {
             cluster.fail_over_to(replica)?;
-            contenders.wait_for_progress()
+            contenders.wait_for_progress();
+            Ok(())
         })
     })
 }
