@@ -63,12 +63,14 @@ mod node;
 mod output;
 mod queries;
 mod replica_delay;
+mod request_tag;
 mod router;
 mod routing;
 mod server_checks;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod topology;
 
 use alloc::boxed::Box;
 use core::time::Duration;
@@ -82,11 +84,12 @@ use crate::time::{Deadline, DeadlineReason, Tick};
 pub use config::RedisConfig;
 pub use events::{ConnectionEvent, NoNotifications};
 use node::{ConnectionState, MAX_UNSENT_BYTES, Node, OnlyServer};
-pub use output::Output;
+pub use output::{NodeOutput, Output};
 use router::Router;
 pub use router::key_slot;
-pub use routing::{NodeAddress, NodeId, NodeInput, NodeOutput, Routing};
+pub use routing::{NodeInput, Routing};
 use tables::Tables;
+pub use topology::{NodeAddress, NodeId};
 
 /// A client for Redis and Valkey. It does no I/O itself. The [module](self) describes how to drive it.
 ///

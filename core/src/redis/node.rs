@@ -1,10 +1,12 @@
 //! The connection to one server: what the server supports, its checks, and when to connect again.
 
+mod checks;
+
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::events::{ConnectionEvent, ConnectionEvents, NoNotifications, handle_push};
-use super::queries::RequestTag;
+use super::request_tag::RequestTag;
 use super::server_checks::{FaultWithText, ServerChecks, uptime};
 use super::tables::{Outage, Tables};
 use crate::commands::{Capabilities, Exchange, InfoSection, PartialReply, QueryExchange};
@@ -13,6 +15,7 @@ use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::OpKind;
 use crate::leases::{LeaseTable, Op};
 use crate::names::escape_text;
+use crate::queries::QueryId;
 use crate::resp::{Arg, Buffer, Value, encode_to};
 use crate::rng::Rng;
 use crate::store::Reply;
@@ -488,6 +491,25 @@ impl Node {
         self.failed_connection_count = self.failed_connection_count.saturating_add(1);
         self.rng.duration_up_to(max_delay)
     }
+
+    /// Encodes the next step of a query. Each command follows the encoded command `prefix`, unless that is empty.
+    pub(super) fn submit_query_step(&mut self, tables: &Tables, id: QueryId, prefix: &[u8]) {
+        let exchange = QueryExchange::new(&self.capabilities, id);
+        let replica_delay = Duration::from_micros(self.replica_delay_us(None));
+        let timeout = tables.config.reply_timeout + replica_delay;
+        let encode = |out: &mut _| {
+            let count = exchange.commands(&tables.queries, |args| encode_after(prefix, args, out));
+            count << u8::from(!prefix.is_empty())
+        };
+        self.connection
+            .submit(RequestTag::Query(exchange), timeout, encode);
+    }
+}
+
+/// Removes the current step of a query from the transmit buffer. Returns `false` if part of the step has already been sent, or if it is not
+/// in the buffer.
+pub(super) fn withdraw(connection: &mut Connection<RequestTag>, id: QueryId) -> bool {
+    connection.remove_unsent(|tag| matches!(tag, RequestTag::Query(step) if step.id == id))
 }
 
 /// Ends an operation that the server has not executed.
@@ -503,7 +525,7 @@ pub(super) fn fail_unsent(now: Tick, leases: &mut LeaseTable, op: &Op, failure: 
 
 /// Appends a command that is already encoded, which can be empty, and then the command with these arguments.
 #[inline(always)]
-pub(super) fn encode_after(prefix: &[u8], args: &[Arg<'_>], out: &mut Buffer) {
+fn encode_after(prefix: &[u8], args: &[Arg<'_>], out: &mut Buffer) {
     if !prefix.is_empty() {
         out.reserve_space(prefix.len())[..prefix.len()].copy_from_slice(prefix);
         out.mark_as_written(prefix.len());

@@ -1,26 +1,10 @@
 //! Sends queries. Queries and lease operations share one connection.
 
-use core::time::Duration;
-
 use super::RedisClient;
-use super::node::{Node, encode_after};
-use super::router::Question;
-use super::tables::Tables;
-use crate::commands::{Exchange, InfoSection, QueryExchange};
-use crate::connection::Connection;
+use super::node::withdraw;
 use crate::error::ConfigError;
 use crate::queries::{Queries, Query, QueryId, ResultChange};
 use crate::time::Tick;
-
-/// Says whether a request belongs to a lease, a query, a server check or the router. Each reply carries the tag of its request.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum RequestTag {
-    Lease(Exchange),
-    Query(QueryExchange),
-    ServerCheck(InfoSection),
-    Uptime,
-    Router(Question),
-}
 
 impl RedisClient {
     /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the client is closed.
@@ -97,25 +81,4 @@ impl RedisClient {
         };
         (&mut self.tables.queries, withdraw)
     }
-}
-
-impl Node {
-    /// Encodes the next step of a query. Each command follows the encoded command `prefix`, unless that is empty.
-    pub(super) fn submit_query_step(&mut self, tables: &Tables, id: QueryId, prefix: &[u8]) {
-        let exchange = QueryExchange::new(&self.capabilities, id);
-        let replica_delay = Duration::from_micros(self.replica_delay_us(None));
-        let timeout = tables.config.reply_timeout + replica_delay;
-        let encode = |out: &mut _| {
-            let count = exchange.commands(&tables.queries, |args| encode_after(prefix, args, out));
-            count << u8::from(!prefix.is_empty())
-        };
-        self.connection
-            .submit(RequestTag::Query(exchange), timeout, encode);
-    }
-}
-
-/// Removes the current step of a query from the transmit buffer. Returns `false` if part of the step has already been sent, or if it is not
-/// in the buffer.
-pub(super) fn withdraw(connection: &mut Connection<RequestTag>, id: QueryId) -> bool {
-    connection.remove_unsent(|tag| matches!(tag, RequestTag::Query(step) if step.id == id))
 }

@@ -17,10 +17,11 @@ use core::mem;
 use core::time::Duration;
 
 use super::events::ConnectionEvents;
-use super::node::{ConnectionState, MAX_UNSENT_BYTES, Node, fail_unsent};
-use super::routing::Topology;
+use super::node::{ConnectionState, MAX_UNSENT_BYTES, Node, fail_unsent, withdraw};
+use super::request_tag::Question;
 use super::tables::Tables;
-use super::{ConnectionEvent, NodeId, NodeOutput, Output, queries};
+use super::topology::Topology;
+use super::{ConnectionEvent, NodeId, NodeOutput, Output};
 use crate::commands::{Exchange, PartialReply};
 use crate::connection::ServerMode;
 use crate::error::{ConnectionFault, Failure, ServerError};
@@ -29,7 +30,6 @@ use crate::leases::{LeaseId, LeaseTable, Op};
 use crate::queries::{QueryId, QueryStep};
 use crate::time::Tick;
 use discovery::{Discovery, Source};
-pub(super) use inbox::Question;
 use inbox::{ASKING, Message};
 use members::{Inquiry, Member, Members};
 use replies::Redirect;
@@ -379,7 +379,7 @@ impl Router {
             .submitted_queries
             .remove(&id)
             .and_then(|node| self.members.get_mut(node));
-        member.is_none_or(|member| queries::withdraw(&mut member.node.connection, id))
+        member.is_none_or(|member| withdraw(&mut member.node.connection, id))
     }
 
     // ---- routing ----

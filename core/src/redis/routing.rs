@@ -1,13 +1,12 @@
 //! The interface of a client with several connections: a cluster, or a primary that sentinels name.
 
 use alloc::boxed::Box;
-use alloc::vec::Vec;
-use core::fmt;
 
 use super::node::ConnectionState;
 use super::router::Router;
 use super::tables::Tables;
-use super::{Output, RedisClient};
+use super::topology::{NodeAddress, NodeId, Topology};
+use super::{NodeOutput, RedisClient};
 use crate::connection::ConnectionConfig;
 use crate::error::ConnectionFault;
 use crate::time::Tick;
@@ -23,18 +22,6 @@ use crate::time::Tick;
 /// `examples/event-loops/src/bin/cluster.rs` in the repository is such a driver.
 #[derive(Clone, Debug)]
 pub struct Routing(pub(super) Topology);
-
-#[derive(Clone, Debug)]
-pub(super) enum Topology {
-    ServerOrCluster(NodeAddress),
-    Cluster(Vec<NodeAddress>),
-    OneNode(NodeAddress),
-    Sentinel {
-        sentinels: Vec<NodeAddress>,
-        name: Box<str>,
-        login: ConnectionConfig,
-    },
-}
 
 impl Routing {
     /// Connects to a cluster through any of these nodes.
@@ -60,7 +47,9 @@ impl Routing {
         })
     }
 
-    /// Connects as a client without routing does, through [`Output::Connect`]. If that server is a node of a cluster, the router takes over.
+    /// Connects as a client without routing does, through
+    /// [`Output::Connect`](super::Output::Connect). If that server is a node of a cluster, the
+    /// router takes over.
     /// `address` is that server's address.
     pub fn server_or_cluster(address: NodeAddress) -> Routing {
         Routing(Topology::ServerOrCluster(address))
@@ -70,65 +59,6 @@ impl Routing {
     #[doc(hidden)]
     pub fn one_node(address: NodeAddress) -> Routing {
         Routing(Topology::OneNode(address))
-    }
-}
-
-/// The TCP address of a server.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub struct NodeAddress {
-    /// A host name, an IPv4 address, or an IPv6 address without brackets.
-    pub host: Box<str>,
-    /// The port.
-    pub port: u16,
-}
-
-impl NodeAddress {
-    /// Creates an address.
-    pub fn new(host: &str, port: u16) -> NodeAddress {
-        let host = host.into();
-        NodeAddress { host, port }
-    }
-}
-
-impl fmt::Display for NodeAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
-        }
-    }
-}
-
-/// Identifies a node. A node has at most one connection at a time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeId(pub(super) u32);
-
-/// What the driver of a client with [`Routing`] has to do next.
-#[must_use]
-#[non_exhaustive]
-pub enum NodeOutput<'a> {
-    /// An output that concerns no node. [`Output::Idle`] means that the nodes have nothing to do either.
-    Client(Output<'a>),
-    /// Connect to this address. Then call [`handle_connected`](NodeInput::handle_connected) or
-    /// [`handle_connect_failed`](NodeInput::handle_connect_failed).
-    Connect(NodeId, &'a NodeAddress),
-    /// Abort the connection of this node or its attempt to connect, as for [`Output::Disconnect`]. The node may have neither.
-    Disconnect(NodeId),
-    /// Send as many of these bytes as the connection accepts, and call [`handle_transmitted`](NodeInput::handle_transmitted). If it accepts
-    /// none, go on with the next output, and call [`handle_writable`](NodeInput::handle_writable) when it does.
-    Transmit(NodeId, &'a [u8]),
-}
-
-// Shows only the number of bytes to send, because they contain tokens and the password.
-impl fmt::Debug for NodeOutput<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            NodeOutput::Client(output) => output.fmt(f),
-            NodeOutput::Connect(id, address) => write!(f, "Connect({id:?}, {address})"),
-            NodeOutput::Disconnect(id) => write!(f, "Disconnect({id:?})"),
-            NodeOutput::Transmit(id, bytes) => write!(f, "Transmit({id:?}, {} bytes)", bytes.len()),
-        }
     }
 }
 
@@ -172,7 +102,8 @@ impl RedisClient {
         }
     }
 
-    /// Returns what the driver must do next. Call this repeatedly, until it returns [`Output::Idle`].
+    /// Returns what the driver must do next. Call this repeatedly, until it returns
+    /// [`Output::Idle`](super::Output::Idle).
     pub fn poll_node_output(&mut self, now: Tick) -> NodeOutput<'_> {
         // A cancelled operation must leave its buffer before that is sent.
         while let Some(op) = self.tables.leases.poll_cancelled_op() {

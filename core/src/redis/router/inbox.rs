@@ -13,23 +13,13 @@ use crate::leases::LeaseTable;
 use crate::queries::{QueryId, QueryStep};
 use crate::redis::NodeAddress;
 use crate::redis::node::{Interceptor, Node};
-use crate::redis::queries::RequestTag;
+use crate::redis::request_tag::{Question, RequestTag};
 use crate::redis::tables::{Outage, Tables};
 use crate::resp::Value;
 use crate::time::Tick;
 
 /// Lets the next command use a slot that the node is importing.
 pub(super) const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
-
-/// A request of the router itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::redis) enum Question {
-    Slots,
-    NodeTimeout,
-    Subscribe,
-    /// The epoch of the primary, and then its address.
-    Primary,
-}
 
 /// What a sentinel knows about the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,0 +1,23 @@
+//! The tags that assign each reply to the sender of its request.
+
+use crate::commands::{Exchange, InfoSection, QueryExchange};
+
+/// Says whether a request belongs to a lease, a query, a server check or the router. Each reply carries the tag of its request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RequestTag {
+    Lease(Exchange),
+    Query(QueryExchange),
+    ServerCheck(InfoSection),
+    Uptime,
+    Router(Question),
+}
+
+/// A request of the router itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Question {
+    Slots,
+    NodeTimeout,
+    Subscribe,
+    /// The epoch of the primary, and then its address.
+    Primary,
+}
