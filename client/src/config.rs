@@ -18,7 +18,7 @@ use crate::tls::Tls;
 use crate::url::settings::MAX_TIMEOUT;
 use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
-use crate::url::{DatabaseUrl, StoreLocation, Url, schemes};
+use crate::url::{DatabaseUrl, StoreLocation, Url, kinds, schemes};
 
 /// The settings of a client: where the server is, and the defaults for all locks.
 ///
@@ -177,7 +177,7 @@ impl Config {
             config.prefix.clear();
             config.plain_keys = true;
         }
-        if config.store_kind() == schemes::KUBERNETES.kind {
+        if config.store_kind() == kinds::KUBERNETES {
             // The name of a Lease cannot contain a colon, and other programs find a Lease by its name.
             config.prefix.clear();
         }

@@ -6,6 +6,7 @@ mod database;
 mod etcd;
 mod file;
 mod hints;
+pub(crate) mod kinds;
 mod kubernetes;
 mod mysql;
 mod oracle;
@@ -98,9 +99,9 @@ impl StoreLocation {
     /// Returns the name of the store's row in [`schemes`].
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            StoreLocation::Memory => schemes::MEMORY.kind,
-            StoreLocation::Server(..) => schemes::REDIS.kind,
-            StoreLocation::File { .. } => schemes::SQLITE.kind,
+            StoreLocation::Memory => kinds::MEMORY,
+            StoreLocation::Server(..) => kinds::REDIS,
+            StoreLocation::File { .. } => kinds::SQLITE,
             StoreLocation::Database(url) => url.kind(),
         }
     }

@@ -6,7 +6,7 @@ use super::pairs::{self, Pair};
 use super::parameters::{self, Meaning, Table};
 use super::settings::{Settings, meaning_of};
 use super::text::{decode_leniently, encode, parse_port, refuse_invisible, split_port};
-use super::{StoreLocation, Url, schemes};
+use super::{StoreLocation, Url, kinds};
 
 /// The URL of a database. `Display` and `Debug` omit the user, the password and the parameters.
 #[derive(Clone, PartialEq, Eq)]
@@ -45,13 +45,13 @@ impl DatabaseUrl {
         let options = self
             .setting("options")
             .filter(|options| options.contains("search_path"));
-        if self.kind == schemes::POSTGRES.kind && self.setting("database").is_none() {
+        if self.kind == kinds::POSTGRES && self.setting("database").is_none() {
             text += ", the database with the name of the user";
         }
-        if self.kind == schemes::SQLSERVER.kind && self.setting("database").is_none() {
+        if self.kind == kinds::SQLSERVER && self.setting("database").is_none() {
             text += ", the user's default database";
         }
-        if self.kind == schemes::KUBERNETES.kind && self.setting("namespace").is_none() {
+        if self.kind == kinds::KUBERNETES && self.setting("namespace").is_none() {
             text += ", the namespace of the pod or of the context";
         }
         for name in ["kubeconfig", "context"] {
@@ -59,7 +59,7 @@ impl DatabaseUrl {
         }
         match (self.setting("search_path"), options) {
             _ if self.setting("numeric_ids").is_some() => text + ", numeric ids",
-            _ if self.kind != schemes::POSTGRES.kind || self.has_session_locks() => text,
+            _ if self.kind != kinds::POSTGRES || self.has_session_locks() => text,
             (Some(path), _) => format!("{text}, schema {}", path.replace(char::is_control, "?")),
             (None, Some(options)) => format!("{text}, schema from {options:?}"),
             (None, None) => text + ", the user's default schema",

@@ -2,7 +2,7 @@
 
 use super::database::{self, Parts};
 use super::tls_mode::{self, TlsMode};
-use super::{Input, Url, parameters, schemes};
+use super::{Input, Url, kinds, parameters};
 
 const DEFAULT_PORT: u16 = 2379;
 
@@ -42,7 +42,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         );
     }
     let place = database::store_hosts(&mut settings, &hosts, DEFAULT_PORT);
-    parts.finish(schemes::ETCD.kind, parameters::ETCD, settings, &place)
+    parts.finish(kinds::ETCD, parameters::ETCD, settings, &place)
 }
 
 #[cfg(test)]

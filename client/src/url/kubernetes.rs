@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::database::Parts;
-use super::{Input, Url, parameters, schemes};
+use super::{Input, Url, kinds, parameters};
 
 const MAX_NAMESPACE_LENGTH: usize = 63;
 const DEFAULT_CLOCK_DIFFERENCE: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         }
         settings.set("max_clock_difference", difference.as_millis().to_string());
     }
-    let kind = schemes::KUBERNETES.kind;
+    let kind = kinds::KUBERNETES;
     parts.finish(kind, parameters::KUBERNETES, settings, namespace)
 }
 

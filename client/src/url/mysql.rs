@@ -2,7 +2,7 @@
 
 use super::database::{self, Parts};
 use super::tls_mode::{self, TlsMode};
-use super::{Input, Url, parameters, schemes};
+use super::{Input, Url, kinds, parameters};
 
 const DEFAULT_PORT: u16 = 3306;
 
@@ -24,5 +24,5 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     }
     tls_mode::resolve(&mut settings, TlsMode::Prefer)?;
     let place = database::store_hosts(&mut settings, &hosts, DEFAULT_PORT);
-    parts.finish(schemes::MYSQL.kind, parameters::MYSQL, settings, &place)
+    parts.finish(kinds::MYSQL, parameters::MYSQL, settings, &place)
 }

@@ -16,7 +16,7 @@ use super::parameters::Meaning::{Allows, Choice, Ignored, Own, Refused, Sets, Ti
 use super::parameters::{COMMON, FALSE, POOLS, TIMEOUTS, TRUE, Table};
 use super::settings::{Settings, meaning_of};
 use super::text::{decode_leniently, encode, parse_port, refuse_invisible, split_port};
-use super::{Environment, Input, Url, schemes};
+use super::{Environment, Input, Url, kinds};
 
 const DEFAULT_PORT: u16 = 1521;
 const NO_POOLED_SERVER: &str = "use a dedicated server: a session of a pooled server (DRCP) can keep its locks after its client has gone";
@@ -116,7 +116,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     settings.set("mode", "session");
     resolve_tls(&mut settings)?;
     let place = store_server(&mut settings)?;
-    parts.finish(schemes::ORACLE.kind, TABLES, settings, &place)
+    parts.finish(kinds::ORACLE, TABLES, settings, &place)
 }
 
 /// Translates what follows the scheme.

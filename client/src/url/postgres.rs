@@ -4,7 +4,7 @@ use super::database::{self, Parts};
 use super::settings::{Settings, choose, driver_timeout};
 use super::text::encode;
 use super::tls_mode::{self, TlsMode};
-use super::{Environment, Input, Url, parameters, schemes};
+use super::{Environment, Input, Url, kinds, parameters};
 
 const DEFAULT_PORT: u16 = 5432;
 
@@ -55,12 +55,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     let place = database::store_hosts(&mut settings, &hosts, DEFAULT_PORT);
     // With an `@` in the name of the database, what comes before it may be the end of a password.
     let place = name.rsplit_once('@').map_or(&*place, |(_, after)| after);
-    parts.finish(
-        schemes::POSTGRES.kind,
-        parameters::POSTGRES,
-        settings,
-        place,
-    )
+    parts.finish(kinds::POSTGRES, parameters::POSTGRES, settings, place)
 }
 
 /// Splits `login@hosts/database`. As in libpq, a password can contain a `/`. Unlike there, it can also contain an `@`.

@@ -2,13 +2,14 @@
 
 use super::settings::Settings;
 use super::{
-    Input, StoreLocation, Url, etcd, file, kubernetes, mysql, oracle, postgres, redis, sqlserver,
+    Input, StoreLocation, Url, etcd, file, kinds, kubernetes, mysql, oracle, postgres, redis,
+    sqlserver,
 };
 
 /// A kind of store.
 pub(crate) struct Store {
     /// The name that observers see. Where the store has a crate, it is also the name of its feature in the crate `tenure`.
-    pub(crate) kind: &'static str,
+    kind: &'static str,
     /// Its own schemes.
     schemes: &'static [&'static str],
     /// The schemes of frameworks, each with the own scheme that it stands for. `name+` stands for every `name+DRIVER`.
@@ -18,8 +19,8 @@ pub(crate) struct Store {
     pub(super) parse: fn(&Input<'_>) -> Result<Url, String>,
 }
 
-pub(super) const REDIS: Store = Store {
-    kind: "redis",
+const REDIS: Store = Store {
+    kind: kinds::REDIS,
     schemes: &[
         "redis",
         "rediss",
@@ -52,8 +53,8 @@ pub(super) const REDIS: Store = Store {
     parse: redis::parse,
 };
 
-pub(super) const POSTGRES: Store = Store {
-    kind: "postgres",
+const POSTGRES: Store = Store {
+    kind: kinds::POSTGRES,
     schemes: &["postgres", "postgresql"],
     aliases: &[
         ("postgres+", "postgres"),
@@ -65,8 +66,8 @@ pub(super) const POSTGRES: Store = Store {
     parse: postgres::parse,
 };
 
-pub(super) const MYSQL: Store = Store {
-    kind: "mysql",
+const MYSQL: Store = Store {
+    kind: kinds::MYSQL,
     schemes: &["mysql", "mariadb"],
     aliases: &[
         ("mysql+", "mysql"),
@@ -78,48 +79,48 @@ pub(super) const MYSQL: Store = Store {
     parse: mysql::parse,
 };
 
-pub(super) const SQLSERVER: Store = Store {
-    kind: "sqlserver",
+const SQLSERVER: Store = Store {
+    kind: kinds::SQLSERVER,
     schemes: &["sqlserver"],
     aliases: &[("mssql", "sqlserver"), ("mssql+", "sqlserver")],
     syntax: "sqlserver://HOST/DATABASE",
     parse: sqlserver::parse,
 };
 
-pub(super) const ORACLE: Store = Store {
-    kind: "oracle",
+const ORACLE: Store = Store {
+    kind: kinds::ORACLE,
     schemes: &["oracle"],
     aliases: &[("oracle+", "oracle")],
     syntax: "oracle://HOST/SERVICE",
     parse: oracle::parse,
 };
 
-pub(super) const ETCD: Store = Store {
-    kind: "etcd",
+const ETCD: Store = Store {
+    kind: kinds::ETCD,
     schemes: &["etcd"],
     aliases: &[],
     syntax: "etcd://HOST",
     parse: etcd::parse,
 };
 
-pub(crate) const KUBERNETES: Store = Store {
-    kind: "kubernetes",
+const KUBERNETES: Store = Store {
+    kind: kinds::KUBERNETES,
     schemes: &["kubernetes"],
     aliases: &[("k8s", "kubernetes")],
     syntax: "kubernetes://NAMESPACE",
     parse: kubernetes::parse,
 };
 
-pub(super) const SQLITE: Store = Store {
-    kind: "sqlite",
+const SQLITE: Store = Store {
+    kind: kinds::SQLITE,
     schemes: &["sqlite"],
     aliases: &[],
     syntax: "sqlite:PATH",
     parse: file::parse,
 };
 
-pub(super) const MEMORY: Store = Store {
-    kind: "memory",
+const MEMORY: Store = Store {
+    kind: kinds::MEMORY,
     schemes: &["memory"],
     aliases: &[],
     syntax: "memory:",

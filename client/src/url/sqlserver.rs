@@ -11,7 +11,7 @@ use super::parameters::{BOOLEAN, COMMON, FALSE, POOLS, TIMEOUTS, TLS, TRUE, Tabl
 use super::settings::{Settings, meaning_of};
 use super::text::{decode_leniently, parse_port, refuse_invisible, split_port};
 use super::tls_mode::{self, TlsMode};
-use super::{Input, Url, pairs, schemes};
+use super::{Input, Url, kinds, pairs};
 
 const DEFAULT_PORT: u16 = 1433;
 
@@ -117,7 +117,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     settings.set("mode", "session");
     let place = store_server(&mut settings, server)?;
     resolve_tls(&mut settings, is_list)?;
-    parts.finish(schemes::SQLSERVER.kind, TABLES, settings, &place)
+    parts.finish(kinds::SQLSERVER, TABLES, settings, &place)
 }
 
 /// Also returns whether the settings are a list with `;`, as in JDBC and ADO.NET.
