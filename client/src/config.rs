@@ -12,7 +12,7 @@ use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 use crate::error::Error;
 use crate::observer::Observer;
 use crate::options::LockOptions;
-use crate::runtime::Endpoint;
+use crate::runtime::traits::Endpoint;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
 use crate::url::settings::MAX_TIMEOUT;

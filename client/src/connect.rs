@@ -5,7 +5,7 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::memory::memory_with;
 use crate::redis;
-use crate::runtime::Runtime;
+use crate::runtime::traits::Runtime;
 use crate::shared_state::driver::Driver;
 use crate::url::{StoreLocation, schemes};
 

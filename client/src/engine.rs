@@ -51,7 +51,7 @@
 
 mod awaited_keys;
 mod client;
-mod engine_trait;
+pub(crate) mod engine_trait;
 mod one_session;
 mod pending;
 mod queue;

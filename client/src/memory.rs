@@ -15,7 +15,7 @@ use crate::capabilities::Capabilities;
 use crate::config::Config;
 use crate::error::Error;
 use crate::open::open;
-use crate::runtime::Runtime;
+use crate::runtime::traits::Runtime;
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::shared_state::machine::{Machine, MachineEvent};

@@ -6,7 +6,7 @@ use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::config::Config;
 use crate::error::Error;
-use crate::runtime::Runtime;
+use crate::runtime::traits::Runtime;
 use crate::shared_state::Shared;
 use crate::shared_state::driver::Driver;
 use crate::shared_state::handle::Handle;

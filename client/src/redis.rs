@@ -21,7 +21,7 @@ use crate::capabilities::Capabilities;
 use crate::config::Config;
 use crate::error::{Error, PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
 use crate::open::open;
-use crate::runtime::{Endpoint, Runtime, Stream};
+use crate::runtime::traits::{Endpoint, Runtime, Stream};
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::shared_state::machine::{Machine, MachineEvent, ReceiveResult};

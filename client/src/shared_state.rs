@@ -28,7 +28,7 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::observer::Observer;
 use crate::process::OwnerProcess;
-use crate::runtime::Runtime;
+use crate::runtime::traits::Runtime;
 use client_state::{ClientState, fill_random};
 use machine::{JobRunner, Machine};
 

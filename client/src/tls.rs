@@ -16,9 +16,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tenure_core::redis::NodeAddress;
 
-use crate::engine::StoreError;
+use crate::engine::engine_trait::StoreError;
 use crate::error::Error;
-use crate::runtime::{Endpoint, Stream};
+use crate::runtime::traits::{Endpoint, Stream};
 use crate::url::DatabaseUrl;
 use crate::url::settings::Settings;
 use crate::url::tls_mode::TlsMode;

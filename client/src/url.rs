@@ -26,7 +26,7 @@ pub(crate) mod topology;
 use std::path::PathBuf;
 
 use crate::error::Error;
-use crate::runtime::Endpoint;
+use crate::runtime::traits::Endpoint;
 pub use database::DatabaseUrl;
 use settings::Settings;
 use topology::Topology;

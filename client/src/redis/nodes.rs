@@ -13,7 +13,7 @@ use tenure_core::time::Tick;
 
 use super::{Dialler, MAX_READS_PER_ROUND, Transport};
 use crate::error::{PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
-use crate::runtime::{Endpoint, Runtime, Stream};
+use crate::runtime::traits::{Endpoint, Runtime, Stream};
 use crate::shared_state::machine::{MachineEvent, ReceiveResult};
 use crate::shared_state::watchers;
 

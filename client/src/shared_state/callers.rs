@@ -12,7 +12,7 @@ use super::client_state::PendingQuery;
 use crate::error::Error;
 use crate::observer::LockDetails;
 use crate::options::LockOptions;
-use crate::runtime::Runtime;
+use crate::runtime::traits::Runtime;
 use crate::shared_state::blocking_reader::{SharedReader, SocketReadPermit};
 use crate::shared_state::handle::{AnyQuery, Store};
 use crate::shared_state::lock_state::{EndAction, LockState};

@@ -16,7 +16,7 @@ use tenure_core::time::Tick;
 
 use crate::error::Error;
 use crate::options::{LockOptions, OnDrain};
-use crate::runtime::Runtime;
+use crate::runtime::traits::Runtime;
 use crate::shared_state::blocking_reader::{SocketReadPermit, SocketReaderSelector};
 use crate::shared_state::lock_state::{EndAction, LockState, PhaseBeforeRelease};
 use crate::shared_state::machine::{Machine, MachineEvent};

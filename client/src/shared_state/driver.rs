@@ -12,7 +12,7 @@ use tenure_core::time::Tick;
 
 use super::{ClientState, Shared};
 use crate::debug::opaque_debug;
-use crate::runtime::{Runtime, Timer};
+use crate::runtime::traits::{Runtime, Timer};
 use crate::shared_state::blocking_reader::BlockingReader;
 use crate::shared_state::machine::Machine;
 use crate::shared_state::watchers;

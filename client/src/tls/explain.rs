@@ -8,7 +8,7 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
 use tenure_core::error::StoreFault;
 
-use crate::engine::StoreError;
+use crate::engine::engine_trait::StoreError;
 use crate::error::{PERMANENT_TLS_ERROR_PREFIX, TEMPORARY_TLS_ERROR_PREFIX};
 
 /// Two errors of the certificate parser, which rustls passes on without a type.

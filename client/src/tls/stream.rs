@@ -8,7 +8,7 @@ use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
 
 use super::explain::{explain_error, temporary_error};
-use crate::runtime::Stream;
+use crate::runtime::traits::Stream;
 
 /// An open TLS connection. It wraps the runtime's stream (the inner stream), which carries the encrypted data.
 ///
