@@ -13,16 +13,16 @@ use clap::{
 };
 use tenure::once::Period;
 
-use crate::bench::BenchArgs;
-use crate::completions::CompletionsArgs;
-use crate::doctor::DoctorArgs;
-use crate::list::ListArgs;
-use crate::man::ManArgs;
-use crate::release::ReleaseArgs;
-use crate::schema::SchemaArgs;
-use crate::status::StatusArgs;
-use crate::wait::WaitArgs;
-use crate::watch::WatchArgs;
+use crate::commands::bench::BenchArgs;
+use crate::commands::completions::CompletionsArgs;
+use crate::commands::doctor::DoctorArgs;
+use crate::commands::list::ListArgs;
+use crate::commands::man::ManArgs;
+use crate::commands::release::ReleaseArgs;
+use crate::commands::schema::SchemaArgs;
+use crate::commands::status::StatusArgs;
+use crate::commands::wait::WaitArgs;
+use crate::commands::watch::WatchArgs;
 
 /// Run commands under a distributed lock.
 #[derive(Debug, Parser)]

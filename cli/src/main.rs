@@ -9,32 +9,23 @@
 #![forbid(unsafe_code)]
 
 mod args;
-mod bench;
-mod completions;
-mod doctor;
+mod commands;
 mod exit;
 mod inherited_locks;
 mod interrupt;
 mod last_run;
-mod list;
 mod lock_status;
-mod man;
 mod output;
 mod poll;
 mod print;
-mod release;
-mod run;
-mod schema;
-mod status;
 mod store;
 mod text;
-mod wait;
-mod watch;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use args::{Args, StoreArgs, Subcommand};
 use clap::error::ErrorKind;
+use commands::{bench, completions, doctor, list, man, release, run, schema, status, wait, watch};
 use exit::{ExitError, ProcessExit};
 use store::SelectedStore;
 

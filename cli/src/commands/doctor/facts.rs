@@ -407,7 +407,7 @@ pub(super) mod tests {
     use super::*;
     use std::time::UNIX_EPOCH;
 
-    pub(in crate::doctor) fn info(facts: &[(&str, &str)]) -> StoreInfo {
+    pub(in crate::commands::doctor) fn info(facts: &[(&str, &str)]) -> StoreInfo {
         let mut info = StoreInfo::default();
         let facts = facts
             .iter()

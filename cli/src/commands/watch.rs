@@ -12,9 +12,9 @@ use serde_json::Value;
 use tenure::{Error, Inspection, Listed};
 
 use crate::args::{StoreArgs, parse_duration};
+use crate::commands::list::table;
 use crate::exit::{self, ExitError};
 use crate::interrupt::on_interrupt;
-use crate::list::table;
 use crate::lock_status::LockStatus;
 use crate::output::Timestamp;
 use crate::poll::{fail_if_permanent, start_polling};

@@ -94,7 +94,7 @@ fn check_clock(allowance: Option<Duration>, difference: Duration) -> Check {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::CheckStatus;
+    use crate::commands::doctor::CheckStatus;
 
     #[test]
     fn clock_check_warns_of_no_allowance_a_small_one_and_a_wrong_clock() {
