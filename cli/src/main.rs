@@ -10,6 +10,7 @@
 
 mod args;
 mod commands;
+mod duration;
 mod exit;
 mod inherited_locks;
 mod interrupt;
@@ -23,7 +24,7 @@ mod text;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use args::{Args, StoreArgs, Subcommand};
+use args::{Args, Subcommand};
 use clap::error::ErrorKind;
 use commands::{bench, completions, doctor, list, man, release, run, schema, status, wait, watch};
 use exit::{ExitError, ProcessExit};
@@ -54,13 +55,15 @@ fn run_subcommand() -> ProcessExit {
             Subcommand::Doctor(args) => report_result(doctor::doctor(&args)),
             Subcommand::Schema(args) => report_result(schema::schema(&args)),
             Subcommand::Bench(args) => report_result(bench::bench(&args)),
-            Subcommand::Completions(args) => report_result(completions::completions(&args)),
-            Subcommand::Man(args) => report_result(man::man(&args)),
+            Subcommand::Completions(args) => {
+                report_result(completions::completions(&args, Args::definition()))
+            }
+            Subcommand::Man(args) => report_result(man::man(&args, Args::definition())),
         },
         Err(error) => {
             // If printing fails, there is nowhere to report that failure.
             let _ = error.print();
-            if error.kind() == ErrorKind::DisplayHelp && StoreArgs::has_store_option(&arguments) {
+            if error.kind() == ErrorKind::DisplayHelp && Args::has_store_option(&arguments) {
                 let _ = print::print(&format!(
                     "Store in use: {}\n",
                     SelectedStore::describe_for_help_text()

@@ -14,9 +14,9 @@ use rustix::system::uname;
 use tenure::blocking::{BlockingLocks, connect_config, connect_lazily};
 use tenure::{Config, Observer};
 
-use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::text::escape_unprintable;
+pub(crate) use setting::StoreArgs;
 use setting::{StoreSource, find_store_url};
 
 /// The store that this run uses. The URL can contain a password, so the URL is never printed, and this type does not implement `Debug`.

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use crate::args::{StoreArgs, parse_duration};
+use crate::duration::parse_duration;
 use crate::exit::{self, ExitError};
 use crate::interrupt::on_interrupt;
 use crate::print::{print, print_json};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 use histogram::Histogram;
 use measure::{acquire_and_release, hand_over, scheduling_delays};
 

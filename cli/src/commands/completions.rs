@@ -1,8 +1,8 @@
 //! `tenure completions`: prints a completion script for a shell.
 
+use clap::Command;
 use clap_complete::Shell;
 
-use crate::args::Args;
 use crate::exit::{self, ExitError};
 use crate::print::print;
 
@@ -16,9 +16,9 @@ pub(crate) struct CompletionsArgs {
     shell: Shell,
 }
 
-pub(crate) fn completions(args: &CompletionsArgs) -> Result<u8, ExitError> {
+pub(crate) fn completions(args: &CompletionsArgs, mut tenure: Command) -> Result<u8, ExitError> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Args::definition(), "tenure", &mut script);
+    clap_complete::generate(args.shell, &mut tenure, "tenure", &mut script);
     let script = String::from_utf8_lossy(&script).into_owned();
     print(&add_completions_for_wrapped_command(args.shell, script))?;
     Ok(exit::SUCCESS)

@@ -1,5 +1,6 @@
 //! `tenure doctor`: checks whether a store is suitable for locks, and recommends fixes.
 
+mod checked_store;
 mod cluster;
 mod connection;
 mod etcd;
@@ -13,10 +14,9 @@ mod store_file;
 use serde_json::{Value, json};
 use tenure::{Config, ConnectionFault, Error, Failure, Reason};
 
-use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::print::{Color, Style, print, print_json};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 
 /// Check whether a store is fit for locks, and suggest fixes
 #[derive(Debug, clap::Args)]

@@ -6,11 +6,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use serde_json::{Value, json};
 use tenure::Listed;
 
-use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::lock_status::{Availability, HEADINGS, LockStatus};
 use crate::print::{Color, Style, TextTable, print, print_json};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 
 /// List the locks that are held, and their holders
 #[derive(Debug, clap::Args)]

@@ -5,7 +5,6 @@ use clap::builder::StyledStr;
 use clap_mangen::Man;
 use clap_mangen::roff::{Inline, Roff, bold, roman};
 
-use crate::args::Args;
 use crate::exit::{self, ExitError};
 use crate::print::print;
 
@@ -147,8 +146,7 @@ const EXAMPLES: [Definition; 5] = [
     ("tenure status backup", "Shows who holds the lock."),
 ];
 
-pub(crate) fn man(args: &ManArgs) -> Result<u8, ExitError> {
-    let mut tenure = Args::definition();
+pub(crate) fn man(args: &ManArgs, mut tenure: Command) -> Result<u8, ExitError> {
     tenure.build();
     let command = match &args.verb {
         None => tenure,

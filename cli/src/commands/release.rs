@@ -10,12 +10,11 @@ use tenure::blocking::BlockingLocks;
 use tenure::once::LastRun;
 use tenure::{OwnerToken, Removed};
 
-use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::last_run;
 use crate::lock_status::{Availability, LockStatus, released_lock_json};
 use crate::print::{print, print_json};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 use crate::text::{escape_unprintable, readable_label};
 
 /// Release a lock that another process holds

@@ -2,6 +2,7 @@
 //!
 //! The main thread handles all [`RunEvent`]s, which arrive on one channel: signals, replies of the store, and the loss of a lock.
 
+pub(crate) mod args;
 mod command;
 mod events;
 mod group;
@@ -29,10 +30,10 @@ use tenure::blocking::{Attempt, BlockingLock};
 use tenure::once::Keep;
 use tenure::{Error, Holder, Inspection, LockOptions, Lost, Released};
 
-use crate::args::RunArgs;
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
+use args::RunArgs;
 use events::EventLog;
 use messages::Messages;
 use once::OnceRun;

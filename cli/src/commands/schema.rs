@@ -2,10 +2,9 @@
 
 use tenure::DatabaseUrl;
 
-use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::print::print;
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 
 /// Print the tables for a database, or the Role for Kubernetes
 #[derive(Debug, clap::Args)]

@@ -5,12 +5,11 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use serde_json::Value;
 
-use crate::args::StoreArgs;
 use crate::exit::{self, ExitError};
 use crate::last_run;
 use crate::lock_status::{Availability, LockStatus};
 use crate::print::{print, print_json};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 
 /// Show who holds a lock, when it expires, and who waits for it
 #[derive(Debug, clap::Args)]

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use tenure::blocking::connect_config;
 
-use crate::args::{StoreArgs, WaitLimit, parse_duration, parse_wait};
+use crate::duration::{WaitLimit, parse_duration, parse_wait};
 use crate::exit::{self, ExitError};
 use crate::inherited_locks::is_held_by_enclosing_tenure_run;
 use crate::poll::{fail_if_permanent, start_polling};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 use crate::text::escape_unprintable;
 
 /// Wait until a lock is free, without acquiring it

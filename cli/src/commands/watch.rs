@@ -11,15 +11,15 @@ use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 use tenure::{Error, Inspection, Listed};
 
-use crate::args::{StoreArgs, parse_duration};
 use crate::commands::list::table;
+use crate::duration::parse_duration;
 use crate::exit::{self, ExitError};
 use crate::interrupt::on_interrupt;
 use crate::lock_status::LockStatus;
 use crate::output::Timestamp;
 use crate::poll::{fail_if_permanent, start_polling};
 use crate::print::{Color, print, print_json};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 use crate::text::{cut_to_width, escape_unprintable, readable_label, unescaped_label};
 
 /// Show locks as they are acquired and released

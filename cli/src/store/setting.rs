@@ -8,9 +8,20 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::args::StoreArgs;
 use crate::exit::ExitError;
 use crate::text::escape_unprintable;
+
+/// The option that selects the store.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StoreArgs {
+    /// URL of the store [default: see below]
+    ///
+    /// Without this option, tenure reads the URL from TENURE_STORE, from the file that TENURE_STORE_FILE names, or from /etc/tenure/store.
+    /// If none of them exists, it uses a file in your home directory, which works between processes of this machine only. Other users can
+    /// see the command line with `ps`, so do not pass a URL with a password here.
+    #[arg(long, value_name = "URL")]
+    pub(crate) store: Option<String>,
+}
 
 /// The setting that selects the store.
 #[derive(Clone, Debug, PartialEq, Eq)]

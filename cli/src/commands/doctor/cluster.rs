@@ -4,7 +4,7 @@ use std::thread;
 
 use tenure::{Config, Error, StoreInfo};
 
-use super::server::{CheckedStore, Examination};
+use super::checked_store::{CheckedStore, Examination};
 use super::{Check, CheckStatus, facts, failover};
 
 const SLOT_COUNT: u64 = 16_384;

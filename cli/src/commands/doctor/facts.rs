@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 use tenure::{ServerInfo, ServerKind, StoreInfo};
 
 use super::Check;
-use super::server::software_name;
 use crate::output::format_duration;
 
 /// The clock check warns if the server's clock and the local clock differ by more than this limit.
@@ -399,6 +398,15 @@ fn first_error_message(info: &StoreInfo) -> String {
     let refused = refused.filter(|(fact, _)| &**fact != "TIME");
     let first_message = refused.map(|(_, message)| &**message).next();
     first_message.unwrap_or_default().to_owned()
+}
+
+/// Returns the name of the server software, for messages.
+fn software_name(server_kind: ServerKind) -> &'static str {
+    match server_kind {
+        ServerKind::Redis => "Redis",
+        ServerKind::Valkey => "Valkey",
+        _ => "unknown server",
+    }
 }
 
 #[cfg(test)]

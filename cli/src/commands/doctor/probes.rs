@@ -12,7 +12,7 @@ use tenure::{
     ServerKind, StoreFault,
 };
 
-use super::server::ConnectionObserver;
+use super::checked_store::ConnectionObserver;
 use super::{Check, facts, message_and_advice};
 use crate::exit::ExitError;
 

@@ -7,9 +7,9 @@ use std::process::Command;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait, waitpid};
+use tenure::blocking::BlockingLock;
 
-use super::supervise::Supervisor;
-use crate::args::RunArgs;
+use super::args::RunArgs;
 use crate::exit::{CANNOT_RUN, ExitError, NOT_FOUND, OS_ERROR, ProcessExit};
 use crate::inherited_locks;
 use crate::store::SelectedStore;
@@ -26,16 +26,12 @@ pub(super) enum ProcessChange {
 
 /// Starts the command. If `group` is set, the command joins this process group.
 pub(super) fn spawn(
-    supervisor: &Supervisor<'_>,
+    args: &RunArgs,
+    lock: &BlockingLock,
+    extra_locks: &[BlockingLock],
     store: &SelectedStore,
     group: Option<Pid>,
 ) -> Result<Pid, ExitError> {
-    let Supervisor {
-        args,
-        lock,
-        extra_locks,
-        ..
-    } = supervisor;
     // The command-line parser ensures that there is a command.
     let words = args.program_and_arguments();
     let (program, arguments) = words.split_first().expect("a command is required");

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use rustix::io::Errno;
 
+use super::args::RunArgs;
 use super::{FLUSH_TIMEOUT, RunResult, signals};
-use crate::args::RunArgs;
 use crate::exit::{CANNOT_WRITE, ExitError};
 use crate::output::{JsonObject, LineWriter, Timestamp};
 use crate::text::escape_unprintable;

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, Write as _, stderr};
 
 use super::FLUSH_TIMEOUT;
-use crate::args::RunArgs;
+use super::args::RunArgs;
 use crate::exit::ExitError;
 use crate::output::LineWriter;
 

@@ -11,13 +11,13 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::once::{Keep, LastRun, Origin, Period, Plan};
 
+use super::args::RunArgs;
 use super::events::EventLog;
 use super::messages::Messages;
 use super::refusal::print_refusal;
 use super::release::release_all_without_min_hold;
 use super::waiting::WaitResult;
 use super::{RELEASE_TIMEOUT_AFTER_SIGNAL, RunEvent, RunResult, lock_options};
-use crate::args::RunArgs;
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::last_run;
 use crate::text::{escape_unprintable, unescaped_label};

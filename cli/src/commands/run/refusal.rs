@@ -11,9 +11,9 @@ use tenure::blocking::BlockingLocks;
 use tenure::{Holder, Inspection};
 
 use super::RunResult;
+use super::args::RunArgs;
 use super::events::EventLog;
 use super::messages::Messages;
-use crate::args::RunArgs;
 use crate::exit::{ExitError, ProcessExit, UNAVAILABLE};
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};

@@ -5,14 +5,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::Sender;
 use std::thread;
 
-use tenure::Error;
 use tenure::blocking::BlockingLock;
+use tenure::{Cause, Error, Lost};
 
+use super::args::RunArgs;
 use super::events::EventLog;
 use super::messages::Messages;
-use super::supervise::is_time_limit;
 use super::{CleanupResult, RunEvent};
-use crate::args::RunArgs;
 use crate::output::format_duration;
 use crate::text::escape_unprintable;
 
@@ -79,4 +78,9 @@ pub(super) fn report_release_results(
         None => object.boolean("confirmed", all_confirmed),
         Some(why) => object.boolean("confirmed", false).text("why", &why),
     });
+}
+
+/// Returns whether the lock has ended because of `--time-limit`.
+pub(super) fn is_time_limit(lost: &Lost) -> bool {
+    matches!(lost.cause, Cause::TimeLimit)
 }

@@ -13,19 +13,21 @@ use signal_hook::low_level;
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::{Cause, Error, Lost};
 
+use super::args::{OnLost, RunArgs};
 use super::command::{self, ProcessChange};
 use super::events::EventLog;
 use super::group::SignalTarget;
 use super::guard_process::GuardProcess;
 use super::messages::Messages;
 use super::once::OnceRun;
-use super::release::{release_all, release_all_without_min_hold, report_release_results};
+use super::release::{
+    is_time_limit, release_all, release_all_without_min_hold, report_release_results,
+};
 use super::terminal::{Terminal, shell_can_resume_this_process};
 use super::{
     CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_or_thread_error, run_cleanup,
     signals,
 };
-use crate::args::{OnLost, RunArgs};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::output::format_duration;
 use crate::store::SelectedStore;
@@ -202,7 +204,13 @@ impl Supervisor<'_> {
                 _ => {}
             }
         }
-        let command = command::spawn(self, store, command_group)?;
+        let command = command::spawn(
+            self.args,
+            &self.lock,
+            &self.extra_locks,
+            store,
+            command_group,
+        )?;
         // The guard process kills the command if `tenure` dies. If the command runs in another process group, as with --foreground, the
         // guard process needs the command's process ID. Such a command keeps running if `tenure` is killed before it has sent the ID.
         let _ = guard_process.register_process_to_kill(command);
@@ -350,11 +358,6 @@ impl Supervisor<'_> {
                 .text("lock", &name.to_string_lossy())
         });
     }
-}
-
-/// Returns whether the lock has ended because of `--time-limit`.
-pub(super) fn is_time_limit(lost: &Lost) -> bool {
-    matches!(lost.cause, Cause::TimeLimit)
 }
 
 /// Describes why a lock was lost. Includes the label of the new holder, if it is known.

@@ -12,11 +12,12 @@ use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, Bl
 use tenure::once::LastRun;
 use tenure::{Error, Holder, Wait};
 
+use super::args::RunArgs;
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
 use super::terminal::shell_can_resume_this_process;
 use super::{RunEvent, lock_options, process_or_thread_error};
-use crate::args::{RunArgs, WaitLimit};
+use crate::duration::WaitLimit;
 use crate::exit::{ExitError, OS_ERROR, is_refusal_of_the_system};
 use crate::inherited_locks;
 use crate::text::escape_unprintable;

@@ -1,0 +1,300 @@
+//! The arguments of `tenure run` and `tenure lead`.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, ValueEnum};
+use tenure::once::Period;
+
+use crate::duration::{WaitLimit, parse_duration, parse_wait};
+use crate::store::StoreArgs;
+
+/// Run a command under a lock, so that only one copy runs at a time
+#[derive(Debug, clap::Args)]
+#[command(before_help = "Example: tenure run nightly-report --wait 30s -- ./report.sh")]
+#[command(max_term_width = 80)]
+#[command(override_usage = "tenure run NAME [OPTIONS] [--] COMMAND [ARGS]...")]
+#[command(
+    after_help = "Exit status: the command's; 75 lock held, 76 lock lost, 69 store unavailable,
+77 access denied, 64 usage. DURATION: 30, 1.5s, 10m, 2h. More: tenure help run",
+    after_long_help = "A DURATION is one number and one unit: 30 (seconds), 250ms, 1.5s, 10m, 2h, 1d.
+
+Exit status: that of the command; 75 another process holds the lock, 76 the
+lock was lost, 69 store unavailable, 77 access denied, 64 usage error, 71 cannot
+start a process or open enough files, 73 cannot create the default store, 74
+cannot write the events, 124 time limit reached, 126 cannot run the command, 127
+command not found. With --once or --once-per: 0 the command has already
+succeeded, 65 an earlier run with --at-most-once was interrupted."
+)]
+pub(crate) struct RunArgs {
+    /// Name of the lock
+    #[arg(hide_short_help = true)]
+    pub(crate) name: OsString,
+
+    /// Also hold this lock; can be repeated
+    #[arg(hide_short_help = true, long, value_name = "NAME")]
+    pub(crate) also: Vec<OsString>,
+
+    /// Share the lock with others that use --shared
+    #[arg(long, conflicts_with = "limit")]
+    pub(crate) shared: bool,
+
+    /// Let up to N processes hold the lock at once
+    #[arg(long, value_name = "N", value_parser = parse_holder_limit)]
+    pub(crate) limit: Option<u32>,
+
+    /// Whether the subcommand is `tenure lead`. After losing the lock, `tenure lead` waits for it again and restarts the command.
+    #[arg(skip)]
+    pub(crate) is_leader_mode: bool,
+
+    /// Command to run, without a shell
+    #[arg(hide_short_help = true, required_unless_present = "shell_line", trailing_var_arg = true, value_names = ["COMMAND", "ARGS"])]
+    #[arg(value_hint = clap::ValueHint::CommandWithArguments)]
+    pub(crate) command: Vec<OsString>,
+
+    /// Run LINE in a shell, in place of COMMAND
+    #[arg(
+        short = 'c',
+        long = "command",
+        value_name = "LINE",
+        conflicts_with = "command"
+    )]
+    #[arg(value_hint = clap::ValueHint::CommandString)]
+    pub(crate) shell_line: Option<OsString>,
+
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+
+    /// How long to wait, or `forever`
+    #[arg(short, long, value_name = "DURATION", default_value = "0", value_parser = parse_wait)]
+    pub(crate) wait: WaitLimit,
+
+    /// As --wait 0, which is the default
+    #[arg(short = 'n', hide = true, conflicts_with = "wait")]
+    pub(crate) no_wait: bool,
+
+    /// Lock lifetime without renewal
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub(crate) lease: Duration,
+
+    /// First come, first served
+    #[arg(long)]
+    pub(crate) fair: bool,
+
+    /// Do not wait if N others are already waiting (implies --fair)
+    #[arg(hide_short_help = true, long, value_name = "N")]
+    pub(crate) max_waiters: Option<u32>,
+
+    /// Pass a fencing token in TENURE_FENCE
+    #[arg(long)]
+    pub(crate) fenced: bool,
+
+    /// After a success, skip runs for this long
+    ///
+    /// The time counts from the end of the command. For a job with a schedule, use --once-per.
+    #[arg(hide_short_help = true, long, value_name = "DURATION", value_parser = parse_once)]
+    pub(crate) once: Option<Duration>,
+
+    /// Succeed once per 1h, 1d, 1w (see also --once)
+    ///
+    /// After a success, runs are skipped until the next period of the calendar begins. Days begin at midnight, and weeks on Monday.
+    #[arg(long, value_name = "PERIOD", conflicts_with = "once", value_parser = parse_period)]
+    pub(crate) once_per: Option<Period>,
+
+    /// Time zone of --once-per, such as Europe/Berlin [default: that of this host]
+    #[arg(hide_short_help = true, long, value_name = "ZONE")]
+    pub(crate) time_zone: Option<String>,
+
+    /// With --once or --once-per: do not repeat a run that was interrupted
+    #[arg(hide_short_help = true, long)]
+    pub(crate) at_most_once: bool,
+
+    /// Keep the lock taken for at least this long
+    #[arg(hide_short_help = true, long = "at-least", value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) min_hold: Option<Duration>,
+
+    /// Stop the command after this time, and exit with status 124
+    #[arg(hide_short_help = true, long, value_name = "DURATION", value_parser = parse_time_limit)]
+    pub(crate) time_limit: Option<Duration>,
+
+    /// If lost: term, kill or ignore
+    #[arg(
+        long,
+        value_enum,
+        default_value_t,
+        value_name = "HOW",
+        hide_possible_values = true
+    )]
+    pub(crate) on_lost: OnLost,
+
+    /// Time from TERM to KILL
+    #[arg(hide_short_help = true, long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub(crate) grace: Duration,
+
+    /// Also end the background processes of the command
+    #[arg(hide_short_help = true, long)]
+    pub(crate) end_group: bool,
+
+    /// Run the command in the process group of tenure
+    #[arg(hide_short_help = true, long)]
+    pub(crate) foreground: bool,
+
+    /// Exit status if the lock is taken
+    #[arg(short = 'E', long, value_name = "N", default_value_t = crate::exit::REFUSED)]
+    pub(crate) conflict_exit_code: u8,
+
+    /// Exit status if the lock is lost
+    #[arg(hide_short_help = true, long, value_name = "STATUS", default_value_t = crate::exit::LOST)]
+    pub(crate) lost_exit_code: u8,
+
+    /// Name of the holder that others see, with host:pid
+    #[arg(hide_short_help = true, long)]
+    pub(crate) label: Option<String>,
+
+    /// Warn if the lock has been held for longer, even with --quiet
+    #[arg(hide_short_help = true, long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) stale_after: Option<Duration>,
+
+    /// Append events to a file, as JSON lines
+    #[arg(
+        hide_short_help = true,
+        long,
+        value_name = "FILE",
+        conflicts_with = "events_fd"
+    )]
+    pub(crate) events: Option<PathBuf>,
+
+    /// Write events to an open file descriptor
+    #[arg(hide_short_help = true, long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    pub(crate) events_fd: Option<i32>,
+
+    /// Give the command the URL of the store, in TENURE_STORE
+    #[arg(hide_short_help = true, long)]
+    pub(crate) pass_store: bool,
+
+    /// Print nothing
+    #[arg(short, long, conflicts_with = "verbose")]
+    pub(crate) quiet: bool,
+
+    /// Print more messages
+    #[arg(hide_short_help = true, short, long)]
+    pub(crate) verbose: bool,
+}
+
+/// What to do with the command when its lock is lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum OnLost {
+    /// Send TERM, and KILL before another process can acquire the lock
+    #[default]
+    Term,
+    /// Send KILL at once
+    Kill,
+    /// Let the command finish
+    Ignore,
+}
+
+impl RunArgs {
+    /// Returns these arguments with `is_leader_mode` set.
+    pub(crate) fn into_lead_args(self: Box<Self>) -> RunArgs {
+        RunArgs {
+            is_leader_mode: true,
+            ..*self
+        }
+    }
+
+    /// Returns the program to run, and its arguments. As in `flock`, the variable `SHELL` selects the shell for `-c`.
+    pub(crate) fn program_and_arguments(&self) -> Vec<OsString> {
+        let Some(line) = &self.shell_line else {
+            return self.command.clone();
+        };
+        let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
+        vec![
+            shell.unwrap_or_else(|| "/bin/sh".into()),
+            "-c".into(),
+            line.clone(),
+        ]
+    }
+
+    pub(crate) fn wait_limit(&self) -> WaitLimit {
+        match self.no_wait {
+            _ if self.is_leader_mode => WaitLimit::Forever,
+            true => WaitLimit::NoWait,
+            false => self.wait,
+        }
+    }
+
+    /// Returns how many clients may hold each lock at the same time. This process counts as one of these clients.
+    pub(crate) fn holder_limit(&self) -> u32 {
+        self.limit.unwrap_or(if self.shared { u32::MAX } else { 1 })
+    }
+
+    /// Returns the names of all requested locks, sorted. Every `tenure run` acquires its locks in this order, which prevents deadlocks.
+    pub(crate) fn sorted_names(&self) -> BTreeSet<&OsStr> {
+        let names = self.also.iter().chain([&self.name]);
+        names.map(OsString::as_os_str).collect()
+    }
+}
+
+fn parse_holder_limit(text: &str) -> Result<u32, &'static str> {
+    let limit = text.parse().ok().filter(|limit| *limit > 0);
+    limit.ok_or("expected a whole number, 1 or more; for no limit, use --shared")
+}
+
+fn parse_time_limit(text: &str) -> Result<Duration, String> {
+    let limit = Some(parse_duration(text)?).filter(|limit| !limit.is_zero());
+    limit.ok_or_else(|| {
+        "the command needs more time than 0; for no limit, remove the option".to_owned()
+    })
+}
+
+fn parse_once(text: &str) -> Result<Duration, String> {
+    let time = Some(parse_duration(text)?).filter(|time| !time.is_zero());
+    time.ok_or_else(|| "say how long to remember a success, such as 30d".to_owned())
+}
+
+fn parse_period(text: &str) -> Result<Period, &'static str> {
+    text.parse()
+        .map_err(|_| "a whole number and the unit m, h, d or w, from 1m to 366d")
+}
+
+/// Returns an error message if the user gave `tenure lead` an option that only `tenure run` supports.
+pub(crate) fn error_for_unsupported_lead_option(matches: &ArgMatches) -> Option<&'static str> {
+    let (_, lead_matches) = matches
+        .subcommand()
+        .filter(|(subcommand, _)| *subcommand == "lead")?;
+    let is_given = |id: &&str| lead_matches.value_source(id) == Some(ValueSource::CommandLine);
+    match ["wait", "no_wait", "shared", "limit"]
+        .iter()
+        .find(|id| is_given(id))?
+    {
+        &"wait" | &"no_wait" => {
+            Some("tenure lead always waits without limit; remove --wait, or use tenure run")
+        }
+        _ => Some("only one host leads at a time; for --shared or --limit, use tenure run"),
+    }
+}
+
+/// Returns an error message if `--once`, `--once-per` or one of their options does not fit the rest of the command line.
+pub(crate) fn error_for_once_options(matches: &ArgMatches) -> Option<&'static str> {
+    let (subcommand @ ("run" | "lead"), matches) = matches.subcommand()? else {
+        return None;
+    };
+    let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let is_once = is_given("once") || is_given("once_per");
+    Some(if is_once && subcommand == "lead" {
+        "a leader runs again and again; for --once or --once-per, use tenure run"
+    } else if is_once && (is_given("shared") || is_given("limit")) {
+        "--once and --once-per need the lock for themselves; remove --shared and --limit"
+    } else if is_once && is_given("min_hold") {
+        "--at-least would block the retry of a failed run; --once and --once-per do not need it"
+    } else if is_given("at_most_once") && !is_once {
+        "--at-most-once needs --once or --once-per, which say how long a run is remembered"
+    } else if is_given("time_zone") && !is_given("once_per") {
+        "--time-zone applies only to --once-per"
+    } else {
+        return None;
+    })
+}
