@@ -12,9 +12,23 @@ use unicode_width::UnicodeWidthStr as _;
 use crate::exit::{CANNOT_WRITE, ExitError, ProcessExit};
 use crate::text::{cut_to_width, pad_to_width};
 
+/// The option that turns colours on or off.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct ColorArgs {
+    /// Use colours: auto, always or never
+    #[arg(
+        long,
+        value_enum,
+        default_value_t,
+        value_name = "WHEN",
+        hide_possible_values = true
+    )]
+    color: Color,
+}
+
 /// Whether to use colours.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Color {
+enum Color {
     /// Use colours on a terminal that supports them, unless NO_COLOR is set
     #[default]
     Auto,
@@ -81,12 +95,12 @@ fn json_line(value: &Value) -> String {
     line
 }
 
-impl Color {
+impl ColorArgs {
     /// Returns whether to use colours on standard output.
     pub(crate) fn is_enabled(self) -> bool {
         let is_set = |name: &str| env::var_os(name).is_some_and(|value| !value.is_empty());
         let is_dumb_terminal = env::var_os("TERM").is_some_and(|value| value == "dumb");
-        match self {
+        match self.color {
             Color::Always => true,
             Color::Never => false,
             Color::Auto => io::stdout().is_terminal() && !is_set("NO_COLOR") && !is_dumb_terminal,

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tenure::{Config, ConnectionFault, Error, Failure, Reason};
 
 use crate::exit::{self, ExitError};
-use crate::print::{Color, Style, print, print_json};
+use crate::print::{ColorArgs, Style, print, print_json};
 use crate::store::{SelectedStore, StoreArgs};
 
 /// Check whether a store is fit for locks, and suggest fixes
@@ -34,15 +34,8 @@ pub(crate) struct DoctorArgs {
     #[arg(long)]
     json: bool,
 
-    /// Use colours: auto, always or never
-    #[arg(
-        long,
-        value_enum,
-        default_value_t,
-        value_name = "WHEN",
-        hide_possible_values = true
-    )]
-    color: Color,
+    #[command(flatten)]
+    color: ColorArgs,
 }
 
 /// The result of one check.

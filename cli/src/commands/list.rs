@@ -8,7 +8,7 @@ use tenure::Listed;
 
 use crate::exit::{self, ExitError};
 use crate::lock_status::{Availability, HEADINGS, LockStatus};
-use crate::print::{Color, Style, TextTable, print, print_json};
+use crate::print::{ColorArgs, Style, TextTable, print, print_json};
 use crate::store::{SelectedStore, StoreArgs};
 
 /// List the locks that are held, and their holders
@@ -32,15 +32,8 @@ pub(crate) struct ListArgs {
     #[arg(long)]
     json: bool,
 
-    /// Use colours: auto, always or never
-    #[arg(
-        long,
-        value_enum,
-        default_value_t,
-        value_name = "WHEN",
-        hide_possible_values = true
-    )]
-    color: Color,
+    #[command(flatten)]
+    color: ColorArgs,
 }
 
 pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {

@@ -18,7 +18,7 @@ use crate::interrupt::on_interrupt;
 use crate::lock_status::LockStatus;
 use crate::output::Timestamp;
 use crate::poll::{fail_if_permanent, start_polling};
-use crate::print::{Color, print, print_json};
+use crate::print::{ColorArgs, print, print_json};
 use crate::store::{SelectedStore, StoreArgs};
 use crate::text::{cut_to_width, escape_unprintable, readable_label, unescaped_label};
 
@@ -47,15 +47,8 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     json: bool,
 
-    /// Use colours: auto, always or never
-    #[arg(
-        long,
-        value_enum,
-        default_value_t,
-        value_name = "WHEN",
-        hide_possible_values = true
-    )]
-    color: Color,
+    #[command(flatten)]
+    color: ColorArgs,
 }
 
 /// An event that the main thread handles.
