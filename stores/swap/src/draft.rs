@@ -14,11 +14,14 @@ use tenure_core::fence::DAY_US;
 use tenure_core::record::{HolderEntry, QueueEntry, Record};
 
 use crate::format::{Entry, Stored, find};
-use crate::known::{End, Known, micros};
+use crate::known::{End, Known};
 use crate::store::{Holders, Write};
+use crate::time::{Moment, WallTime, micros};
 
-/// The time for [`Record`] is never lower, so that the times at which waiters began to wait are positive.
-const MIN_WALL_TIME: u64 = 365 * DAY_US;
+const DAY: Duration = Duration::from_micros(DAY_US);
+/// The time for [`Record`] is at least this long after the epoch, so that every waiter has begun
+/// to wait after the epoch.
+const MIN_TIME_SINCE_EPOCH: Duration = DAY.saturating_mul(365);
 
 /// Every write goes to all waiters. So a waiter keeps its place for one more waiter lease for each of this many waiters before it, and
 /// writes only when its last one has begun.
@@ -62,38 +65,40 @@ pub enum Output {
 /// What a client will know about a record once its write has succeeded.
 pub(crate) struct Draft<'a, V> {
     pub(crate) known: Known<V>,
-    /// The monotonic time.
-    now: i64,
+    now: Moment,
     /// How long ago the operations were started.
     delay: Duration,
     /// The same moment as Unix time. Fences come from it. For all other purposes of [`Record`], any number would do.
-    wall_time: u64,
+    wall_time: WallTime,
     /// The wall time before it was adjusted to the last fence.
-    real_wall_time: u64,
+    real_wall_time: WallTime,
     random: &'a (dyn Fn() -> u64 + Sync),
 }
 
 impl<'a, V: Clone> Draft<'a, V> {
     pub(crate) fn new(
         known: Known<V>,
-        (started_at, now): (i64, i64),
-        wall_time: u64,
+        now: Moment,
+        delay: Duration,
+        wall_time: WallTime,
         random: &'a (dyn Fn() -> u64 + Sync),
     ) -> Draft<'a, V> {
         // `Record` refuses a fence that is more than a day ahead. But a wrong clock of one client must not keep the others out.
-        let least = known.stored.fence.unwrap_or(0).saturating_sub(DAY_US);
+        let least = WallTime::from_micros(known.stored.fence.unwrap_or(0)) - DAY;
         Draft {
             known,
             now,
-            delay: Duration::from_micros(now.abs_diff(started_at)),
-            wall_time: wall_time.max(least).max(MIN_WALL_TIME),
+            delay,
+            wall_time: wall_time
+                .max(least)
+                .max(WallTime::EPOCH + MIN_TIME_SINCE_EPOCH),
             real_wall_time: wall_time,
             random,
         }
     }
 
     pub(crate) fn apply(&mut self, operation: Operation<'_>) -> Result<Output, StoreError> {
-        let (before, time) = (self.record(), self.wall_time);
+        let (before, time) = (self.record(), self.wall_time.as_micros());
         let mut record = before.clone();
         Ok(match operation {
             Operation::Execute(command) => Output::Reply(self.execute(&before, command)),
@@ -118,7 +123,7 @@ impl<'a, V: Clone> Draft<'a, V> {
                 };
                 if is_changed {
                     let entry = |(value, keep): &(Bytes, _)| {
-                        self.new_entry(value, micros(*keep), Sharing::Exclusive)
+                        self.new_entry(value, *keep, Sharing::Exclusive)
                     };
                     self.known.stored.result = value.as_ref().map(entry);
                 }
@@ -149,7 +154,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             token
         });
         let mut record = before.clone();
-        let reply = record.execute(self.wall_time, &command);
+        let reply = record.execute(self.wall_time.as_micros(), &command);
         let granted_token = match (&reply, command.action) {
             (
                 Reply::Granted { .. },
@@ -166,7 +171,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         if self.known.foreign_holder(self.now).is_none() {
             let is_due = |token: &&[u8]| {
                 let entry = find(&self.known.stored.queue, token);
-                entry.is_none_or(|it| self.known.end(it).left(self.now) <= it.turn_length_us())
+                entry.is_none_or(|it| self.known.end(it).left(self.now) <= it.turn_length())
             };
             let restarted = [
                 granted_token.as_deref(),
@@ -193,26 +198,27 @@ impl<'a, V: Clone> Draft<'a, V> {
     /// Returns the record with end times.
     fn record(&self) -> Record {
         let (known, stored) = (&self.known, &self.known.stored);
-        let until = |entry: &Entry| match entry.duration_us {
-            u64::MAX => u64::MAX,
-            _ => (self.wall_time).saturating_add(known.end(entry).left(self.now)),
+        let until = |entry: &Entry| match entry.is_endless() {
+            true => WallTime::NEVER,
+            false => self.wall_time + known.end(entry).left(self.now),
         };
         let holder = |entry: &Entry| HolderEntry {
             token: (&entry.value).into(),
-            until: until(entry),
+            until: until(entry).as_micros(),
             sharing: entry.sharing(),
         };
         // The stored order counts. So each waiter has joined before the one behind it.
-        let mut age = -1;
+        let mut least_age = Duration::ZERO;
         let mut queue = Vec::from_iter(stored.queue.iter().rev().map(|entry| {
             let joined_at = known.joined_at.get(&entry.value);
-            let own_age = joined_at.map_or(0, |at| self.now - at);
-            age = own_age.min(MIN_WALL_TIME as i64 / 2).max(age + 1);
+            let own_age = joined_at.map_or(Duration::ZERO, |at| self.now.saturating_since(*at));
+            let age = own_age.min(MIN_TIME_SINCE_EPOCH / 2).max(least_age);
+            least_age = age + Duration::from_micros(1);
             QueueEntry {
                 token: (&entry.value).into(),
-                joined_at: self.wall_time.saturating_add_signed(-age),
-                until: until(entry),
-                lease: Duration::from_micros(entry.turn_length_us()),
+                joined_at: (self.wall_time - age).as_micros(),
+                until: until(entry).as_micros(),
+                lease: entry.turn_length(),
                 sharing: entry.sharing(),
             }
         }));
@@ -226,7 +232,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             queue,
             fence: stored.fence,
             force_release_marker: (stored.marker.as_ref())
-                .map(|marker| ((&marker.value).into(), until(marker))),
+                .map(|marker| ((&marker.value).into(), until(marker).as_micros())),
         }
     }
 
@@ -250,6 +256,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             return;
         }
         let (old, time) = (self.known.stored.clone(), self.wall_time);
+        let time_until = |end| WallTime::from_micros(end).saturating_since(time);
         let mut stored = Stored {
             result: old.result,
             fence: after.fence,
@@ -260,7 +267,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             let is_same = before.holders.contains(holder) && !is_restarted(&holder.token);
             let entry = match find(&old.holders, &holder.token).filter(|_| is_same) {
                 Some(entry) => entry.clone(),
-                None => self.new_entry(&holder.token, holder.until - time, holder.sharing),
+                None => self.new_entry(&holder.token, time_until(holder.until), holder.sharing),
             };
             stored.holders.push(entry);
         }
@@ -274,19 +281,18 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
         stored.marker = match after.force_release_marker {
             marker if marker == before.force_release_marker => old.marker,
-            marker => {
-                marker.map(|(text, until)| self.new_entry(&text, until - time, Sharing::Exclusive))
-            }
+            marker => marker
+                .map(|(text, until)| self.new_entry(&text, time_until(until), Sharing::Exclusive)),
         };
         self.known.stored = stored;
     }
 
     /// Returns an entry that starts now. It has no timer yet.
-    fn new_entry(&mut self, value: &[u8], duration_us: u64, sharing: Sharing) -> Entry {
+    fn new_entry(&mut self, value: &[u8], duration: Duration, sharing: Sharing) -> Entry {
         let entry = Entry {
             value: value.to_vec(),
             write_id: (self.random)(),
-            duration_us,
+            duration_us: micros(duration),
             max_holders: sharing.is_shared().then(|| sharing.max_holders()),
             ..Entry::default()
         };
@@ -296,15 +302,17 @@ impl<'a, V: Clone> Draft<'a, V> {
     }
 
     fn new_waiter(&mut self, waiter: &QueueEntry, place: usize) -> Entry {
-        let waited = self.wall_time - waiter.joined_at;
+        let waited = self
+            .wall_time
+            .saturating_since(WallTime::from_micros(waiter.joined_at));
         let joined_at = self.known.joined_at.entry(waiter.token.to_vec());
-        let joined_at = *joined_at.or_insert(self.now.saturating_sub_unsigned(waited));
-        let extra_leases = (place / WAITERS_PER_EXTRA_LEASE).min(MAX_EXTRA_LEASES) as u64;
-        let lease = micros(waiter.lease);
+        let joined_at = *joined_at.or_insert(self.now - waited);
+        let extra_leases = (place / WAITERS_PER_EXTRA_LEASE).min(MAX_EXTRA_LEASES) as u32;
+        let duration = waiter.lease * (1 + extra_leases);
         Entry {
-            waited_us: self.now.abs_diff(joined_at),
-            turn_us: (extra_leases > 0).then_some(lease),
-            ..self.new_entry(&waiter.token, lease * (1 + extra_leases), waiter.sharing)
+            waited_us: micros(self.now.saturating_since(joined_at)),
+            turn_us: (extra_leases > 0).then_some(micros(waiter.lease)),
+            ..self.new_entry(&waiter.token, duration, waiter.sharing)
         }
     }
 
@@ -322,7 +330,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         let (known, now) = (&mut self.known, self.now);
         let time_to_end = |entries: &mut dyn Iterator<Item = &Entry>| {
             let end = entries.map(|entry| known.end(entry).at).max();
-            Duration::from_micros(end.map_or(0, |end| end.max(now).abs_diff(now)))
+            end.unwrap_or(now).saturating_since(now)
         };
         let holders = match &known.stored.holders {
             holders if *holders == old.stored.holders => Holders::Same,
@@ -333,11 +341,9 @@ impl<'a, V: Clone> Draft<'a, V> {
             },
         };
         // The next fence after a deletion comes from a wall clock, so all wall clocks must have passed this fence first.
-        let fence_end = known
-            .stored
-            .fence
-            .map_or(0, |fence| fence.saturating_add(micros(wall_time_allowance)));
-        let keep_fence_for = Duration::from_micros(fence_end.saturating_sub(self.real_wall_time));
+        let fence = known.stored.fence.map(WallTime::from_micros);
+        let fence_end = fence.map_or(WallTime::EPOCH, |fence| fence + wall_time_allowance);
+        let keep_fence_for = fence_end.saturating_since(self.real_wall_time);
         let keep_for = time_to_end(&mut known.stored.entries()).max(keep_fence_for);
         known.exists = !keep_for.is_zero();
         if !known.exists {

@@ -19,9 +19,9 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 use crate::draft::{Operation, Output};
-use crate::known::micros;
 use crate::records::{Records, timed_out};
 use crate::store::{Clock, SwapStore};
+use crate::time::micros;
 
 /// Watches report changes at once. The regular call of [`Engine::changes`] only starts and ends them.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);

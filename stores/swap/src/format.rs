@@ -1,5 +1,7 @@
 //! The stored form of a record: one byte with the version of the format, and a message in the encoding of Protocol Buffers.
 
+use std::time::Duration;
+
 use prost::Message;
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
@@ -101,8 +103,20 @@ impl Stored {
 }
 
 impl Entry {
-    pub(crate) fn turn_length_us(&self) -> u64 {
-        self.turn_us.unwrap_or(self.duration_us)
+    pub(crate) fn duration(&self) -> Duration {
+        Duration::from_micros(self.duration_us)
+    }
+
+    pub(crate) fn is_endless(&self) -> bool {
+        self.duration_us == u64::MAX
+    }
+
+    pub(crate) fn waited(&self) -> Duration {
+        Duration::from_micros(self.waited_us)
+    }
+
+    pub(crate) fn turn_length(&self) -> Duration {
+        self.turn_us.map_or(self.duration(), Duration::from_micros)
     }
 
     pub(crate) fn sharing(&self) -> Sharing {

@@ -1,6 +1,4 @@
 //! What one client knows about the record of a lock: its last state, when its entries end, and whether a request must hear of a change.
-//!
-//! All times here are microseconds on the client's monotonic clock.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -10,15 +8,13 @@ use tenure_client::engine::StoreError;
 
 use crate::format::{Entry, Stored, Timer, find};
 use crate::store::{Loaded, Occupant};
-
-/// A time before every reading of the clock.
-const LONG_AGO: i64 = i64::MIN / 4;
+use crate::time::{Moment, micros};
 
 /// Waiters try again when the lease of the holder ends, and by default every 10 s.
-const TIME_FOR_NEXT_ATTEMPT_US: i64 = 20_000_000;
+const TIME_FOR_NEXT_ATTEMPT: Duration = Duration::from_secs(20);
 
 /// A holder starts no watch until its last command is this old.
-const SHORT_HOLD_US: i64 = 100_000;
+const SHORT_HOLD: Duration = Duration::from_millis(100);
 
 /// Each write goes to every watch. So waiters further back learn of their places only from the attempts that keep them.
 const MAX_WATCHING_WAITERS: usize = 32;
@@ -35,9 +31,9 @@ pub(crate) struct Known<V> {
     /// The end of each entry, by its write id.
     pub(crate) ends: BTreeMap<u64, End>,
     /// When each waiter began to wait. If that is uncertain, this is the earliest possible time, so that nobody overtakes the waiter.
-    pub(crate) joined_at: BTreeMap<Vec<u8>, i64>,
+    pub(crate) joined_at: BTreeMap<Vec<u8>, Moment>,
     /// When this state was last known to be current.
-    pub(crate) confirmed_at: Option<i64>,
+    pub(crate) confirmed_at: Option<Moment>,
     /// The tokens of this client among the holders.
     pub(crate) own_holders: Vec<Vec<u8>>,
     /// The tokens of this client in the queue.
@@ -45,7 +41,7 @@ pub(crate) struct Known<V> {
     /// The holders because of which the last attempt was refused.
     pub(crate) awaited: Option<Vec<Vec<u8>>>,
     /// A request that still waits makes its next attempt before this time.
-    awaited_until: i64,
+    awaited_until: Moment,
     /// Whether the last attempt was that of a fair request.
     pub(crate) is_fair: bool,
     /// Whether something has happened to a token of this client that its request does not know yet.
@@ -56,17 +52,17 @@ pub(crate) struct Known<V> {
 #[derive(Clone, Copy)]
 pub(crate) struct End {
     /// The entry has certainly ended at this time.
-    pub(crate) at: i64,
+    pub(crate) at: Moment,
     /// What its timer says. This is only reported to callers.
-    estimate: i64,
+    estimate: Moment,
     /// Whether this client has written the entry. If so, the timer cannot tell it anything.
     is_own: bool,
 }
 
 impl End {
     /// Returns the end of an entry whose write id is new to this client. Its holder began to count earlier, so it stops earlier.
-    pub(crate) fn after(now: i64, entry: &Entry, is_own: bool) -> End {
-        let at = now.saturating_add_unsigned(entry.duration_us);
+    pub(crate) fn after(now: Moment, entry: &Entry, is_own: bool) -> End {
+        let at = now + entry.duration();
         End {
             at,
             estimate: at,
@@ -75,10 +71,10 @@ impl End {
     }
 
     /// Returns the likely time that is left. It is 0 only if the entry has certainly ended.
-    pub(crate) fn left(self, now: i64) -> u64 {
+    pub(crate) fn left(self, now: Moment) -> Duration {
         let is_useful = now < self.estimate && self.estimate < self.at;
         let end = if is_useful { self.estimate } else { self.at };
-        end.saturating_sub(now).max(0).unsigned_abs()
+        end.saturating_since(now)
     }
 }
 
@@ -87,7 +83,7 @@ impl<V> Known<V> {
     pub(crate) fn load(
         &mut self,
         loaded: Loaded<V>,
-        now: i64,
+        now: Moment,
         is_prompt: bool,
     ) -> Result<(), StoreError> {
         let stored = loaded.bytes.as_deref().map(Stored::from_bytes);
@@ -111,12 +107,12 @@ impl<V> Known<V> {
             let end = End::after(now, entry, false);
             self.ends.entry(entry.write_id).or_insert(end);
         }
-        let previous_look = self.confirmed_at.replace(now).unwrap_or(LONG_AGO);
+        let previous_look = self.confirmed_at.replace(now).unwrap_or(Moment::LONG_AGO);
         let written_at = if is_prompt { now } else { previous_look };
         for waiter in &self.stored.queue {
-            let joined_at = written_at.saturating_sub_unsigned(waiter.waited_us);
+            let joined_at = written_at - waiter.waited();
             let known = self.joined_at.entry(waiter.value.clone());
-            known.or_insert(joined_at.max(LONG_AGO));
+            known.or_insert(joined_at.max(Moment::LONG_AGO));
         }
         self.has_news |= self.forget_removed_entries();
         Ok(())
@@ -150,17 +146,17 @@ impl<V> Known<V> {
         self.ends[&entry.write_id]
     }
 
-    pub(crate) fn is_running(&self, entry: &Entry, now: i64) -> bool {
+    pub(crate) fn is_running(&self, entry: &Entry, now: Moment) -> bool {
         self.end(entry).at > now
     }
 
     /// Returns the holder that is another program, unless its lease has ended.
-    pub(crate) fn foreign_holder(&self, now: i64) -> Option<&Entry> {
+    pub(crate) fn foreign_holder(&self, now: Moment) -> Option<&Entry> {
         (self.foreign.as_ref()).filter(|entry| self.is_running(entry, now))
     }
 
     /// Returns the write ids and the timers of the entries that may have ended without this client knowing.
-    pub(crate) fn timers_to_ask(&self, now: i64) -> impl Iterator<Item = (u64, Timer)> {
+    pub(crate) fn timers_to_ask(&self, now: Moment) -> impl Iterator<Item = (u64, Timer)> {
         let entries = self.stored.entries().chain(&self.foreign);
         entries
             .filter(move |entry| self.is_running(entry, now) && !self.end(entry).is_own)
@@ -168,9 +164,9 @@ impl<V> Known<V> {
     }
 
     /// Records what the store has said about the timer of an entry.
-    pub(crate) fn set_time_left(&mut self, write_id: u64, left: Duration, now: i64) {
+    pub(crate) fn set_time_left(&mut self, write_id: u64, left: Duration, now: Moment) {
         if let Some(end) = self.ends.get_mut(&write_id) {
-            end.estimate = now.saturating_add_unsigned(micros(left));
+            end.estimate = now + left;
             if left.is_zero() {
                 end.at = end.at.min(now);
             }
@@ -183,16 +179,16 @@ impl<V> Known<V> {
     }
 
     /// Records an attempt. The engine does not learn when a request stops waiting, except that its attempts stop.
-    pub(crate) fn set_attempt_time(&mut self, now: i64) {
+    pub(crate) fn set_attempt_time(&mut self, now: Moment) {
         let holders = self.stored.holders.iter().chain(&self.foreign);
         let lease_end = holders
             .map(|holder| self.end(holder).at)
-            .fold(now, i64::max);
-        self.awaited_until = lease_end.saturating_add(TIME_FOR_NEXT_ATTEMPT_US);
+            .fold(now, Moment::max);
+        self.awaited_until = lease_end + TIME_FOR_NEXT_ATTEMPT;
     }
 
     /// Returns whether a request of this client holds the lock or waits for it.
-    pub(crate) fn is_in_use(&self, now: i64) -> bool {
+    pub(crate) fn is_in_use(&self, now: Moment) -> bool {
         let has_own = !self.own_holders.is_empty() || !self.own_waiters.is_empty();
         let mut entries = self
             .stored
@@ -205,8 +201,8 @@ impl<V> Known<V> {
     }
 
     /// Returns whether the lock must be watched. For a short hold, a watch would only echo this client's own writes.
-    pub(crate) fn needs_watch(&self, now: i64) -> bool {
-        let is_new = self.confirmed_at.is_some_and(|at| now < at + SHORT_HOLD_US);
+    pub(crate) fn needs_watch(&self, now: Moment) -> bool {
+        let is_new = self.confirmed_at.is_some_and(|at| now < at + SHORT_HOLD);
         let is_short_hold = is_new && !self.is_fair && self.awaited.is_none();
         let mut queue = self.stored.queue.iter();
         let place = queue.position(|waiter| self.own_waiters.contains(&waiter.value));
@@ -231,9 +227,4 @@ impl<V> Known<V> {
         }
         mem::take(&mut self.has_news)
     }
-}
-
-/// Returns a duration in microseconds, or the highest number.
-pub fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

@@ -15,10 +15,11 @@ mod format;
 mod known;
 mod records;
 mod store;
+mod time;
 
 pub use draft::{Operation, Output};
 pub use engine::{Server, SwapEngine, SystemClock};
 pub use format::Timer;
-pub use known::micros;
 pub use records::Records;
 pub use store::{Change, Clock, Foreign, Holders, Loaded, Occupant, SwapStore, Swapped, Write};
+pub use time::micros;

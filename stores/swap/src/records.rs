@@ -7,11 +7,11 @@ use std::{iter, mem};
 use futures_lite::future;
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, Reply, StoreError};
-use tenure_core::time::Tick;
 
 use crate::draft::{Draft, Operation, Output};
-use crate::known::{Known, micros};
+use crate::known::Known;
 use crate::store::{Clock, Holders, Loaded, SwapStore, Swapped, Write};
+use crate::time::{Moment, WallTime, micros};
 
 /// After its first conflict, a waiter pauses for at most this long. The limit doubles with each further conflict, up to five times.
 const FIRST_PAUSE: Duration = Duration::from_millis(4);
@@ -29,7 +29,7 @@ pub struct Records<S: SwapStore, C> {
     /// The size at which `known` is cleaned up next.
     max_known: usize,
     /// The watched keys, each with the time of its last use.
-    watched: BTreeMap<Vec<u8>, i64>,
+    watched: BTreeMap<Vec<u8>, Moment>,
     /// The keys whose requests must look at their locks again.
     changed: BTreeSet<Vec<u8>>,
     /// Whether an attempt was refused for a key that is not watched yet.
@@ -197,15 +197,16 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     async fn plan<'a>(
         &mut self,
         group: &Group<'a>,
-        started_at: i64,
+        started_at: Moment,
     ) -> Result<Result<Plan<'a, S::Version>, Outputs>, StoreError> {
         let (now, clock) = (self.now(), &self.clock);
         let random = || clock.random();
         let old = self.known.entry(group.key.to_vec()).or_default();
         let mut draft = Draft::new(
             old.clone(),
-            (started_at, now),
-            self.store.wall_time(),
+            now,
+            now.saturating_since(started_at),
+            WallTime::from_micros(self.store.wall_time()),
             &random,
         );
         let operations = group.operations.iter();
@@ -230,8 +231,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         };
         for entry in known.stored.entries_mut() {
             if entry.timer.is_none() {
-                let duration = Duration::from_micros(entry.duration_us);
-                entry.timer = Some(self.store.timer(duration).await?);
+                entry.timer = Some(self.store.timer(entry.duration()).await?);
             }
         }
         write.bytes = known.exists.then(|| known.stored.to_bytes());
@@ -291,7 +291,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             }
         }
         self.watched.retain(|key, used_at| {
-            let is_kept = now.abs_diff(*used_at) < micros(WATCH_LINGER);
+            let is_kept = now.saturating_since(*used_at) < WATCH_LINGER;
             if !is_kept {
                 self.store.unwatch(key);
             }
@@ -323,7 +323,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             let Some(known) = self.known.get_mut(&*change.key) else {
                 continue;
             };
-            let received_at = tick_micros(change.received_at);
+            let received_at = Moment::from(change.received_at);
             known.has_news |= match change.loaded {
                 Some(loaded) if (1..=known.revision).contains(&loaded.revision) => false,
                 Some(loaded) => known.load(loaded, received_at, change.is_prompt).is_err(),
@@ -350,13 +350,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
     }
 
-    fn now(&self) -> i64 {
-        tick_micros(self.clock.now())
+    fn now(&self) -> Moment {
+        Moment::from(self.clock.now())
     }
-}
-
-fn tick_micros(tick: Tick) -> i64 {
-    i64::try_from(tick.as_micros()).unwrap_or(i64::MAX)
 }
 
 fn is_refusal(output: &Result<Output, StoreError>) -> bool {
