@@ -55,6 +55,8 @@ pub mod engine;
 mod error;
 mod escape;
 pub mod fence;
+#[doc(hidden)]
+pub mod internal;
 mod memory;
 mod metric_name;
 mod observer;

@@ -16,6 +16,7 @@ use super::parameters::Meaning::{Allows, Choice, Ignored, Own, Refused, Sets, Ti
 use super::parameters::{COMMON, FALSE, POOLS, TIMEOUTS, TRUE, Table};
 use super::settings::{Settings, meaning_of};
 use super::text::{decode_leniently, encode, parse_port, refuse_invisible, split_port};
+use super::tls_mode::TlsMode;
 use super::{Environment, Input, Url, kinds};
 
 const DEFAULT_PORT: u16 = 1521;
@@ -321,10 +322,10 @@ fn resolve_tls(settings: &mut Settings) -> Result<(), String> {
         (Some("tcp"), Some(_)) => {
             return Err("the URL names a wallet, but turns TLS off; use the protocol tcps, or remove the wallet".into());
         }
-        (Some("tcp") | None, None) => "off",
-        _ => "verify-full",
+        (Some("tcp") | None, None) => TlsMode::Off,
+        _ => TlsMode::VerifyFull,
     };
-    settings.set("tls", mode);
+    settings.set("tls", mode.name());
     Ok(())
 }
 

@@ -4,13 +4,16 @@ use super::settings::Settings;
 
 /// How a connection is protected, from the weakest to the strongest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum TlsMode {
+pub enum TlsMode {
+    /// Does not encrypt.
     Off,
     /// Encrypts if the server offers it, and checks nothing.
     Prefer,
+    /// Always encrypts, and checks nothing.
     EncryptOnly,
     /// Checks that a trusted authority has signed the certificate, but not its name.
     VerifyChain,
+    /// Checks the authority and the name of the certificate.
     #[default]
     VerifyFull,
 }
@@ -46,7 +49,18 @@ impl TlsMode {
         }
     }
 
-    fn named(name: &str) -> Option<TlsMode> {
+    /// Returns whether the client asks the server for TLS.
+    pub fn uses_tls(self) -> bool {
+        match self {
+            TlsMode::Off => false,
+            TlsMode::Prefer | TlsMode::EncryptOnly | TlsMode::VerifyChain | TlsMode::VerifyFull => {
+                true
+            }
+        }
+    }
+
+    /// Returns the mode for a value of the parameter `tls`.
+    pub fn named(name: &str) -> Option<TlsMode> {
         TlsMode::ALL.into_iter().find(|mode| mode.name() == name)
     }
 

@@ -211,9 +211,9 @@ impl Dialer {
             .parse()
             .map_err(|_| wrong("check the port".to_owned()))?;
         #[cfg(feature = "tls")]
-        let tls = match url.setting("tls") {
-            Some("off") => None,
-            _ => {
+        let tls = match tenure_client::internal::tls_mode(url).uses_tls() {
+            false => None,
+            true => {
                 let mut config = tenure_client::Tls::config_for_database(url).map_err(|text| {
                     wrong(format!("check the files in ca, cert and key; {text}"))
                 })?;

@@ -26,6 +26,7 @@ mod timers;
 mod watch;
 
 use tenure_client::engine::{Engine, open_with};
+use tenure_client::internal::tls_mode;
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, Error, Locks, Reason};
 use tenure_swap::{SwapEngine, SystemClock};
@@ -50,7 +51,7 @@ pub fn engine(config: &Config, clock: SystemClock) -> Result<impl Engine + use<>
     let Some(url) = config.database().filter(|url| url.kind() == "etcd") else {
         return refuse("these settings name no etcd cluster: use a URL such as etcd://a,b,c");
     };
-    if config.tls_mode() != "off" && !cfg!(feature = "tls") {
+    if tls_mode(url).uses_tls() && !cfg!(feature = "tls") {
         return refuse("the URL asks for TLS; enable the feature `tls`");
     }
     let store = store::Etcd::new(url.clone(), keys::Keys::new(config)?, clock.clone());

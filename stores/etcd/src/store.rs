@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
+use tenure_client::internal::tls_mode;
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::fence::DAY_US;
 use tenure_swap::{Change, Holders, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write};
@@ -300,9 +301,9 @@ impl Server for Etcd {
 
     async fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let (connection, key) = (self.connection()?, self.keys.timer(0));
-        let encryption = match self.url.setting("tls") {
-            Some("off") => "none",
-            _ => "tls",
+        let encryption = match tls_mode(&self.url).uses_tls() {
+            false => "none",
+            true => "tls",
         };
         let mut facts = vec![("encryption", encryption.to_owned())];
         let oldest = Range {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mysql_async::Error::{Driver, Io};
 use mysql_async::{Conn, DriverError, Opts, OptsBuilder};
 use tenure_client::engine::StoreError;
+use tenure_client::internal::{TlsMode, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
 
 use crate::error;
@@ -59,22 +60,25 @@ impl Address {
             .wait_timeout(Some(u32::MAX as usize))
             .tcp_keepalive(keepalive)
             .prefer_socket(false);
-        let mode = url
-            .setting("tls")
-            .filter(|_| url.setting("socket").is_none());
-        let encrypted = match mode.unwrap_or("off") {
-            "off" => None,
+        let mode = match url.setting("socket") {
+            Some(_) => TlsMode::Off,
+            None => tls_mode(url),
+        };
+        let encrypted = match mode {
+            TlsMode::Off => None,
             #[cfg(feature = "tls")]
-            mode => Some(
-                plain
-                    .clone()
-                    .ssl_opts(crate::tls::settings(url, mode).map_err(input)?)
-                    .into(),
-            ),
+            TlsMode::Prefer | TlsMode::EncryptOnly | TlsMode::VerifyChain | TlsMode::VerifyFull => {
+                Some(
+                    plain
+                        .clone()
+                        .ssl_opts(crate::tls::settings(url, mode).map_err(input)?)
+                        .into(),
+                )
+            }
             #[cfg(not(feature = "tls"))]
-            "prefer" => None,
+            TlsMode::Prefer => None,
             #[cfg(not(feature = "tls"))]
-            _ => {
+            TlsMode::EncryptOnly | TlsMode::VerifyChain | TlsMode::VerifyFull => {
                 return Err(input(
                     "build tenure-mysql with the feature `tls`, which this URL needs".into(),
                 ));
@@ -83,7 +87,7 @@ impl Address {
         Ok(Address {
             plain: plain.into(),
             encrypted,
-            is_tls_optional: mode == Some("prefer"),
+            is_tls_optional: mode == TlsMode::Prefer,
             lacks_tls: false,
         })
     }

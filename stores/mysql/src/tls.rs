@@ -6,17 +6,22 @@ use std::path::PathBuf;
 use mysql_async::{ClientIdentity, DriverError, Error, IoError, Opts, SslOpts};
 use rustls::RootCertStore;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::TlsMode;
 use tenure_client::{DatabaseUrl, StoreFault, Tls};
 
 /// The driver skips the check of the name only if the error of that check contains this word, which rustls does not write. But rustls
 /// quotes the name that was expected. It checks the name last, so no other error is skipped.
 const ANY_NAME: &str = "NotValidForName";
 
-/// Returns the settings for a value of the parameter `tls`.
-pub(crate) fn settings(url: &DatabaseUrl, mode: &str) -> Result<SslOpts, String> {
+/// Returns the settings for a mode that uses TLS.
+pub(crate) fn settings(url: &DatabaseUrl, mode: TlsMode) -> Result<SslOpts, String> {
     Tls::install_provider_for_driver();
     let file = |name| url.setting(name).map(PathBuf::from);
-    let checks_chain = mode.starts_with("verify");
+    let (checks_chain, skips_only_name) = match mode {
+        TlsMode::Off | TlsMode::Prefer | TlsMode::EncryptOnly => (false, false),
+        TlsMode::VerifyChain => (true, true),
+        TlsMode::VerifyFull => (true, false),
+    };
     // The driver reads the files for each connection. Report a wrong path at once.
     for file in ["ca", "cert", "key"].into_iter().filter_map(file) {
         fs::read(&file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
@@ -27,9 +32,9 @@ pub(crate) fn settings(url: &DatabaseUrl, mode: &str) -> Result<SslOpts, String>
         None => Vec::new(),
     };
     let identity = file("cert").zip(file("key"));
-    let name = match mode {
-        "verify-chain" => Some(ANY_NAME),
-        _ => url.setting("server_name"),
+    let name = match skips_only_name {
+        true => Some(ANY_NAME),
+        false => url.setting("server_name"),
     };
     // The driver needs some authority even if it checks nothing.
     let is_replaced =
@@ -41,7 +46,7 @@ pub(crate) fn settings(url: &DatabaseUrl, mode: &str) -> Result<SslOpts, String>
             identity.map(|(cert, key)| ClientIdentity::new(cert.into(), key.into())),
         )
         .with_danger_tls_hostname_override(name.map(str::to_owned))
-        .with_danger_skip_domain_validation(mode == "verify-chain")
+        .with_danger_skip_domain_validation(skips_only_name)
         .with_danger_accept_invalid_certs(!checks_chain))
 }
 

@@ -3,6 +3,7 @@
 use std::iter::zip;
 use std::sync::Arc;
 
+use tenure_client::internal::tls_mode;
 use tenure_client::{Config, DatabaseUrl, Error, Reason};
 
 use crate::connection::AbandonedThreads;
@@ -36,7 +37,7 @@ pub(crate) fn of(config: &Config) -> Result<Vec<Arc<Address>>, Error> {
             .set_wallet_location(folder)
             .set_wallet_password(password);
     }
-    let has_tls = url.setting("tls") == Some("verify-full");
+    let has_tls = tls_mode(url).uses_tls();
     let list = |name| url.setting(name).unwrap_or_default().split(',');
     let address = |(host, port)| {
         let descriptor = descriptor(url, has_tls, host, port);

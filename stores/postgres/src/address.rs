@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use tenure_client::internal::{TlsMode, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
@@ -58,14 +59,21 @@ impl Address {
                     .map_err(|_| input("`hostaddr` in the URL is not an IP address"))?;
                 host.config.hostaddr(address);
             }
-            // As in psql, the mode does not count for a socket.
-            let mode = url.setting("tls").filter(|_| !host.is_socket());
-            host.config.ssl_mode(match mode {
-                None | Some("off") => SslMode::Disable,
-                Some("prefer") => SslMode::Prefer,
-                _ if cfg!(feature = "tls") => SslMode::Require,
-                _ => return Err(input("TLS is not compiled in; enable the feature `tls` of the crate tenure-postgres")),
-            });
+            let mode = match tls_mode(url) {
+                // As in psql, the mode does not count for a socket.
+                _ if host.is_socket() => SslMode::Disable,
+                TlsMode::Off => SslMode::Disable,
+                TlsMode::Prefer => SslMode::Prefer,
+                TlsMode::EncryptOnly | TlsMode::VerifyChain | TlsMode::VerifyFull => {
+                    SslMode::Require
+                }
+            };
+            if mode == SslMode::Require && !cfg!(feature = "tls") {
+                return Err(input(
+                    "TLS is not compiled in; enable the feature `tls` of the crate tenure-postgres",
+                ));
+            }
+            host.config.ssl_mode(mode);
             hosts.push(host);
         }
         Ok(Address {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tenure_client::engine::StoreError;
+use tenure_client::internal::{TlsMode, tls_mode};
 use tenure_client::{Config, DatabaseUrl, Error, Reason, StoreFault, Tls};
 use tiberius::error::Error as DriverError;
 use tiberius::{AuthMethod, EncryptionLevel, SqlBrowser as _};
@@ -51,7 +52,7 @@ impl Address {
             ));
         }
         Tls::install_provider_for_driver();
-        if url.setting("tls") != Some("off") {
+        if tls_mode(url).uses_tls() {
             // The driver reads the files for each connection. Report a wrong one at once.
             Tls::config_for_database(url).map_err(|text| invalid(&text))?;
         }
@@ -61,10 +62,11 @@ impl Address {
     /// Connects and logs in. Also returns whether the connection is encrypted.
     pub(crate) async fn log_in(&self) -> Result<(Client, bool), StoreError> {
         let setting = |name| self.url.setting(name).unwrap_or_default();
+        let mode = tls_mode(&self.url);
         let mut target = Target {
             server: setting("host").to_owned(),
             port: setting("port").parse().ok(),
-            is_encrypted: setting("tls") != "off",
+            is_encrypted: mode.uses_tls(),
         };
         for _ in 0..=MAX_REDIRECTS {
             let settings = self.settings(&target)?;
@@ -74,7 +76,7 @@ impl Address {
                 Err(DriverError::Routing { host, port }) => {
                     (target.server, target.port) = (host, Some(port));
                 }
-                Err(error) if error::lacks_tls(&error) && setting("tls") == "prefer" => {
+                Err(error) if error::lacks_tls(&error) && mode == TlsMode::Prefer => {
                     target.is_encrypted = false;
                 }
                 Err(error) => return Err(error::of_login(&error)),
@@ -126,13 +128,14 @@ impl Address {
             _ => EncryptionLevel::Required,
         });
         settings.hostname_in_certificate(setting("server_name").unwrap_or(target.host()));
-        match (setting("tls"), setting("ca")) {
-            (Some("off" | "prefer" | "encrypt-only"), _) => settings.trust_cert(),
-            (_, Some(file)) => settings.trust_cert_ca_bundle(fs::read(file).map_err(|error| {
-                let text = format!("restore the file in ca: {file} cannot be read: {error}");
-                StoreError::new(StoreFault::Io, text)
-            })?),
-            (_, None) => {}
+        match (tls_mode(&self.url), setting("ca")) {
+            (TlsMode::Off | TlsMode::Prefer | TlsMode::EncryptOnly, _) => settings.trust_cert(),
+            (TlsMode::VerifyChain | TlsMode::VerifyFull, Some(file)) => settings
+                .trust_cert_ca_bundle(fs::read(file).map_err(|error| {
+                    let text = format!("restore the file in ca: {file} cannot be read: {error}");
+                    StoreError::new(StoreFault::Io, text)
+                })?),
+            (TlsMode::VerifyChain | TlsMode::VerifyFull, None) => {}
         }
         if let Some((chain, key)) = setting("cert").zip(setting("key")) {
             settings.client_certificate(chain, key);

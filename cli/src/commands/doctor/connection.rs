@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use tenure::runtime::Endpoint;
 use tenure::{Config, StoreInfo};
+use tenure_client::internal::TlsMode;
 
 use super::Check;
 use super::facts::{split_address, with_prefix};
@@ -11,10 +12,10 @@ use super::facts::{split_address, with_prefix};
 /// Checks that the connection is encrypted, and the server's certificate checked, if the server is on another machine. Returns `None` for
 /// a file, and for a database that has not answered.
 pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Option<Check> {
-    let mode = config.tls_mode();
+    let mode = TlsMode::named(config.tls_mode())?;
     let (encryption, is_local, fix) = match config.endpoint() {
         Some(Endpoint::Tcp { host, .. }) => {
-            let encryption = if mode == "off" { "none" } else { "tls" };
+            let encryption = if mode.uses_tls() { "tls" } else { "none" };
             let facts = |prefix| {
                 info.into_iter()
                     .flat_map(move |info| with_prefix(info, prefix))
@@ -49,8 +50,8 @@ pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Opt
             "passwords and owner tokens are sent unencrypted",
             fix,
         ),
-        (_, "verify-full") => Check::ok("tls", "the certificate is trusted"),
-        (_, "verify-chain") => Check::ok(
+        (_, TlsMode::VerifyFull) => Check::ok("tls", "the certificate is trusted"),
+        (_, TlsMode::VerifyChain) => Check::ok(
             "tls",
             "the certificate's authority is trusted; its name is not checked",
         ),
