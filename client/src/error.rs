@@ -1,6 +1,6 @@
 //! [`Error`], [`Lost`] and [`Reason`]: what went wrong, and whether a retry can help.
 
-use std::fmt;
+use std::{fmt, io};
 
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, ServerError, StoreFault};
 use tenure_core::lease::{self, Cause};
@@ -149,14 +149,32 @@ impl Error {
     }
 }
 
-/// The prefix for the message of a permanent TLS error. The client receives TLS errors only as text, and recognizes them by their prefix.
-pub(crate) const PERMANENT_TLS_ERROR_PREFIX: &str = "TLS refused: ";
-/// The prefix for the message of a temporary TLS error.
-pub(crate) const TEMPORARY_TLS_ERROR_PREFIX: &str = "TLS failed: ";
-
-pub(crate) fn is_tls_error(text: &str) -> bool {
-    text.contains(PERMANENT_TLS_ERROR_PREFIX) || text.contains(TEMPORARY_TLS_ERROR_PREFIX)
+/// An error of TLS, with its explanation. Streams carry it inside an [`io::Error`].
+#[derive(Debug)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code))]
+pub(crate) enum TlsError {
+    /// The problem remains until the settings are changed.
+    Permanent(String),
+    /// The problem can go away even if the settings stay the same.
+    Temporary(String),
 }
+
+impl TlsError {
+    pub(crate) fn inside(error: &io::Error) -> Option<&TlsError> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+impl fmt::Display for TlsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TlsError::Permanent(why) => write!(f, "TLS refused: {why}"),
+            TlsError::Temporary(why) => write!(f, "TLS failed: {why}"),
+        }
+    }
+}
+
+impl std::error::Error for TlsError {}
 
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Error {

@@ -19,7 +19,7 @@ use tenure_core::time::Tick;
 use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::config::Config;
-use crate::error::{Error, PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
+use crate::error::{Error, TlsError};
 use crate::open::open;
 use crate::runtime::traits::{Endpoint, Runtime, Stream};
 use crate::shared_state::create_shared_state;
@@ -123,6 +123,12 @@ enum Transport<S> {
     Open(S),
 }
 
+/// Why an attempt to connect has failed, with the error message.
+enum ConnectFailure {
+    TlsRefused(String),
+    Other(String),
+}
+
 impl<S: Stream> Transport<S> {
     /// Makes progress with connecting, if a connection was requested. Is ready only when such an attempt ends.
     #[inline(always)]
@@ -140,6 +146,17 @@ impl<S: Stream> Transport<S> {
         dial.as_mut()
             .poll(cx)
             .map_ok(|stream| *self = Transport::Open(stream))
+    }
+
+    /// Ends an attempt to connect that has failed with `error`.
+    #[cold]
+    fn fail(&mut self, endpoint: &Endpoint, error: &io::Error) -> ConnectFailure {
+        self.abort();
+        let text = format!("{endpoint}: {error}");
+        match TlsError::inside(error) {
+            Some(TlsError::Permanent(_)) => ConnectFailure::TlsRefused(text),
+            Some(TlsError::Temporary(_)) | None => ConnectFailure::Other(text),
+        }
     }
 
     /// Ends the connection, or the attempt to connect, and discards the bytes that the server has not received.
@@ -217,18 +234,16 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     /// the server checks the client's certificate. If the server rejects the certificate, the client only finds out when it reads.
     #[cold]
     fn handle_end_of_stream(&mut self, now: Tick, error: Option<io::Error>) {
-        if let Some(error) = error.filter(|error| is_tls_error(&error.to_string())) {
+        if let Some(error) = error.filter(|error| TlsError::inside(error).is_some()) {
             self.handle_connect_failed(now, &error);
         }
         self.redis.handle_disconnected(now);
     }
 
     fn handle_connect_failed(&mut self, now: Tick, error: &io::Error) {
-        self.transport.abort();
-        let text = format!("{}: {error}", self.endpoint);
-        match text.contains(PERMANENT_TLS_ERROR_PREFIX) {
-            true => self.redis.handle_permanent_tls_error(now, &text),
-            false => self.redis.handle_connect_failed(now, &text),
+        match self.transport.fail(&self.endpoint, error) {
+            ConnectFailure::TlsRefused(text) => self.redis.handle_permanent_tls_error(now, &text),
+            ConnectFailure::Other(text) => self.redis.handle_connect_failed(now, &text),
         }
     }
 }

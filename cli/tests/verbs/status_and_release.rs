@@ -399,3 +399,17 @@ fn status_list_and_release_work_with_a_sqlite_file() {
     assert_eq!(status, 0);
     assert!(eventually(MINUTE, || !lock.is_held()));
 }
+
+/// Checks that a missing socket counts as an unavailable store, whatever its name says.
+fn check_missing_socket(name: &str) {
+    let url = format!("redis+unix:///nonexistent/{name}");
+    for arguments in [&["run", "a", "true"][..], &["status", "a"], &["doctor"]] {
+        let (status, out, err) = output_of(&mut tenure_on(&url, arguments));
+        assert_eq!(status, 69, "{arguments:?}: {out}{err}");
+    }
+}
+
+#[test]
+fn missing_socket_that_is_named_like_a_tls_error_is_unavailable() {
+    check_missing_socket("TLS%20refused:%20x");
+}

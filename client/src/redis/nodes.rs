@@ -11,8 +11,8 @@ use std::{io, mem};
 use tenure_core::redis::{NodeId, NodeInput, NodeOutput, Output, RedisClient};
 use tenure_core::time::Tick;
 
-use super::{Dialler, MAX_READS_PER_ROUND, Transport};
-use crate::error::{PERMANENT_TLS_ERROR_PREFIX, is_tls_error};
+use super::{ConnectFailure, Dialler, MAX_READS_PER_ROUND, Transport};
+use crate::error::TlsError;
 use crate::runtime::traits::{Endpoint, Runtime, Stream};
 use crate::shared_state::machine::{MachineEvent, ReceiveResult};
 use crate::shared_state::watchers;
@@ -262,7 +262,7 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
             match read {
                 Ok(n @ 1..) => node.received(now, n),
                 // In TLS 1.3, the client learns only from a read that the server has rejected its certificate.
-                Err(error) if is_tls_error(&error.to_string()) && !node.is_up() => {
+                Err(error) if TlsError::inside(&error).is_some() && !node.is_up() => {
                     self.handle_connect_failed(now, node, &error)
                 }
                 Ok(0) | Err(_) => {
@@ -275,11 +275,9 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
     }
 
     fn handle_connect_failed(&mut self, now: Tick, node: NodeInput<'_>, error: &io::Error) {
-        self.transport.abort();
-        let text = format!("{}: {error}", self.endpoint);
-        match text.contains(PERMANENT_TLS_ERROR_PREFIX) {
-            true => node.handle_permanent_tls_error(now, &text),
-            false => node.handle_connect_failed(now, &text),
+        match self.transport.fail(&self.endpoint, error) {
+            ConnectFailure::TlsRefused(text) => node.handle_permanent_tls_error(now, &text),
+            ConnectFailure::Other(text) => node.handle_connect_failed(now, &text),
         }
     }
 }

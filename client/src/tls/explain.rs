@@ -9,7 +9,7 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 use tenure_core::error::StoreFault;
 
 use crate::engine::engine_trait::StoreError;
-use crate::error::{PERMANENT_TLS_ERROR_PREFIX, TEMPORARY_TLS_ERROR_PREFIX};
+use crate::error::TlsError;
 
 /// Two errors of the certificate parser, which rustls passes on without a type.
 pub(super) const IS_AUTHORITY: &str = "CaUsedAsEndEntity";
@@ -34,11 +34,11 @@ pub(super) fn has_cause(error: &Error, cause: &str) -> bool {
 
 /// Explains a rustls error as a database does: with the advice first.
 pub(super) fn store_error(error: &Error, name: Option<&ServerName<'_>>) -> StoreError {
-    let text = explain_error(error, name).to_string();
-    let Some(text) = text.strip_prefix(PERMANENT_TLS_ERROR_PREFIX) else {
+    let explained = explain_error(error, name);
+    let Some(TlsError::Permanent(text)) = TlsError::inside(&explained) else {
         return StoreError::new(
             StoreFault::Io,
-            format!("check that the server is running; {text}"),
+            format!("check that the server is running; {explained}"),
         );
     };
     let fault = match error {
@@ -56,8 +56,8 @@ pub(super) fn store_error(error: &Error, name: Option<&ServerName<'_>>) -> Store
 }
 
 /// Creates an error for a problem that can go away even if the settings stay the same.
-pub(super) fn temporary_error(why: impl AsRef<str>) -> io::Error {
-    io::Error::other(format!("{TEMPORARY_TLS_ERROR_PREFIX}{}", why.as_ref()))
+pub(super) fn temporary_error(why: impl Into<String>) -> io::Error {
+    io::Error::other(TlsError::Temporary(why.into()))
 }
 
 /// Explains a rustls error. `name` is the name of the server, if it is known.
@@ -97,8 +97,7 @@ pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io:
 
 /// Creates an error for a problem that remains until the settings are changed.
 pub(super) fn permanent_error(why: &str) -> io::Error {
-    let text = format!("{PERMANENT_TLS_ERROR_PREFIX}{why}");
-    io::Error::new(io::ErrorKind::InvalidData, text)
+    io::Error::new(io::ErrorKind::InvalidData, TlsError::Permanent(why.into()))
 }
 
 fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
