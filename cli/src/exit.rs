@@ -7,6 +7,9 @@ use rustix::process::{Resource, Rlimit, Signal, getpid, kill_current_process_gro
 use signal_hook::consts::SIGKILL;
 use signal_hook::low_level::emulate_default_handler;
 use tenure::{ConnectionFault, Error, Failure, Reason, ServerError, StoreFault, UnsuitableServer};
+use tenure_client::internal::{
+    AFTER_ADDRESS, NO_CONNECTION_THREAD, NO_RUNTIME_THREAD, SYSTEM_GIVES_NO,
+};
 
 pub(crate) const SUCCESS: u8 = 0;
 /// A bad option, URL, duration or name, or a URL that does not fit its server.
@@ -135,29 +138,43 @@ impl ExitError {
 const NO_THREAD: &str = "cannot start a thread";
 
 /// Returns whether an error says that the system has refused a thread or a socket. The library has no separate error for this.
-pub(crate) fn is_refusal_of_the_system(text: &str) -> bool {
-    const PARTS: [&str; 4] = [
-        NO_THREAD,
-        "the system gives no ",
-        "raise the limit for threads",
-        "raise the limit on threads",
-    ];
-    // A thread looks up the name of a host. Without it, the error names the host and the port. A busy Unix socket has the same code.
-    let again = format!(": {}", io::Error::from(Errno::AGAIN));
-    let port = text
-        .split_once(&again)
-        .and_then(|(address, _)| address.rsplit(':').next());
-    port.is_some_and(|port| port.parse::<u16>().is_ok())
-        || PARTS.iter().any(|part| text.contains(part))
+pub(crate) fn is_refusal_of_the_system(error: &Error) -> bool {
+    let (Error::Misconfigured(reason) | Error::Unavailable(reason)) = error else {
+        return false;
+    };
+    match reason {
+        Reason::Input(text) => text.starts_with(NO_THREAD) || text.starts_with(SYSTEM_GIVES_NO),
+        Reason::Failure {
+            failure: Failure::Connection(ConnectionFault::Store(_)),
+            text: Some(text),
+        } => is_advice_on_threads(text),
+        Reason::Failure {
+            text: Some(text), ..
+        } => lacks_thread_for_lookup(text),
+        _ => false,
+    }
+}
+
+/// Returns whether a text of a store begins with the advice for a refused thread.
+pub(crate) fn is_advice_on_threads(text: &str) -> bool {
+    text.starts_with(NO_RUNTIME_THREAD) || text.starts_with(NO_CONNECTION_THREAD)
+}
+
+/// Returns whether the system has refused the thread that looks up the name of a host.
+///
+/// A busy Unix socket has the same error code, so the address must be a host and a port.
+fn lacks_thread_for_lookup(text: &str) -> bool {
+    let again = format!("{AFTER_ADDRESS}{}", io::Error::from(Errno::AGAIN));
+    text.split_once(&again)
+        .and_then(|(address, _)| address.rsplit_once(':'))
+        .is_some_and(|(host, port)| !host.contains('/') && port.parse::<u16>().is_ok())
 }
 
 impl From<Error> for ExitError {
     fn from(error: Error) -> ExitError {
         let text = error.to_string();
         let (status, reason) = match &error {
-            Error::Misconfigured(_) | Error::Unavailable(_) if is_refusal_of_the_system(&text) => {
-                (OS_ERROR, "no-process")
-            }
+            _ if is_refusal_of_the_system(&error) => (OS_ERROR, "no-process"),
             Error::TimedOut { .. } => (REFUSED, "refused"),
             Error::Denied(_) => (ACCESS_DENIED, "denied"),
             Error::Misconfigured(reason) if is_wrong_setting(reason) => (USAGE, "usage"),

@@ -20,6 +20,7 @@ use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::config::Config;
 use crate::error::{Error, TlsError};
+use crate::internal::AFTER_ADDRESS;
 use crate::open::open;
 use crate::runtime::traits::{Endpoint, Runtime, Stream};
 use crate::shared_state::create_shared_state;
@@ -152,7 +153,7 @@ impl<S: Stream> Transport<S> {
     #[cold]
     fn fail(&mut self, endpoint: &Endpoint, error: &io::Error) -> ConnectFailure {
         self.abort();
-        let text = format!("{endpoint}: {error}");
+        let text = format!("{endpoint}{AFTER_ADDRESS}{error}");
         match TlsError::inside(error) {
             Some(TlsError::Permanent(_)) => ConnectFailure::TlsRefused(text),
             Some(TlsError::Temporary(_)) | None => ConnectFailure::Other(text),

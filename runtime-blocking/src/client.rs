@@ -5,6 +5,7 @@ use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use tenure_client::internal::SYSTEM_GIVES_NO;
 use tenure_client::runtime::{Driver, OwnerProcess};
 use tenure_client::{Config, Error, Reason};
 
@@ -107,7 +108,7 @@ impl SharedClient {
 }
 
 fn missing(what: &str, error: &std::io::Error) -> Error {
-    let text = format!("the system gives no {what}: {error}");
+    let text = format!("{SYSTEM_GIVES_NO} {what}: {error}");
     Error::Misconfigured(Reason::Input(text.into()))
 }
 

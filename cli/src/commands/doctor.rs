@@ -46,6 +46,8 @@ struct Check {
     detail: String,
     /// The recommended fix.
     fix: Option<String>,
+    /// Whether the system has refused a thread or a socket that the check needs.
+    is_refused_by_system: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,20 +65,17 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
     let (mut checks, connection_status) = match server::check(&store) {
         Ok(checks) => (checks, None),
         Err(error) => (
-            vec![check_from_connection_error(store.config(), &error)],
+            vec![check_from_connection_error(store.config(), &error).caused_by(&error)],
             Some(ExitError::from(error).status),
         ),
     };
     // Without threads, the results say nothing about the store.
-    let texts = Vec::from_iter(
-        checks
-            .iter()
-            .flat_map(|check| check.fix.iter().chain([&check.detail])),
-    );
-    if let Some(text) = texts
-        .into_iter()
-        .find(|text| exit::is_refusal_of_the_system(text))
-    {
+    if let Some(check) = checks.iter().find(|check| check.is_refused_by_system) {
+        let advice = check
+            .fix
+            .as_ref()
+            .filter(|fix| exit::is_advice_on_threads(fix));
+        let text = advice.unwrap_or(&check.detail);
         return Err(ExitError::new(exit::OS_ERROR, "no-process", text));
     }
     // The connection is always the first check.
@@ -181,6 +180,7 @@ impl Check {
             status: CheckStatus::Ok,
             detail: detail.into(),
             fix: None,
+            is_refused_by_system: false,
         }
     }
 
@@ -196,6 +196,14 @@ impl Check {
         Check {
             status: CheckStatus::Fail,
             ..Check::warn(name, detail, fix)
+        }
+    }
+
+    /// Records the error because of which the check has not passed.
+    fn caused_by(self, error: &Error) -> Check {
+        Check {
+            is_refused_by_system: exit::is_refusal_of_the_system(error),
+            ..self
         }
     }
 

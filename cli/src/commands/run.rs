@@ -52,7 +52,7 @@ enum RunEvent {
     /// This process is waiting for a lock, and the store has reported who holds it.
     HolderFound(Inspection),
     /// Why the store cannot be reached, or why a renewal failed. `None` when the store works again.
-    StoreProblem(Option<String>),
+    StoreProblem(Option<Error>),
     /// The lock is free, but the store does not grant it. The string is the reason.
     NotGranted(String),
     /// The lock with this name was lost.

@@ -413,3 +413,9 @@ fn check_missing_socket(name: &str) {
 fn missing_socket_that_is_named_like_a_tls_error_is_unavailable() {
     check_missing_socket("TLS%20refused:%20x");
 }
+
+#[test]
+fn missing_socket_that_is_named_like_a_refused_thread_is_unavailable() {
+    check_missing_socket("cannot%20start%20a%20thread");
+    check_missing_socket("raise%20the%20limit%20for%20threads");
+}

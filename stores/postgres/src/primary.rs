@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::address::Address;
@@ -159,7 +160,7 @@ fn choose(
         Ok(primary) if primary.started_at == chosen.started_at => {
             format!("primary, timeline {}", primary.timeline)
         }
-        Ok(primary) => format!("second primary, timeline {}", primary.timeline),
+        Ok(primary) => format!("{HOST_IS_SECOND_PRIMARY}, timeline {}", primary.timeline),
         Err(error) => state_after(error),
     };
     let facts = address.hosts.iter().zip(&answers).map(|(host, answer)| {
@@ -175,6 +176,6 @@ fn state_after(error: &StoreError) -> String {
     let (_advice, cause) = error.text.split_once("; ").unwrap_or(("", &error.text));
     match *error == error::read_only() {
         true => "read-only".to_owned(),
-        false => format!("unreachable: {cause}"),
+        false => format!("{HOST_IS_UNREACHABLE}: {cause}"),
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::NO_RUNTIME_THREAD;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -42,7 +43,7 @@ struct Shared {
 impl ConnectionRuntime {
     pub(crate) fn start() -> Result<ConnectionRuntime, StoreError> {
         let failed = |error| {
-            let text = format!("raise the limit for threads; {error}");
+            let text = format!("{NO_RUNTIME_THREAD}; {error}");
             StoreError::new(StoreFault::Io, text)
         };
         let runtime = Builder::new_current_thread().enable_all().build();

@@ -64,7 +64,10 @@ fn ask<'a>(config: &Config, address: &'a str, slots: &str) -> Node<'a> {
     let store = CheckedStore::connect(config.for_node(host, port));
     Node {
         address,
-        slot_count: slots.trim_end_matches(" slots").parse().unwrap_or(0),
+        slot_count: slots
+            .trim_matches(|c: char| !c.is_ascii_digit())
+            .parse()
+            .unwrap_or(0),
         answer: store.and_then(|store| store.examine()),
     }
 }
@@ -81,7 +84,7 @@ fn check_answers(nodes: &[Node<'_>]) -> Vec<Check> {
             0 => Check::warn("nodes", format!("no answer from a replica: {error}"), fix),
             _ => Check::fail("nodes", format!("no answer from a primary: {error}"), fix),
         };
-        Some((node.address, check))
+        Some((node.address, check.caused_by(error)))
     });
     let mut checks = sum_up(problems.collect(), nodes.len(), "nodes");
     if checks.is_empty() {

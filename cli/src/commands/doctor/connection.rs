@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use tenure::runtime::Endpoint;
 use tenure::{Config, StoreInfo};
-use tenure_client::internal::TlsMode;
+use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, TlsMode};
 
 use super::Check;
 use super::facts::{split_address, with_prefix};
@@ -69,12 +69,12 @@ pub(super) fn check_hosts(info: &StoreInfo) -> impl Iterator<Item = Check> {
     with_prefix(info, "host ").map(|(host, state)| {
         let text = format!("{host}: {state}");
         match () {
-            () if state.starts_with("second primary") => Check::fail(
+            () if state.starts_with(HOST_IS_SECOND_PRIMARY) => Check::fail(
                 "host",
                 text,
                 "stop this server, or make it a standby: clients that reach only this host take other locks",
             ),
-            () if state.starts_with("unreachable") => Check::warn(
+            () if state.starts_with(HOST_IS_UNREACHABLE) => Check::warn(
                 "host",
                 text,
                 "start it, or remove it from the URL: if it is the newest primary, this client takes other locks",

@@ -92,7 +92,7 @@ impl<'a> Probe<'a> {
             Ok(lock) => self.check_renew_and_release(lock),
             Err(error) => {
                 let fix = advice_for(&error, self.required_acl_permissions());
-                let check = Check::fail("acquire", message(&error), fix);
+                let check = Check::fail("acquire", message(&error), fix).caused_by(&error);
                 // Skip the remaining checks, unless this is a permission error from Redis or Valkey. A database would refuse those checks
                 // too, because it requires the same permissions for all operations.
                 if !matches!(error, Error::Denied(_)) || message_and_advice(&error).is_some() {
@@ -113,7 +113,8 @@ impl<'a> Probe<'a> {
         // The first renewal sends its script with `EVAL`, and later ones use `EVALSHA`.
         let renew_check = match lock.renew_now().and_then(|()| lock.renew_now()) {
             Ok(()) => Check::ok("renew", "allowed"),
-            Err(error) => Check::fail("renew", message(&error), advice_for(&error, permissions)),
+            Err(error) => Check::fail("renew", message(&error), advice_for(&error, permissions))
+                .caused_by(&error),
         };
         let release_check = match release(lock) {
             Ok(true) => Check::ok("release", "allowed"),
@@ -121,7 +122,8 @@ impl<'a> Probe<'a> {
                 let text = "not confirmed: locks stay taken until their lease expires";
                 Check::fail("release", text, permission_advice(permissions))
             }
-            Err(error) => Check::fail("release", message(&error), advice_for(&error, permissions)),
+            Err(error) => Check::fail("release", message(&error), advice_for(&error, permissions))
+                .caused_by(&error),
         };
         vec![Check::ok("acquire", "allowed"), renew_check, release_check]
     }
@@ -272,6 +274,7 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
         (None, Err(error)) => {
             let fix = message_and_advice(&error).map_or(fix, |(_, advice)| advice);
             Check::warn("wake-ups", format!("not checked: {}", message(&error)), fix)
+                .caused_by(&error)
         }
     }
 }
@@ -286,7 +289,9 @@ fn check_optional_feature(
         Ok(true) => Check::ok(name, "allowed"),
         Ok(false) => Check::warn(name, "not confirmed", permission_advice(permissions)),
         Err(error) if is_unsupported(&error) => Check::ok(name, NOT_SUPPORTED),
-        Err(error) => Check::warn(name, message(&error), advice_for(&error, permissions)),
+        Err(error) => {
+            Check::warn(name, message(&error), advice_for(&error, permissions)).caused_by(&error)
+        }
     }
 }
 

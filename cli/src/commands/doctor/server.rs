@@ -58,11 +58,10 @@ impl CheckedStore {
         checks.extend(connection::check_encryption(&self.config, info));
         checks.extend(info.into_iter().flat_map(connection::check_hosts));
         match &found {
-            Err(error) => checks.push(Check::fail(
-                "server",
-                error.to_string(),
-                "run tenure doctor again",
-            )),
+            Err(error) => checks.push(
+                Check::fail("server", error.to_string(), "run tenure doctor again")
+                    .caused_by(error),
+            ),
             Ok(found) => checks.extend(self.check_facts(found)),
         }
         // The test locks could be in the part of a cluster that does not work, and each would wait for its timeout.

@@ -15,9 +15,9 @@ impl Observer for StoreObserver {
             tenure::Event::ConnectFailed { fault, text, .. } => {
                 let failure = Failure::Connection(*fault);
                 let text = text.map(Into::into);
-                Some(Error::Unavailable(Reason::Failure { failure, text }).to_string())
+                Some(Error::Unavailable(Reason::Failure { failure, text }))
             }
-            tenure::Event::RenewalFailed { error, .. } => Some(error.to_string()),
+            tenure::Event::RenewalFailed { error, .. } => Some(Error::clone(error)),
             tenure::Event::Connected(_) | tenure::Event::Renewed { .. } => None,
             _ => return,
         };

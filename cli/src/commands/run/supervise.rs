@@ -79,7 +79,7 @@ struct RunningCommand<'a> {
     /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
     shutdown_requested: bool,
     /// Why the store cannot be reached, or why a renewal failed. `None` while the store works.
-    store_problem: Option<String>,
+    store_problem: Option<Error>,
     /// Whether `tenure` has suspended the command with STOP and has not resumed it yet.
     is_suspended: bool,
     /// When to send KILL. If this field is set, `tenure` waits for the command's whole process group to end, not only for the command.
@@ -329,7 +329,7 @@ impl Supervisor<'_> {
         &self,
         name: &OsStr,
         lost: &Lost,
-        store_problem: Option<&str>,
+        store_problem: Option<&Error>,
         consequence: &str,
     ) {
         let readable_name = escape_unprintable(name.as_bytes());
@@ -592,7 +592,7 @@ impl RunningCommand<'_> {
         };
         // Report the loss last, so that the report does not delay stopping the command.
         self.supervisor
-            .report_loss(name, lost, self.store_problem.as_deref(), &consequence);
+            .report_loss(name, lost, self.store_problem.as_ref(), &consequence);
     }
 
     /// Called when a signal such as TSTP has suspended the command. If `tenure` runs in a shell with job control, `tenure` suspends itself

@@ -18,7 +18,7 @@ use super::refusal::{HolderInfo, Refusal};
 use super::terminal::shell_can_resume_this_process;
 use super::{RunEvent, lock_options, process_or_thread_error};
 use crate::duration::WaitLimit;
-use crate::exit::{ExitError, OS_ERROR, is_refusal_of_the_system};
+use crate::exit::{ExitError, is_refusal_of_the_system};
 use crate::inherited_locks;
 use crate::text::escape_unprintable;
 
@@ -257,7 +257,7 @@ fn acquire_one(
                 }
             }
             Ok(RunEvent::StoreProblem(Some(why))) if is_refusal_of_the_system(&why) => {
-                return Err(ExitError::new(OS_ERROR, "no-process", why));
+                return Err(why.into());
             }
             Ok(RunEvent::StoreProblem(None)) => store_problem = None,
             Ok(RunEvent::StoreProblem(Some(why))) if store_problem.as_ref() != Some(&why) => {
@@ -299,7 +299,7 @@ fn send_request(
                 match request.clone().acquire() {
                     // Even a request without a time limit fails if too many attempts get no reply. Start a new request and keep waiting.
                     Err(error @ Error::Unavailable(_)) => {
-                        let _ = sender.send(RunEvent::StoreProblem(Some(error.to_string())));
+                        let _ = sender.send(RunEvent::StoreProblem(Some(error)));
                         thread::sleep(RETRY_DELAY);
                     }
                     result => break result.map(Attempt::Acquired),
