@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use mysql_async::Error::{Driver, Io};
 use mysql_async::{Conn, DriverError, Opts, OptsBuilder};
-use tenure_client::engine::StoreError;
 use tenure_client::internal::{TlsMode, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
 
-use crate::error;
+use crate::error::{self, MySqlError};
 
 /// The size of the largest message, in bytes. Servers accept 16 MiB by default.
 const MAX_MESSAGE: usize = 16 << 20;
@@ -93,7 +92,7 @@ impl Address {
     }
 
     /// Logs in, and says how the connection is protected: `tls`, `none` or `socket`.
-    pub(crate) async fn log_in(&mut self) -> Result<(Conn, &'static str), StoreError> {
+    pub(crate) async fn log_in(&mut self) -> Result<(Conn, &'static str), MySqlError> {
         // If this login fails, the next one tries TLS again.
         let mut lacks_tls = mem::take(&mut self.lacks_tls);
         if let Some(encrypted) = self.encrypted.as_ref().filter(|_| !lacks_tls) {
@@ -105,9 +104,8 @@ impl Address {
                 Err(Io(_)) if self.is_tls_optional => {}
                 #[cfg(feature = "tls")]
                 Err(error) => {
-                    return Err(
-                        crate::tls::explain(&error, encrypted).unwrap_or_else(|| error::of(&error))
-                    );
+                    return Err(crate::tls::explain(&error, encrypted)
+                        .map_or_else(|| error::of(&error), Into::into));
                 }
                 #[cfg(not(feature = "tls"))]
                 Err(error) => return Err(error::of(&error)),

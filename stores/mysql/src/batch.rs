@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use tenure_client::engine::{Action, Bytes, Command, Reply, StoreError};
+use tenure_client::engine::{Action, Bytes, Command, Reply};
 use tenure_core::store::AfterRelease;
 
 use crate::connection::BEGIN;
+use crate::error::MySqlError;
 use crate::fair::{self, AttemptParameters};
 use crate::key_row::MySqlKeyRow;
 use crate::plain::{self, new_token, tokens};
@@ -14,7 +15,7 @@ use crate::shared;
 use crate::table::{Hex, MySqlTable, NOW, begin, column};
 
 /// The answers to the commands of a message. `None` for a command that must be passed to [`execute`] afterwards.
-pub(crate) type Answers = Result<Vec<Option<Answer>>, StoreError>;
+pub(crate) type Answers = Result<Vec<Option<Answer>>, MySqlError>;
 
 /// Executes commands of any kind. Those with the same key are executed in their order.
 pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
@@ -74,7 +75,7 @@ fn states(
     table: &mut MySqlTable<'_>,
     sql: String,
     commands: &[&Command<'_>],
-) -> Result<Vec<MySqlKeyRow>, StoreError> {
+) -> Result<Vec<MySqlKeyRow>, MySqlError> {
     let signals = &mut table.connection.signals;
     commands
         .iter()

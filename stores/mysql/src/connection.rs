@@ -11,12 +11,11 @@ use std::time::{Duration, Instant};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 use tenure_client::StoreFault;
-use tenure_client::engine::StoreError;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time;
 
 use crate::address::Address;
-use crate::error;
+use crate::error::{self, MySqlError};
 use crate::signal::Signals;
 
 /// The first statement of a message that writes in a single transaction.
@@ -38,7 +37,7 @@ pub(crate) const MAX_ROW_WAIT: Duration = Duration::from_millis(2_200);
 /// How long to wait when the connection is closed gracefully.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-type RowsResult = Result<Vec<Row>, StoreError>;
+type RowsResult = Result<Vec<Row>, MySqlError>;
 
 /// A message that was sent, or is being sent. Returns the reply, and the connection unless it has ended.
 type RunningStatement = Pin<Box<dyn Future<Output = (Option<Conn>, RowsResult)> + Send>>;
@@ -71,13 +70,13 @@ impl MySqlConnection {
     pub(crate) fn open(
         server: &mut Address,
         timeout: Duration,
-    ) -> Result<MySqlConnection, StoreError> {
+    ) -> Result<MySqlConnection, MySqlError> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| {
                 let text = format!("allow this process to open more files; {error}");
-                StoreError::new(StoreFault::Io, text)
+                MySqlError::new(StoreFault::Io, text)
             })?;
         let connect = async { time::timeout(timeout, server.log_in()).await };
         let login = match drive(&runtime, connect) {
@@ -94,7 +93,7 @@ impl MySqlConnection {
             interrupt: None,
             announced_id: 0,
         };
-        let (conn, encryption) = login.map_err(|error| StoreError {
+        let (conn, encryption) = login.map_err(|error| MySqlError {
             maybe_executed: false,
             ..error
         })?;
@@ -135,7 +134,7 @@ impl MySqlConnection {
         server: &mut Address,
         marker: &str,
         timeout: Duration,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), MySqlError> {
         let (id, mut other) = (self.announced_id, MySqlConnection::open(server, timeout)?);
         // After a restart or a failover, the id can belong to somebody else.
         let find = format!(
@@ -148,7 +147,7 @@ impl MySqlConnection {
     }
 
     /// Takes and frees the signals that would otherwise wait for the next command.
-    pub(crate) fn send_signals(&mut self, timeout: Duration) -> Result<(), StoreError> {
+    pub(crate) fn send_signals(&mut self, timeout: Duration) -> Result<(), MySqlError> {
         let sql = self.signals.statement();
         if !sql.is_empty() {
             self.query(timeout, sql)?;
@@ -165,7 +164,7 @@ impl MySqlConnection {
             if earlier.is_none() {
                 // Several short timeouts in a row can show that the connection is broken.
                 let total_wait = Some(self.used_at.elapsed()).filter(|wait| *wait > MAX_ROW_WAIT);
-                return Err(StoreError {
+                return Err(MySqlError {
                     maybe_executed: false,
                     ..error::no_answer(total_wait.unwrap_or(timeout))
                 });
@@ -268,7 +267,7 @@ async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, RowsResult) {
     // A time limit can also end the statement for signals, which follows the commit.
     let is_rolled_back = sql.starts_with(BEGIN) && !error::is_time_limit(&error);
     let maybe_executed = error.maybe_executed || (was_executed && !is_rolled_back);
-    let error = StoreError {
+    let error = MySqlError {
         maybe_executed,
         ..error
     };

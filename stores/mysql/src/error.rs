@@ -9,8 +9,56 @@ use tenure_client::engine::StoreError;
 /// If a request had less time than this, a timeout does not mean that the server has a problem.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A [`StoreError`] that also keeps the server's own error, so that no decision needs the text.
+#[derive(Clone, Debug)]
+pub(crate) struct MySqlError {
+    pub(crate) fault: StoreFault,
+    pub(crate) text: String,
+    pub(crate) maybe_executed: bool,
+    pub(crate) server: Option<ServerError>,
+}
+
+impl MySqlError {
+    /// Creates an error for a command that was not executed.
+    pub(crate) fn new(fault: StoreFault, text: impl Into<String>) -> MySqlError {
+        StoreError::new(fault, text).into()
+    }
+
+    /// Returns whether the server's own message names this table.
+    pub(crate) fn names_table(&self, table: &str) -> bool {
+        self.server
+            .as_ref()
+            .is_some_and(|error| error.message.contains(table))
+    }
+
+    fn code(&self) -> Option<u16> {
+        self.server.as_ref().map(|error| error.code)
+    }
+}
+
+impl From<StoreError> for MySqlError {
+    fn from(error: StoreError) -> MySqlError {
+        MySqlError {
+            fault: error.fault,
+            text: error.text,
+            maybe_executed: error.maybe_executed,
+            server: None,
+        }
+    }
+}
+
+impl From<MySqlError> for StoreError {
+    fn from(error: MySqlError) -> StoreError {
+        StoreError {
+            fault: error.fault,
+            text: error.text,
+            maybe_executed: error.maybe_executed,
+        }
+    }
+}
+
 /// Converts an error of the database driver. The message begins with what to do, because its end may be cut off.
-pub(crate) fn of(error: &Error) -> StoreError {
+pub(crate) fn of(error: &Error) -> MySqlError {
     if let Error::Server(error) = error {
         return of_server(error);
     }
@@ -36,13 +84,13 @@ pub(crate) fn of(error: &Error) -> StoreError {
             "check that the server is running and can be reached",
         ),
     };
-    StoreError {
+    MySqlError {
         maybe_executed: true,
-        ..StoreError::new(fault, format!("{advice}; {text}"))
+        ..MySqlError::new(fault, format!("{advice}; {text}"))
     }
 }
 
-fn of_server(error: &ServerError) -> StoreError {
+fn of_server(error: &ServerError) -> MySqlError {
     let (fault, advice) = match error.code {
         1205 | 3572 => (StoreFault::Busy, LOCKED),
         1969 | 3024 => (
@@ -121,10 +169,11 @@ fn of_server(error: &ServerError) -> StoreError {
         "{advice}; the server says: {} ({})",
         error.message, error.code
     );
-    StoreError {
+    MySqlError {
         // The session may have ended after the commit.
         maybe_executed: ends_session(error.code),
-        ..StoreError::new(fault, text)
+        server: Some(error.clone()),
+        ..MySqlError::new(fault, text)
     }
 }
 
@@ -152,91 +201,94 @@ const LOCKED_TABLE: &str = "end the backup or the statement that has locked the 
 const READ_ONLY: &str = "connect to the primary: this server is read-only";
 
 /// Returns the error for a read-only server. An administrator may write there anyway, but other clients would not see these locks.
-pub(crate) fn read_only() -> StoreError {
-    StoreError::new(StoreFault::Io, READ_ONLY)
+pub(crate) fn read_only() -> MySqlError {
+    MySqlError::new(StoreFault::Io, READ_ONLY)
 }
 
 /// Returns whether the server has rolled back a statement because of a deadlock, so that it can be repeated at once.
-pub(crate) fn is_undone(error: &StoreError) -> bool {
-    error.text.ends_with("(1213)")
+pub(crate) fn is_undone(error: &MySqlError) -> bool {
+    error.code() == Some(1213)
 }
 
 /// Returns whether a statement has timed out while it waited for a locked row or table.
-pub(crate) fn is_lock_timeout(error: &StoreError) -> bool {
-    error.text.ends_with("(1205)") || error.text.ends_with("(3572)")
+pub(crate) fn is_lock_timeout(error: &MySqlError) -> bool {
+    matches!(error.code(), Some(1205 | 3572))
 }
 
 /// Returns whether the server refuses a function. Some Galera clusters refuse user-level locks.
-pub(crate) fn is_unsupported(error: &StoreError) -> bool {
-    error.text.ends_with("(1105)") || error.text.ends_with("(1235)")
+pub(crate) fn is_unsupported(error: &MySqlError) -> bool {
+    matches!(error.code(), Some(1105 | 1235))
 }
 
 /// Returns whether the server has ended a statement because of its limit on the time of statements.
-pub(crate) fn is_time_limit(error: &StoreError) -> bool {
-    error.text.ends_with("(1969)") || error.text.ends_with("(3024)")
+pub(crate) fn is_time_limit(error: &MySqlError) -> bool {
+    matches!(error.code(), Some(1969 | 3024))
 }
 
 /// Returns whether a table is missing.
-pub(crate) fn is_missing_table(error: &StoreError) -> bool {
-    error.text.ends_with("(1146)")
+pub(crate) fn is_missing_table(error: &MySqlError) -> bool {
+    error.code() == Some(1146)
 }
 
 /// Returns whether the database, a table or a column is missing.
-pub(crate) fn is_about_tables(error: &StoreError) -> bool {
-    let codes = ["(1049)", "(1054)", "(1146)", "(1932)"];
-    codes.iter().any(|code| error.text.ends_with(code))
+pub(crate) fn is_about_tables(error: &MySqlError) -> bool {
+    matches!(error.code(), Some(1049 | 1054 | 1146 | 1932))
 }
 
 /// Makes an error [about the tables](is_about_tables) temporary.
-pub(crate) fn while_restoring(error: StoreError) -> StoreError {
-    StoreError {
+pub(crate) fn while_restoring(error: MySqlError) -> MySqlError {
+    MySqlError {
         fault: StoreFault::Io,
         ..error
     }
 }
 
 /// Returns the error for a command that was not executed, because another transaction has locked its row.
-pub(crate) fn locked_row() -> StoreError {
-    StoreError::new(StoreFault::Busy, LOCKED_ROW)
+pub(crate) fn locked_row() -> MySqlError {
+    MySqlError::new(StoreFault::Busy, LOCKED_ROW)
 }
 
 /// Returns the error for a command that was repeated too often.
-pub(crate) fn too_many_changes() -> StoreError {
+pub(crate) fn too_many_changes() -> MySqlError {
     let text = "too many clients are changing this lock; try again";
-    StoreError {
+    MySqlError {
         maybe_executed: true,
-        ..StoreError::new(StoreFault::Busy, text)
+        ..MySqlError::new(StoreFault::Busy, text)
     }
 }
 
 /// Changes the advice of a lock timeout to that for a locked table.
-pub(crate) fn locked_table(error: StoreError) -> StoreError {
+pub(crate) fn locked_table(error: MySqlError) -> MySqlError {
     let text = error.text.replacen(LOCKED, LOCKED_TABLE, 1);
-    StoreError::new(error.fault, text)
+    MySqlError {
+        text,
+        maybe_executed: false,
+        ..error
+    }
 }
 
 /// Returns the error for a missing reply. The server may still execute the statement.
-pub(crate) fn no_answer(timeout: Duration) -> StoreError {
+pub(crate) fn no_answer(timeout: Duration) -> MySqlError {
     let (fault, advice) = match timeout < SHORT_TIMEOUT {
         true => (StoreFault::Busy, LOCKED),
         false => (StoreFault::Io, "check that the server is running"),
     };
     let text =
         format!("{advice}, or check whether the server is overloaded; no reply within {timeout:?}");
-    StoreError {
+    MySqlError {
         maybe_executed: true,
-        ..StoreError::new(fault, text)
+        ..MySqlError::new(fault, text)
     }
 }
 
 /// Returns the error for an attempt to connect that has timed out.
-pub(crate) fn connect_timed_out(timeout: Duration) -> StoreError {
+pub(crate) fn connect_timed_out(timeout: Duration) -> MySqlError {
     let text =
         format!("check that the server is running and can be reached; no reply within {timeout:?}");
-    StoreError::new(StoreFault::Io, text)
+    MySqlError::new(StoreFault::Io, text)
 }
 
 /// Returns the error for a closed connection, on which nothing was sent.
-pub(crate) fn closed() -> StoreError {
-    StoreError::new(StoreFault::Io, "the connection to the server is closed")
+pub(crate) fn closed() -> MySqlError {
+    MySqlError::new(StoreFault::Io, "the connection to the server is closed")
 }

@@ -1,14 +1,15 @@
 //! What `tenure doctor` learns about the server.
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::Bytes;
 
+use crate::error::MySqlError;
 use crate::schema::TABLES;
 use crate::table::{MySqlTable, bytes};
 
 impl MySqlTable<'_> {
     /// Returns the version of the server, and what can cost locks: settings, a lack of connections, and backups of other tables.
-    pub(crate) fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    pub(crate) fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, MySqlError> {
         let variables = [
             "version",
             "innodb_flush_log_at_trx_commit",

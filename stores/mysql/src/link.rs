@@ -7,11 +7,11 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{ChangeNotifier, ServerClock, StoreError};
+use tenure_client::engine::{ChangeNotifier, ServerClock};
 
 use crate::address::Address;
 use crate::connection::MySqlConnection;
-use crate::error;
+use crate::error::{self, MySqlError};
 use crate::signal::{Signal, Signals};
 use crate::table::MySqlTable;
 use crate::wait::{Wait, WaitEnd};
@@ -29,7 +29,7 @@ pub(crate) struct Link {
     pub(crate) notifier: ChangeNotifier,
     pub(crate) creates_tables: bool,
     /// The main connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
-    main: Result<MySqlConnection, StoreError>,
+    main: Result<MySqlConnection, MySqlError>,
     /// The second connection, while no wait uses it.
     spare: Option<MySqlConnection>,
     wait: Option<Wait>,
@@ -38,7 +38,7 @@ pub(crate) struct Link {
     /// Whether a command has ever succeeded. From then on, a missing or incomplete table is a temporary problem.
     pub(crate) has_used_tables: bool,
     /// Since when a table has been missing, and the error.
-    lost_tables: Option<(Instant, StoreError)>,
+    lost_tables: Option<(Instant, MySqlError)>,
 }
 
 impl Link {
@@ -58,7 +58,7 @@ impl Link {
     }
 
     /// Closes all connections, and opens a main connection.
-    pub(crate) fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
+    pub(crate) fn open(&mut self, timeout: Duration) -> Result<(), MySqlError> {
         (self.main, self.spare, self.wait, self.is_lent) =
             (Err(error::closed()), None, None, false);
         self.main = match &self.lost_tables {
@@ -68,7 +68,7 @@ impl Link {
         self.table(timeout).map(drop)
     }
 
-    fn connect(&mut self, timeout: Duration) -> Result<MySqlConnection, StoreError> {
+    fn connect(&mut self, timeout: Duration) -> Result<MySqlConnection, MySqlError> {
         let started_at = Instant::now();
         let mut connection = MySqlConnection::open(&mut self.address, timeout)?;
         let mut table = MySqlTable {
@@ -90,7 +90,7 @@ impl Link {
     }
 
     /// Returns the main connection, or why there is none. In that case, nothing was executed.
-    fn table(&mut self, timeout: Duration) -> Result<MySqlTable<'_>, StoreError> {
+    fn table(&mut self, timeout: Duration) -> Result<MySqlTable<'_>, MySqlError> {
         if mem::take(&mut self.is_lent) {
             let soon = Instant::now() + MAX_COMMAND_DELAY;
             if self.wait.as_ref().is_some_and(|wait| wait.ends_at > soon) {
@@ -108,7 +108,7 @@ impl Link {
                 clock: &self.clock,
                 timeout,
             }),
-            Err(error) => Err(StoreError {
+            Err(error) => Err(MySqlError {
                 maybe_executed: false,
                 ..error.clone()
             }),
@@ -121,8 +121,8 @@ impl Link {
         &mut self,
         timeout: Duration,
         is_repeatable: bool,
-        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
+    ) -> Result<T, MySqlError> {
         let result = self.query_or_reconnect(timeout, is_repeatable, query);
         self.lost_tables.take_if(|_| result.is_ok());
         result.map_err(|error| self.handle_error(error))
@@ -132,13 +132,13 @@ impl Link {
     pub(crate) fn check<T>(
         &mut self,
         timeout: Duration,
-        query: impl FnOnce(&mut MySqlTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        query: impl FnOnce(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
+    ) -> Result<T, MySqlError> {
         let result = query(&mut self.table(timeout)?);
         result.map_err(|error| self.handle_error(error))
     }
 
-    fn handle_error(&mut self, error: StoreError) -> StoreError {
+    fn handle_error(&mut self, error: MySqlError) -> MySqlError {
         let error = self.classify(error);
         if error.fault == StoreFault::Io && self.main.is_ok() {
             self.main = Err(error.clone());
@@ -150,7 +150,7 @@ impl Link {
         error
     }
 
-    fn classify(&self, error: StoreError) -> StoreError {
+    fn classify(&self, error: MySqlError) -> MySqlError {
         match self.has_used_tables && error::is_about_tables(&error) {
             true => error::while_restoring(error),
             false => error,
@@ -165,8 +165,8 @@ impl Link {
         &mut self,
         timeout: Duration,
         is_repeatable: bool,
-        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
+    ) -> Result<T, MySqlError> {
         let until = Instant::now() + timeout;
         let left = || until.saturating_duration_since(Instant::now());
         let mut table = self.table(timeout)?;
@@ -186,7 +186,7 @@ impl Link {
         };
         let answer = connected.and_then(|()| query(&mut self.table(left())?));
         // The server may have executed the statements once before it closed the first connection.
-        answer.map_err(|error| StoreError {
+        answer.map_err(|error| MySqlError {
             maybe_executed: error.maybe_executed || is_repeatable,
             ..error
         })
@@ -234,7 +234,7 @@ impl Link {
     pub(crate) fn finish_wait(
         &mut self,
         timeout: Duration,
-    ) -> Result<Option<(Signal, WaitEnd)>, StoreError> {
+    ) -> Result<Option<(Signal, WaitEnd)>, MySqlError> {
         let Some((signal, (end, connection))) = self
             .awaited_signal()
             .zip(self.wait.as_ref().and_then(Wait::try_finish))

@@ -7,9 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, ResultChange, StoreError};
+use tenure_client::engine::{Bytes, ResultChange};
 
-use crate::error;
+use crate::error::{self, MySqlError};
 use crate::long_key::stored;
 use crate::table::{Hex, MySqlTable, NOW, begin, bytes, column, list, micros, number};
 
@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 pub(crate) fn read(
     table: &mut MySqlTable<'_>,
     keys: &[Bytes],
-) -> Result<Vec<Option<Bytes>>, StoreError> {
+) -> Result<Vec<Option<Bytes>>, MySqlError> {
     let names = list(keys.iter().map(|key| stored(key)));
     let rows = table.query(format!(
         "select name, value from tenure_results force index (primary) where name in ({names}) and until_us > {NOW}"
@@ -43,7 +43,7 @@ pub(crate) fn read(
 pub(crate) fn change(
     table: &mut MySqlTable<'_>,
     changes: &[(Bytes, ResultChange)],
-) -> Result<Vec<bool>, StoreError> {
+) -> Result<Vec<bool>, MySqlError> {
     let held = changes.iter().filter(|(_, change)| change.token.is_some());
     let held = Vec::from_iter(held.map(|(key, _)| stored(key)));
     let statements = changes
@@ -89,7 +89,7 @@ fn statements(name: &[u8], change: &ResultChange) -> String {
 }
 
 /// Deletes expired results, a few at a time. Leaves out those that a transaction of the user is replacing.
-pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), StoreError> {
+pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), MySqlError> {
     let until = Instant::now() + table.timeout;
     loop {
         let names = Vec::from_iter(column(table.query(format!(
@@ -117,15 +117,15 @@ pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), StoreError> {
 }
 
 /// Returns whether an error says that this table is missing.
-pub(crate) fn is_missing(error: &StoreError) -> bool {
-    error::is_missing_table(error) && error.text.contains("tenure_results")
+pub(crate) fn is_missing(error: &MySqlError) -> bool {
+    error::is_missing_table(error) && error.names_table("tenure_results")
 }
 
 /// Keeps a problem with this table from ending the connection, because locks still work.
 ///
 /// The server does not tell a user without privileges whether the table exists. For a read, it then counts as missing.
-pub(crate) fn explain(error: StoreError, is_read: bool) -> StoreError {
-    let is_denied = error.fault == StoreFault::Denied && error.text.contains("tenure_results");
+pub(crate) fn explain(error: MySqlError, is_read: bool) -> MySqlError {
+    let is_denied = error.fault == StoreFault::Denied && error.names_table("tenure_results");
     let text = if is_missing(&error) || is_denied && is_read {
         format!("{}, and grant what it shows", tenure_client::once::NO_TABLE)
     } else if is_denied {
@@ -133,5 +133,5 @@ pub(crate) fn explain(error: StoreError, is_read: bool) -> StoreError {
     } else {
         return error;
     };
-    StoreError::new(StoreFault::Unsupported, text)
+    MySqlError::new(StoreFault::Unsupported, text)
 }

@@ -5,11 +5,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Action, Bytes, Command, StoreError};
+use tenure_client::engine::{Action, Bytes, Command};
 
 use crate::batch::Answers;
 use crate::connection::MAX_ROW_WAIT;
-use crate::error;
+use crate::error::{self, MySqlError};
 use crate::link::Link;
 use crate::reply::Answer;
 use crate::table::MySqlTable;
@@ -26,7 +26,7 @@ const SHORT_ROW_WAIT: Duration = Duration::from_millis(20);
 pub(crate) type Message = fn(&mut MySqlTable<'_>, &[&Command<'_>]) -> Answers;
 
 /// Commands, each with the place for its result.
-type Pending<'a> = Vec<(&'a Command<'a>, &'a mut Option<Result<Answer, StoreError>>)>;
+type Pending<'a> = Vec<(&'a Command<'a>, &'a mut Option<Result<Answer, MySqlError>>)>;
 
 /// Executes the commands, and stores each result. Stores none where `message` gives no answer.
 pub(crate) fn execute(
@@ -90,7 +90,7 @@ pub(crate) fn execute(
         if !may_repeat {
             return fail(
                 &mut pending,
-                &StoreError {
+                &MySqlError {
                     maybe_executed,
                     ..error
                 },
@@ -138,7 +138,7 @@ fn fail_locked(
     };
     fail(
         pending,
-        &StoreError {
+        &MySqlError {
             maybe_executed,
             ..error
         },
@@ -147,7 +147,7 @@ fn fail_locked(
     true
 }
 
-fn fail(pending: &mut Pending<'_>, error: &StoreError, has_failed: impl Fn(&Command<'_>) -> bool) {
+fn fail(pending: &mut Pending<'_>, error: &MySqlError, has_failed: impl Fn(&Command<'_>) -> bool) {
     for (_, result) in pending.extract_if(.., |(command, _)| has_failed(command)) {
         *result = Some(Err(error.clone()));
     }

@@ -1,10 +1,10 @@
 //! Sets up a session, creates the tables and deletes their old rows.
 
 use tenure_client::StoreFault;
-use tenure_client::engine::StoreError;
 
+use crate::error::{self, MySqlError};
+use crate::results;
 use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, number};
-use crate::{error, results};
 
 /// The statement that creates the table for [results](crate::results). Locks work without it.
 macro_rules! create_results {
@@ -75,7 +75,7 @@ struct FoundTables {
 
 impl MySqlTable<'_> {
     /// Sets up the session. If `creates_tables` is set, also creates what is missing.
-    pub(crate) fn prepare(&mut self, creates_tables: bool) -> Result<(), StoreError> {
+    pub(crate) fn prepare(&mut self, creates_tables: bool) -> Result<(), MySqlError> {
         let found = self.set_up_session()?;
         if !creates_tables {
             return Ok(());
@@ -95,7 +95,7 @@ impl MySqlTable<'_> {
     }
 
     /// Creates what is still missing.
-    fn create_tables(&mut self) -> Result<(), StoreError> {
+    fn create_tables(&mut self) -> Result<(), MySqlError> {
         if !self.set_up_session()?.has_lock_tables {
             // A client of an earlier version may be creating them now, which can take a while.
             self.query(format!(
@@ -111,18 +111,18 @@ impl MySqlTable<'_> {
     }
 
     /// Adds the table for results to the tables of an earlier version, if the user may.
-    pub(crate) fn create_results_table(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn create_results_table(&mut self) -> Result<(), MySqlError> {
         self.query_optional(create_results!()).map(drop)
     }
 
     /// Returns `false` if the table for transaction locks is known to be empty.
-    fn has_transaction_rows(&mut self) -> Result<bool, StoreError> {
+    fn has_transaction_rows(&mut self) -> Result<bool, MySqlError> {
         let count = self.query_optional("select 1 from tenure_transactions limit 1")?;
         Ok(count != Some(0))
     }
 
     /// Executes a statement that leases do not need, so that only a broken connection is an error. Returns the number of rows.
-    fn query_optional(&mut self, sql: &str) -> Result<Option<usize>, StoreError> {
+    fn query_optional(&mut self, sql: &str) -> Result<Option<usize>, MySqlError> {
         match self.query(sql.to_owned()) {
             Err(error) if error.fault == StoreFault::Io => Err(error),
             rows => Ok(rows.ok().map(|rows| rows.len())),
@@ -130,7 +130,7 @@ impl MySqlTable<'_> {
     }
 
     /// Applies the settings, and checks the server and the existing tables.
-    fn set_up_session(&mut self) -> Result<FoundTables, StoreError> {
+    fn set_up_session(&mut self) -> Result<FoundTables, MySqlError> {
         let sql = format!(
             "{SETTINGS}select {IS_READ_ONLY}, {NOW}, count(nullif(table_name, 'tenure_results')), count(nullif(engine, 'InnoDB')),
               connection_id(), sum(table_name = 'tenure_results') from information_schema.tables where table_schema = database() and table_name in {TABLES}"
@@ -147,7 +147,7 @@ impl MySqlTable<'_> {
         self.clock.handle_reply(number(row, 1));
         if number(row, 3) > 0 {
             let text = "use the storage engine InnoDB for the tables of Tenure; other engines may not lock rows";
-            return Err(StoreError::new(StoreFault::Unusable, text));
+            return Err(MySqlError::new(StoreFault::Unusable, text));
         }
         // A proxy can give each statement another session.
         self.connection.signals.are_supported =
@@ -159,7 +159,7 @@ impl MySqlTable<'_> {
     }
 
     /// Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.
-    pub(crate) fn sweep(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn sweep(&mut self) -> Result<(), MySqlError> {
         let sql = format!(
             "delete from tenure_queue where alive_us <= {NOW};
             delete from tenure_holders where until_us < {NOW} - {DAY_US};

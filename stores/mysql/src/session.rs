@@ -13,7 +13,7 @@ use tenure_core::time::Tick;
 
 use crate::address::Address;
 use crate::connection::MySqlConnection;
-use crate::error;
+use crate::error::{self, MySqlError};
 use crate::signal::get_lock_within;
 use crate::table::{Hex, IS_READ_ONLY, number, value};
 
@@ -90,7 +90,7 @@ impl Hash for SessionLockName {
 pub(crate) struct MySqlSession {
     server: Address,
     /// The connection, or the reason why there is none.
-    connection: Result<MySqlConnection, StoreError>,
+    connection: Result<MySqlConnection, MySqlError>,
     /// Whether the server ignores the case of a name. MySQL does, MariaDB does not.
     ignores_case: bool,
     /// The idle timeout that the session should have, in seconds.
@@ -118,7 +118,7 @@ impl MySqlSession {
         timeout: Duration,
         names: &[SessionLockName],
         expression: impl Fn(&str) -> String,
-    ) -> Result<Row, StoreError> {
+    ) -> Result<Row, MySqlError> {
         // Without an alias, the reply would repeat each expression as the name of its column.
         let columns = names
             .iter()
@@ -167,7 +167,7 @@ impl Session for MySqlSession {
             return Err(StoreError::new(StoreFault::Unusable, text));
         }
         if number(greeting, 1) != 0 {
-            return Err(error::read_only());
+            return Err(error::read_only().into());
         }
         let version: Option<String> = value(greeting, 2);
         self.ignores_case = !version.unwrap_or_default().contains("MariaDB");
@@ -242,7 +242,7 @@ impl Session for MySqlSession {
             _ if was_cancelled => {
                 connection.kill_statement(&mut self.server, &marker, TIME_TO_KILL)?
             }
-            Err(error) if !error::is_time_limit(&error) => return Err(error),
+            Err(error) if !error::is_time_limit(&error) => return Err(error.into()),
             _ => {}
         }
         // The server can grant the lock while it ends the statement.
@@ -259,9 +259,8 @@ impl Session for MySqlSession {
             .iter()
             .map(|name| format!(", release_lock({})", name.literal()));
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
-        connection
-            .query(timeout, format!("do 0{}", String::from_iter(calls)))
-            .map(drop)
+        connection.query(timeout, format!("do 0{}", String::from_iter(calls)))?;
+        Ok(())
     }
 
     fn owners(

@@ -9,9 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_client::engine::{Action, Bytes, Command, QueueInfo, StoreError};
+use tenure_client::engine::{Action, Bytes, Command, QueueInfo};
 use tenure_core::store::Waiter;
 
+use crate::error::MySqlError;
 use crate::fair::{AttemptParameters, first, join};
 use crate::key_row::Select;
 use crate::plain::{new_token, ttl_by_token};
@@ -238,7 +239,7 @@ pub(crate) fn read(command: &Command<'_>) -> String {
 pub(crate) fn holders(
     table: &mut MySqlTable<'_>,
     keys: &[Bytes],
-) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+) -> Result<Vec<(Bytes, Bytes)>, MySqlError> {
     let rows = table.query(format!(
         "select l.name, h.token from tenure_locks l join tenure_holders h on h.name = l.name
           where l.name in ({}) and left(l.token, 1) = '*' and h.until_us > {NOW}",
@@ -252,7 +253,7 @@ pub(crate) fn holders(
 pub(crate) fn queues(
     table: &mut MySqlTable<'_>,
     keys: &[Bytes],
-) -> Result<Vec<QueueInfo>, StoreError> {
+) -> Result<Vec<QueueInfo>, MySqlError> {
     let names = list(keys.to_vec());
     let rows = table.query(format!(
         "select name, token from tenure_queue where name in ({names}) and alive_us > {NOW} order by came_us, token"
@@ -313,7 +314,7 @@ pub(crate) fn force_release(
     key: &[u8],
     by: &[u8],
     expected_token: Option<&[u8]>,
-) -> Result<Option<Bytes>, StoreError> {
+) -> Result<Option<Bytes>, MySqlError> {
     let (name, note) = (Hex(key), Hex(by));
     let whose = if expected_token.is_some() {
         "@removed"

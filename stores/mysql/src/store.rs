@@ -14,7 +14,7 @@ use tenure_client::engine::{
 
 use crate::address::Address;
 use crate::batch;
-use crate::error;
+use crate::error::{self, MySqlError};
 use crate::key_row::Select;
 use crate::link::{Link, RESTORE_TIME};
 use crate::long_key::{original, stored, stored_start};
@@ -148,8 +148,8 @@ impl MySql {
         &mut self,
         timeout: Duration,
         is_repeatable: bool,
-        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
+    ) -> Result<T, MySqlError> {
         let needs_tables = self.link.creates_tables;
         self.link
             .query(timeout, is_repeatable, |table| match query(table) {
@@ -163,8 +163,8 @@ impl MySql {
         &mut self,
         timeout: Duration,
         is_read: bool,
-        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
+    ) -> Result<T, MySqlError> {
         let (creates_tables, since) = (
             self.link.creates_tables,
             Cell::new(self.lacks_results_since),
@@ -195,7 +195,7 @@ impl MySql {
 
 impl Engine for MySql {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        self.link.open(timeout)
+        Ok(self.link.open(timeout)?)
     }
 
     fn max_batch_size(&self) -> usize {
@@ -267,7 +267,7 @@ impl Engine for MySql {
         timeout: Duration,
     ) -> Result<Vec<QueueInfo>, StoreError> {
         let keys = Vec::from_iter(keys.iter().map(|key| Bytes::from(&*stored(key))));
-        self.query(timeout, true, |table| shared::queues(table, &keys))
+        Ok(self.query(timeout, true, |table| shared::queues(table, &keys))?)
     }
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
@@ -287,13 +287,13 @@ impl Engine for MySql {
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         let (key, by) = (&*stored(key), format!("{by}."));
-        self.query(timeout, false, |table| {
+        Ok(self.query(timeout, false, |table| {
             let by = by.as_bytes();
             match table.force_release(key, by, expected_token)? {
                 None => shared::force_release(table, key, by, expected_token),
                 removed => Ok(removed),
             }
-        })
+        })?)
     }
 
     fn read_results(
@@ -301,7 +301,7 @@ impl Engine for MySql {
         keys: &[Bytes],
         timeout: Duration,
     ) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.query_results(timeout, true, |table| results::read(table, keys))
+        Ok(self.query_results(timeout, true, |table| results::read(table, keys))?)
     }
 
     fn change_results(
@@ -385,7 +385,7 @@ impl Engine for MySql {
     }
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.link.query(timeout, true, |table| table.facts())
+        Ok(self.link.query(timeout, true, |table| table.facts())?)
     }
 
     fn unix_time_us(&self) -> u64 {

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use mysql_async::Row;
 use mysql_async::prelude::FromValue;
-use tenure_client::engine::{Bytes, ServerClock, StoreError};
+use tenure_client::engine::{Bytes, ServerClock};
 
 use crate::connection::{BEGIN, MySqlConnection};
+use crate::error::MySqlError;
 use crate::key_row::MySqlKeyRow;
 
 /// The server's clock at the start of the statement. `sysdate` would read the clock for each use, so that the same lease could appear both
@@ -51,7 +52,7 @@ impl MySqlTable<'_> {
     pub(crate) fn locked_rows(
         &mut self,
         keys: impl IntoIterator<Item: Deref<Target = [u8]>>,
-    ) -> Result<HashSet<Bytes>, StoreError> {
+    ) -> Result<HashSet<Bytes>, MySqlError> {
         let rows = format!(
             "from tenure_locks force index (primary) where name in ({})",
             list(keys)
@@ -74,7 +75,7 @@ impl MySqlTable<'_> {
         key: &[u8],
         by: &[u8],
         expected_token: Option<&[u8]>,
-    ) -> Result<Option<Bytes>, StoreError> {
+    ) -> Result<Option<Bytes>, MySqlError> {
         let (name, note) = (Hex(key), Hex(by));
         let expected_token =
             expected_token.map(|expected_token| format!(" and token = {}", Hex(expected_token)));
@@ -91,7 +92,7 @@ impl MySqlTable<'_> {
     }
 
     /// Returns the keys that begin with `start` and whose locks are held.
-    pub(crate) fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    pub(crate) fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, MySqlError> {
         let start = Hex(start);
         let rows = self.query(format!(
             "select name from tenure_locks where name >= {start} and left(name, length({start})) = {start} and until_us > {NOW}"
@@ -100,7 +101,7 @@ impl MySqlTable<'_> {
     }
 
     /// Executes a message in which only [`Select`](crate::key_row::Select) statements return rows.
-    pub(crate) fn states(&mut self, sql: String) -> Result<Vec<MySqlKeyRow>, StoreError> {
+    pub(crate) fn states(&mut self, sql: String) -> Result<Vec<MySqlKeyRow>, MySqlError> {
         let states = Vec::from_iter(self.query(sql)?.into_iter().map(MySqlKeyRow::of));
         if let Some(state) = states.last() {
             self.clock.handle_reply(state.now_us);
@@ -108,7 +109,7 @@ impl MySqlTable<'_> {
         Ok(states)
     }
 
-    pub(crate) fn query(&mut self, sql: String) -> Result<Vec<Row>, StoreError> {
+    pub(crate) fn query(&mut self, sql: String) -> Result<Vec<Row>, MySqlError> {
         self.clock.record_send_time();
         self.connection.query(self.timeout, sql)
     }

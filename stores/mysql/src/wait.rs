@@ -5,12 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{ChangeNotifier, StoreError};
+use tenure_client::engine::ChangeNotifier;
 use tokio::sync::oneshot;
 
 use crate::address::Address;
 use crate::connection::{MAX_ROW_WAIT, MySqlConnection};
-use crate::error;
+use crate::error::{self, MySqlError};
 use crate::signal::Signal;
 use crate::table::number;
 
@@ -25,7 +25,7 @@ pub(crate) enum WaitEnd {
 }
 
 /// The result of a wait, and its connection or the reason why there is none.
-pub(crate) type Finished = (WaitEnd, Result<MySqlConnection, StoreError>);
+pub(crate) type Finished = (WaitEnd, Result<MySqlConnection, MySqlError>);
 
 /// A wait that has started. Dropping it closes its connection.
 pub(crate) struct Wait {
