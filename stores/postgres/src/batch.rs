@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use tenure_client::engine::{Action, AfterRelease, Command, Reply, StoreError};
+use tenure_client::engine::{Action, AfterRelease, Command, Reply};
 
+use crate::error::{Cause, PostgresError};
 use crate::message::{self, Message, Rows, integer};
 use crate::row_locks::{self, Waiting};
 use crate::table::PostgresTable;
-use crate::{error, fair, plain, shared};
+use crate::{fair, plain, shared};
 
 /// The wait for locked rows when a longer one would delay other commands for no good reason.
 pub(crate) const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -28,7 +29,7 @@ const SKIP_DISK: &str = "select set_config('synchronous_commit', 'off', true) wh
 type KeyCommands<'a> = (&'a [u8], Vec<usize>);
 
 /// The result of each command. `None` if its row stayed locked, so that it was not executed.
-pub(crate) type Replies = Vec<Option<Result<Reply, StoreError>>>;
+pub(crate) type Replies = Vec<Option<Result<Reply, PostgresError>>>;
 
 /// Executes commands. `lock_timeout` says how long to wait for locked rows.
 pub(crate) fn execute(
@@ -62,7 +63,7 @@ pub(crate) fn execute(
                     Ok(rows) => table
                         .clock
                         .handle_reply(layout.read(commands, &rows, replies)),
-                    Err(error) if error == error::locked() => has_timed_out = true,
+                    Err(error) if error.cause == Cause::Locked => has_timed_out = true,
                     Err(error) => {
                         let positions = layout.keys.iter().flat_map(|(_, positions)| positions);
                         positions.for_each(|at| replies[*at] = Some(Err(error.clone())));

@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{Either, join, join_all, select, try_join_all};
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::Bytes;
 use tokio::time;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row, SimpleQueryMessage, Statement};
 
 use crate::address::Address;
-use crate::error;
+use crate::error::{self, PostgresError};
 use crate::login::{Listener, Login};
 use crate::primary::{self, Survey};
 use crate::runtime::ConnectionRuntime;
@@ -30,7 +30,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) type Param = (Box<dyn ToSql + Sync + Send>, Type);
 
 /// The reply to a message.
-pub(crate) type MessageReply = Result<Vec<SimpleQueryMessage>, StoreError>;
+pub(crate) type MessageReply = Result<Vec<SimpleQueryMessage>, PostgresError>;
 
 /// A connection to the server, which is one session there.
 pub(crate) struct PostgresConnection {
@@ -48,7 +48,7 @@ impl PostgresConnection {
         address: &Address,
         listener: Listener,
         timeout: Duration,
-    ) -> Result<PostgresConnection, StoreError> {
+    ) -> Result<PostgresConnection, PostgresError> {
         let runtime = ConnectionRuntime::start()?;
         let (login, survey) = primary::connect(&runtime, address, &listener, timeout)?;
         Ok(PostgresConnection {
@@ -83,7 +83,7 @@ impl PostgresConnection {
         timeout: Duration,
         sql: &'static str,
         params: Vec<Param>,
-    ) -> Result<Vec<Row>, StoreError> {
+    ) -> Result<Vec<Row>, PostgresError> {
         let client = self.client()?;
         self.run(timeout, async move {
             let params = params
@@ -99,7 +99,7 @@ impl PostgresConnection {
         timeout: Duration,
         statements: &'static [&str],
         types: &'static [Type],
-    ) -> Result<Vec<Statement>, StoreError> {
+    ) -> Result<Vec<Statement>, PostgresError> {
         let client = self.client()?;
         self.run(timeout, async move {
             try_join_all(
@@ -117,7 +117,7 @@ impl PostgresConnection {
         timeout: Duration,
         statement: Statement,
         params: Vec<Param>,
-    ) -> Result<Vec<Row>, StoreError> {
+    ) -> Result<Vec<Row>, PostgresError> {
         let client = self.client()?;
         self.run(timeout, async move {
             let params = params
@@ -140,7 +140,7 @@ impl PostgresConnection {
         &self,
         timeout: Duration,
         messages: Vec<String>,
-    ) -> Result<Vec<MessageReply>, StoreError> {
+    ) -> Result<Vec<MessageReply>, PostgresError> {
         let client = self.client()?;
         let (cancel, missed_standby) = (
             Arc::clone(&self.login.cancel),
@@ -186,7 +186,7 @@ impl PostgresConnection {
         timeout: Duration,
         sql: String,
         cancelled: impl Future<Output = ()> + Send + Unpin + 'static,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool, PostgresError> {
         let (client, cancel) = (self.client()?, Arc::clone(&self.login.cancel));
         let wait = async move {
             let (reply, end) = match select(pin!(client.batch_execute(&sql)), cancelled).await {
@@ -228,7 +228,7 @@ impl PostgresConnection {
         &self,
         timeout: Duration,
         is_subscribed: bool,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), PostgresError> {
         let sql = match is_subscribed {
             true => "listen tenure_released",
             false => "unlisten tenure_released",
@@ -240,14 +240,14 @@ impl PostgresConnection {
     }
 
     /// Returns the key of the next notification. `None` if there is none.
-    pub(crate) fn next_change(&self) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn next_change(&self) -> Result<Option<Bytes>, PostgresError> {
         self.login.notifications.try_recv().ok().transpose()
     }
 
-    fn client(&self) -> Result<Arc<Client>, StoreError> {
+    fn client(&self) -> Result<Arc<Client>, PostgresError> {
         match self.is_open() {
             true => Ok(Arc::clone(&self.login.client)),
-            false => Err(StoreError {
+            false => Err(PostgresError {
                 maybe_executed: false,
                 ..error::closed()
             }),
@@ -258,7 +258,7 @@ impl PostgresConnection {
         &self,
         timeout: Duration,
         statement: impl Future<Output = Result<T, Error>> + Send + 'static,
-    ) -> Result<T, StoreError> {
+    ) -> Result<T, PostgresError> {
         let done = self
             .runtime
             .run(async move { time::timeout(timeout, statement).await })?;

@@ -12,8 +12,57 @@ use tokio_postgres::error::{DbError, Severity, SqlState};
 /// The text of the driver for a failed TLS handshake.
 pub(crate) const HANDSHAKE: &str = "error performing TLS handshake";
 
+/// A [`StoreError`] that also keeps its cause, so that no decision needs the text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PostgresError {
+    pub(crate) fault: StoreFault,
+    pub(crate) text: String,
+    pub(crate) maybe_executed: bool,
+    pub(crate) cause: Cause,
+}
+
+/// The causes of errors that the store treats in a special way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// A table or its primary key is missing.
+    IncompleteTables,
+    /// The user lacks a privilege for `tenure_results`.
+    ResultsDenied,
+    /// A row or a table stayed locked.
+    Locked,
+    Other,
+}
+
+impl PostgresError {
+    /// Creates an error for a command that was not executed.
+    pub(crate) fn new(fault: StoreFault, text: impl Into<String>) -> PostgresError {
+        StoreError::new(fault, text).into()
+    }
+}
+
+impl From<StoreError> for PostgresError {
+    fn from(error: StoreError) -> PostgresError {
+        PostgresError {
+            fault: error.fault,
+            text: error.text,
+            maybe_executed: error.maybe_executed,
+            cause: Cause::Other,
+        }
+    }
+}
+
+impl From<PostgresError> for StoreError {
+    fn from(error: PostgresError) -> StoreError {
+        StoreError {
+            fault: error.fault,
+            text: error.text,
+            maybe_executed: error.maybe_executed,
+        }
+    }
+}
+
 /// Converts an error of the database driver. The message begins with what to do, because its end may be cut off.
-pub(crate) fn of(error: &Error) -> StoreError {
+pub(crate) fn of(error: &Error) -> PostgresError {
     if let Some(error) = error.as_db_error() {
         return of_server(error);
     }
@@ -49,9 +98,9 @@ pub(crate) fn of(error: &Error) -> StoreError {
         ),
         _ => (StoreFault::Io, "check that the server is running"),
     };
-    StoreError {
+    PostgresError {
         maybe_executed: true,
-        ..StoreError::new(fault, format!("{advice}; {text}{cause}"))
+        ..PostgresError::new(fault, format!("{advice}; {text}{cause}"))
     }
 }
 
@@ -62,52 +111,63 @@ fn is_interrupted(error: &Error) -> bool {
 }
 
 /// Returns the error for a row or a table that stayed locked. The statement was not executed.
-pub(crate) fn locked() -> StoreError {
+pub(crate) fn locked() -> PostgresError {
     let text = "end the transaction that has locked tenure_locks or a row of it; the wait for it has timed out";
-    StoreError::new(StoreFault::Busy, text)
+    PostgresError {
+        cause: Cause::Locked,
+        ..PostgresError::new(StoreFault::Busy, text)
+    }
 }
 
 /// Returns the error for a commit that no synchronous standby has confirmed. The primary may have it.
-pub(crate) fn no_standby() -> StoreError {
+pub(crate) fn no_standby() -> PostgresError {
     let text = "start the synchronous standby, or remove it from synchronous_standby_names; no standby confirms the commits of the server";
-    StoreError {
+    PostgresError {
         maybe_executed: true,
-        ..StoreError::new(StoreFault::Io, text)
+        ..PostgresError::new(StoreFault::Io, text)
     }
 }
 
 /// The advice if the tables are missing or incomplete.
-pub(crate) const INCOMPLETE_TABLES: &str =
-    "wait for the end of the restore, or create the tables again";
+const INCOMPLETE_TABLES: &str = "wait for the end of the restore, or create the tables again";
+
+/// Returns the error for tables that have vanished while the client was using them.
+pub(crate) fn missing_tables() -> PostgresError {
+    let text = format!("{INCOMPLETE_TABLES}; they are missing");
+    PostgresError {
+        cause: Cause::IncompleteTables,
+        ..PostgresError::new(StoreFault::Io, text)
+    }
+}
 
 /// Returns the error for a missing reply. The server may still execute the statement.
-pub(crate) fn no_answer(timeout: Duration) -> StoreError {
+pub(crate) fn no_answer(timeout: Duration) -> PostgresError {
     let text = format!("{OVERLOADED}; no reply within {timeout:?}");
-    StoreError {
+    PostgresError {
         maybe_executed: true,
-        ..StoreError::new(StoreFault::Io, text)
+        ..PostgresError::new(StoreFault::Io, text)
     }
 }
 
 /// Adds a likely cause to the error for a missing reply. PgBouncer keeps its clients waiting while it has no connection to the server.
-pub(crate) fn explain_for_pooler(error: &mut StoreError) {
+pub(crate) fn explain_for_pooler(error: &mut PostgresError) {
     if let Some(cause) = error.text.strip_prefix(OVERLOADED) {
         error.text = format!("{POOLER_PAUSES}{cause}");
     }
 }
 
 /// Returns the error for a host that has not let the client log in in time.
-pub(crate) fn no_login() -> StoreError {
+pub(crate) fn no_login() -> PostgresError {
     let text =
         "check the host, the port and the firewall, or raise connect_timeout; no reply in time";
-    StoreError::new(StoreFault::Io, text)
+    PostgresError::new(StoreFault::Io, text)
 }
 
 /// Returns the error for a connection that has ended. The last statement may have been executed.
-pub(crate) fn closed() -> StoreError {
-    StoreError {
+pub(crate) fn closed() -> PostgresError {
+    PostgresError {
         maybe_executed: true,
-        ..StoreError::new(
+        ..PostgresError::new(
             StoreFault::Io,
             "check that the server is running; the connection has ended",
         )
@@ -115,8 +175,8 @@ pub(crate) fn closed() -> StoreError {
 }
 
 /// Returns the error for a server that allows only reading.
-pub(crate) fn read_only() -> StoreError {
-    StoreError::new(StoreFault::Io, READ_ONLY)
+pub(crate) fn read_only() -> PostgresError {
+    PostgresError::new(StoreFault::Io, READ_ONLY)
 }
 
 const OVERLOADED: &str = "check whether the server is overloaded";
@@ -128,7 +188,7 @@ const POOLER_PAUSES: &str = "check that the server is running, and set server_lo
 const NEEDS_TLS: &str =
     "add sslmode=require or tls=encrypt-only to the URL, or allow this client in pg_hba.conf";
 
-fn of_server(error: &DbError) -> StoreError {
+fn of_server(error: &DbError) -> PostgresError {
     let code = error.code();
     let is = |one: &SqlState| code == one;
     // PgBouncer uses one code for all its errors. Replace it with the code that PostgreSQL would send.
@@ -146,6 +206,8 @@ fn of_server(error: &DbError) -> StoreError {
         }
         (code, _) => code,
     };
+    // A restore creates a table first, and its primary key only after its rows.
+    let is_incomplete = is(&SqlState::UNDEFINED_TABLE) || is(&SqlState::INVALID_COLUMN_REFERENCE);
     let (fault, advice) = match meaning.as_bytes() {
         _ if is(&SqlState::LOCK_NOT_AVAILABLE) || is(&SqlState::T_R_DEADLOCK_DETECTED) => {
             return locked();
@@ -177,10 +239,7 @@ fn of_server(error: &DbError) -> StoreError {
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue",
         ),
-        // A restore creates a table first, and its primary key only after its rows.
-        _ if is(&SqlState::UNDEFINED_TABLE) || is(&SqlState::INVALID_COLUMN_REFERENCE) => {
-            (StoreFault::Io, INCOMPLETE_TABLES)
-        }
+        _ if is_incomplete => (StoreFault::Io, INCOMPLETE_TABLES),
         _ if is(&SqlState::UNDEFINED_COLUMN) => (
             StoreFault::Unusable,
             "rename the existing table tenure_locks, which Tenure did not create",
@@ -230,13 +289,19 @@ fn of_server(error: &DbError) -> StoreError {
     };
     let message = error.message();
     let text = format!("{advice}; PostgreSQL says: {message} ({})", code.code());
+    let cause = match fault {
+        _ if is_incomplete => Cause::IncompleteTables,
+        StoreFault::Denied if message.contains("tenure_results") => Cause::ResultsDenied,
+        _ => Cause::Other,
+    };
     let ended = matches!(
         error.parsed_severity(),
         Some(Severity::Fatal | Severity::Panic)
     );
-    StoreError {
+    PostgresError {
         // The connection may have ended after the commit.
         maybe_executed: ended,
-        ..StoreError::new(fault, text)
+        cause,
+        ..PostgresError::new(fault, text)
     }
 }

@@ -1,8 +1,9 @@
 //! Reads the facts about the server and the tables that `tenure doctor` checks. The tables may be missing.
 
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::Bytes;
 use tokio_postgres::Row;
 
+use crate::error::PostgresError;
 use crate::table::PostgresTable;
 
 /// Selects settings that matter for locks, and the state of the tables. A fact that does not apply is null.
@@ -42,11 +43,11 @@ const STANDBY: &str = "select 'synchronous_standby', 'missing' where current_set
       or exists (select from pg_stat_activity where wait_event = 'SyncRep' and query_start < now() - interval '500 ms'))";
 
 /// Returns whether commits wait for a synchronous standby that is missing or silent.
-pub(crate) fn lacks_standby(table: &PostgresTable<'_>) -> Result<bool, StoreError> {
+pub(crate) fn lacks_standby(table: &PostgresTable<'_>) -> Result<bool, PostgresError> {
     Ok(!table.query(STANDBY)?.is_empty())
 }
 
-pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, PostgresError> {
     let publications = match table.greet()?.version >= 150_000 {
         true => PUBLICATIONS_SINCE_15,
         false => PUBLICATIONS,

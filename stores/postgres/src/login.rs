@@ -7,15 +7,16 @@ use std::sync::mpsc::{self, Receiver, Sender};
 
 use futures_util::future::BoxFuture;
 use tenure_client::DatabaseUrl;
-use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
+use tenure_client::engine::{Bytes, ChangeNotifier};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Socket};
 
 use crate::address::Host;
+use crate::error::{self, PostgresError};
 use crate::waiting_requests::Awaited;
-use crate::{error, password_file, pooler};
+use crate::{password_file, pooler};
 
 /// Receives notifications, and the end of the connection.
 #[derive(Clone)]
@@ -27,7 +28,7 @@ pub(crate) struct Listener {
 /// A session on one host.
 pub(crate) struct Login {
     pub(crate) client: Arc<Client>,
-    pub(crate) notifications: Receiver<Result<Bytes, StoreError>>,
+    pub(crate) notifications: Receiver<Result<Bytes, PostgresError>>,
     /// The id of the server process for this client, as the server announced it when the client connected.
     pub(crate) process: Option<i32>,
     /// Asks the server, over another connection, to cancel the running statement.
@@ -43,7 +44,7 @@ impl Login {
         url: &DatabaseUrl,
         host: &Host,
         listener: &Listener,
-    ) -> Result<Login, StoreError> {
+    ) -> Result<Login, PostgresError> {
         let mut config = host.config.clone();
         if config.get_password().is_none() {
             if let Some(password) = password_file::password(url.setting("passfile"), host) {
@@ -56,7 +57,7 @@ impl Login {
                 Ok(tls) => return Login::open_with_tls(config, tls, listener).await,
                 // The URL asks for no TLS, so a wrong file in PGSSLCERT must not stop it.
                 Err(_) if config.get_ssl_mode() == SslMode::Prefer => {}
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             }
         }
         let encryption = if host.is_socket() { "socket" } else { "none" };
@@ -73,7 +74,7 @@ impl Login {
         mut config: Config,
         tls: crate::tls::Connector,
         listener: &Listener,
-    ) -> Result<Login, StoreError> {
+    ) -> Result<Login, PostgresError> {
         use tokio_postgres::error::SqlState;
 
         let error = match connect(&config, tls.clone(), listener).await {
@@ -96,7 +97,9 @@ impl Login {
                 login => return login.map_err(|error| error::of(&error)),
             }
         }
-        Err(tls.explain(&error).unwrap_or_else(|| error::of(&error)))
+        Err(tls
+            .explain(&error)
+            .map_or_else(|| error::of(&error), Into::into))
     }
 }
 
@@ -132,7 +135,7 @@ where
 /// Sends and receives until the connection ends.
 async fn drive<S, T>(
     mut connection: tokio_postgres::Connection<S, T>,
-    (listener, notifications): (Listener, Sender<Result<Bytes, StoreError>>),
+    (listener, notifications): (Listener, Sender<Result<Bytes, PostgresError>>),
     missed_standby: Arc<AtomicBool>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,

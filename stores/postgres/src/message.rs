@@ -8,10 +8,11 @@ use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::Bytes;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::connection::PostgresConnection;
+use crate::error::PostgresError;
 
 /// The longest wait for a row or a table that another transaction has locked. In the meantime, the other locks of this client must wait
 /// too.
@@ -38,7 +39,7 @@ pub(crate) fn session_settings() -> String {
 pub(crate) fn end_stuck_commits(
     connection: &PostgresConnection,
     timeout: Duration,
-) -> Result<bool, StoreError> {
+) -> Result<bool, PostgresError> {
     let sql = format!(
         "select pg_terminate_backend(pid) from pg_stat_activity where wait_event = 'SyncRep' and usename = current_user
           and query_start < now() - interval '4 s' and starts_with(query, '{SETTINGS}')"
@@ -188,7 +189,7 @@ pub(crate) fn execute_all(
     connection: &PostgresConnection,
     timeout: Duration,
     messages: &[Message<'_>],
-) -> Vec<Result<Vec<Rows>, StoreError>> {
+) -> Vec<Result<Vec<Rows>, PostgresError>> {
     let replies = connection.messages(timeout, messages.iter().map(Message::sql).collect());
     let replies =
         replies.unwrap_or_else(|error| messages.iter().map(|_| Err(error.clone())).collect());
@@ -205,7 +206,7 @@ pub(crate) fn execute(
     timeout: Duration,
     statements: &[&'static str],
     values: &[Parameter],
-) -> Result<Rows, StoreError> {
+) -> Result<Rows, PostgresError> {
     let mut message = Message::new(connection, MAX_LOCK_TIMEOUT.min(timeout / 4 * 3));
     for statement in statements {
         message.add(statement, values);

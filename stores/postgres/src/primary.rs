@@ -9,13 +9,13 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, StoreError};
+use tenure_client::engine::Bytes;
 use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::address::Address;
 use crate::connection::time_limited;
-use crate::error;
+use crate::error::{self, PostgresError};
 use crate::login::{Listener, Login};
 use crate::runtime::ConnectionRuntime;
 
@@ -43,7 +43,7 @@ pub(crate) fn connect(
     address: &Address,
     listener: &Listener,
     timeout: Duration,
-) -> Result<(Login, Survey), StoreError> {
+) -> Result<(Login, Survey), PostgresError> {
     let (started_at, count) = (Instant::now(), address.hosts.len());
     let (sender, receiver) = mpsc::channel();
     for (index, mut host) in address.hosts.iter().cloned().enumerate() {
@@ -81,7 +81,7 @@ pub(crate) fn connect(
     choose(address, answers)
 }
 
-async fn examine(login: Login) -> Result<Primary, StoreError> {
+async fn examine(login: Login) -> Result<Primary, PostgresError> {
     let started_at = value(&login.client, WRITABLE)
         .await?
         .ok_or_else(error::read_only)?;
@@ -98,7 +98,7 @@ async fn examine(login: Login) -> Result<Primary, StoreError> {
     })
 }
 
-async fn value(client: &Client, sql: &str) -> Result<Option<String>, StoreError> {
+async fn value(client: &Client, sql: &str) -> Result<Option<String>, PostgresError> {
     let messages = client.simple_query(sql).await;
     Ok(messages
         .map_err(|error| error::of(&error))?
@@ -112,8 +112,8 @@ async fn value(client: &Client, sql: &str) -> Result<Option<String>, StoreError>
 /// Returns the primary with the highest timeline. Fails if two servers have it.
 fn choose(
     address: &Address,
-    mut answers: Vec<Result<Primary, StoreError>>,
-) -> Result<(Login, Survey), StoreError> {
+    mut answers: Vec<Result<Primary, PostgresError>>,
+) -> Result<(Login, Survey), PostgresError> {
     // Without a primary, an error that no retry can mend says the most.
     let rank = |index: &usize| match &answers[*index] {
         Ok(primary) => (0, Reverse(primary.timeline)),
@@ -132,7 +132,7 @@ fn choose(
                 format!("{}:{} is {}", host.name, host.port, state_after(error))
             });
             let states = states.collect::<Vec<_>>().join(", ");
-            return Err(StoreError::new(
+            return Err(PostgresError::new(
                 error.fault,
                 format!("start or promote a primary; {states}"),
             ));
@@ -144,19 +144,19 @@ fn choose(
             "start the new primary, or restart this client if the old one is meant; the only writable host has timeline {}, but another had {}",
             chosen.timeline, newest
         );
-        return Err(StoreError::new(StoreFault::Io, text));
+        return Err(PostgresError::new(StoreFault::Io, text));
     }
     let is_rival = |other: &Primary| {
         other.timeline == chosen.timeline && other.started_at != chosen.started_at
     };
     if answers.iter().flatten().any(is_rival) {
         let text = "stop one of the servers, or remove it from the URL; two hosts accept writes, and neither has a newer timeline";
-        return Err(StoreError::new(StoreFault::Io, text));
+        return Err(PostgresError::new(StoreFault::Io, text));
     }
     address
         .newest_timeline
         .fetch_max(chosen.timeline, Ordering::Relaxed);
-    let state = |answer: &Result<Primary, StoreError>| match answer {
+    let state = |answer: &Result<Primary, PostgresError>| match answer {
         Ok(primary) if primary.started_at == chosen.started_at => {
             format!("primary, timeline {}", primary.timeline)
         }
@@ -172,7 +172,7 @@ fn choose(
 }
 
 /// Describes a host that has not answered as a primary.
-fn state_after(error: &StoreError) -> String {
+fn state_after(error: &PostgresError) -> String {
     let (_advice, cause) = error.text.split_once("; ").unwrap_or(("", &error.text));
     match *error == error::read_only() {
         true => "read-only".to_owned(),

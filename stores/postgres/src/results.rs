@@ -3,9 +3,10 @@
 pub(crate) mod in_transaction;
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, ResultChange, StoreError};
+use tenure_client::engine::{Bytes, ResultChange};
 
 use crate::batch::SHORT_LOCK_TIMEOUT;
+use crate::error::{Cause, PostgresError};
 use crate::message::{self, MAX_LOCK_TIMEOUT, Message, bytes, hex, list, number};
 use crate::table::{PostgresTable, micros, now};
 
@@ -44,7 +45,7 @@ const FORGET: &str = concat!(
 pub(crate) fn read(
     table: &PostgresTable<'_>,
     keys: &[Bytes],
-) -> Result<Vec<Option<Bytes>>, StoreError> {
+) -> Result<Vec<Option<Bytes>>, PostgresError> {
     let rows = table.execute(READ, &[list("KEYS", keys.iter().map(|key| Some(&**key)))])?;
     Ok(rows.iter().map(|row| hex(row.get(0))).collect())
 }
@@ -53,7 +54,7 @@ pub(crate) fn read(
 pub(crate) fn change(
     table: &PostgresTable<'_>,
     changes: &[(Bytes, ResultChange)],
-) -> Result<Vec<bool>, StoreError> {
+) -> Result<Vec<bool>, PostgresError> {
     // A transaction of the user can keep the row of a result locked for long. Only a holder has a reason to delay other commands.
     let lock_timeout = match changes.iter().any(|(_, change)| change.token.is_some()) {
         true => MAX_LOCK_TIMEOUT,
@@ -84,15 +85,15 @@ pub(crate) fn change(
 }
 
 /// Returns the error for a missing table. Locks still work, so it does not end the connection.
-pub(crate) fn no_table() -> StoreError {
-    StoreError::new(StoreFault::Unsupported, tenure_client::once::NO_TABLE)
+pub(crate) fn no_table() -> PostgresError {
+    PostgresError::new(StoreFault::Unsupported, tenure_client::once::NO_TABLE)
 }
 
 /// Keeps a missing privilege for this table from ending the connection.
-pub(crate) fn explain(error: StoreError) -> StoreError {
+pub(crate) fn explain(error: PostgresError) -> PostgresError {
     let advice = "grant this user select, insert, update and delete on tenure_results, as `tenure schema` shows";
-    match error.fault == StoreFault::Denied && error.text.contains("tenure_results") {
-        true => StoreError::new(StoreFault::Unsupported, advice),
+    match error.cause == Cause::ResultsDenied {
+        true => PostgresError::new(StoreFault::Unsupported, advice),
         false => error,
     }
 }

@@ -9,13 +9,12 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use tenure_client::StoreFault;
-use tenure_client::engine::StoreError;
 use tenure_client::internal::NO_RUNTIME_THREAD;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use crate::error;
+use crate::error::{self, PostgresError};
 
 /// The thread of the connection takes over when no call has run for this long.
 const IDLE_AFTER: Duration = Duration::from_millis(1);
@@ -41,10 +40,10 @@ struct Shared {
 }
 
 impl ConnectionRuntime {
-    pub(crate) fn start() -> Result<ConnectionRuntime, StoreError> {
+    pub(crate) fn start() -> Result<ConnectionRuntime, PostgresError> {
         let failed = |error| {
             let text = format!("{NO_RUNTIME_THREAD}; {error}");
-            StoreError::new(StoreFault::Io, text)
+            PostgresError::new(StoreFault::Io, text)
         };
         let runtime = Builder::new_current_thread().enable_all().build();
         let shared = Arc::new(Shared {
@@ -66,7 +65,7 @@ impl ConnectionRuntime {
     pub(crate) fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, StoreError> {
+    ) -> Result<T, PostgresError> {
         let shared = &self.shared;
         // Tokio does not let a thread of another runtime run this one.
         let is_free = Handle::try_current().is_err_and(|error| error.is_missing_context());

@@ -1,10 +1,10 @@
 //! Decides in which schema the tables are, and creates them. Clients that use different schemas do not exclude each other.
 
 use tenure_client::StoreFault;
-use tenure_client::engine::StoreError;
 use tokio_postgres::types::Type;
 
 use crate::connection::Param;
+use crate::error::PostgresError;
 use crate::table::{CREATE_TABLES, PostgresTable, compress_keys, create_results};
 
 /// Lets only one client create the tables at a time, because `create table if not exists` fails if it runs twice at once. With
@@ -43,7 +43,7 @@ const CURRENT: &str = "select name, '\"' || replace(name, '\"', '\"\"') || '\"',
     current_schema(), '')::text as name) s";
 
 /// Makes the session use this search path.
-pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), StoreError> {
+pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), PostgresError> {
     let (sql, path): (_, Param) = (
         "select set_config('search_path', $1, false)",
         (Box::new(path.to_owned()), Type::TEXT),
@@ -55,7 +55,10 @@ pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), StoreE
 }
 
 /// Checks that the session has this search path already. A pooler gives each statement another session, and may ignore `options`.
-pub(crate) fn check_behind_pooler(table: &PostgresTable<'_>, path: &str) -> Result<(), StoreError> {
+pub(crate) fn check_behind_pooler(
+    table: &PostgresTable<'_>,
+    path: &str,
+) -> Result<(), PostgresError> {
     let rows = table.connection.query(table.timeout, CURRENT, Vec::new())?;
     let mut names = rows
         .iter()
@@ -63,7 +66,7 @@ pub(crate) fn check_behind_pooler(table: &PostgresTable<'_>, path: &str) -> Resu
     let squash = |text: &str| text.replace([' ', '\\'], "");
     match names.any(|name| squash(name) == squash(path)) {
         true => Ok(()),
-        false => Err(StoreError::new(
+        false => Err(PostgresError::new(
             StoreFault::WrongSettings,
             format!(
                 "run `alter role USER set search_path = {path}`, or connect directly; a pooler cannot select a schema"
@@ -76,7 +79,7 @@ pub(crate) fn check_behind_pooler(table: &PostgresTable<'_>, path: &str) -> Resu
 pub(crate) fn check_without_tables(
     table: &PostgresTable<'_>,
     is_schema_named: bool,
-) -> Result<(), StoreError> {
+) -> Result<(), PostgresError> {
     let check = second_set_check(is_schema_named);
     table
         .connection
@@ -88,7 +91,7 @@ pub(crate) fn check_without_tables(
 pub(crate) fn create_tables(
     table: &PostgresTable<'_>,
     is_schema_named: bool,
-) -> Result<(), StoreError> {
+) -> Result<(), PostgresError> {
     let check = second_set_check(is_schema_named);
     let create = format!(
         "{ONE_AT_A_TIME}{REFUSE_DURING_RESTORE}{check}{USE_EXISTING_SCHEMA}{CREATE_TABLES}"
@@ -98,7 +101,7 @@ pub(crate) fn create_tables(
         StoreFault::Denied => {
             let advice = "create the tables as another user, with the SQL from `tenure schema` or tenure_postgres::CREATE_TABLES";
             let (_, words) = error.text.split_once("; ").unwrap_or(("", &error.text));
-            StoreError::new(StoreFault::Denied, format!("{advice}; {words}"))
+            PostgresError::new(StoreFault::Denied, format!("{advice}; {words}"))
         }
         _ => error,
     })

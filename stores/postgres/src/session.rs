@@ -14,7 +14,7 @@ use tokio_postgres::{Row, Statement};
 
 use crate::address::Address;
 use crate::connection::{Param, PostgresConnection};
-use crate::error;
+use crate::error::{self, PostgresError};
 use crate::login::Listener;
 
 /// The first version that has `idle_session_timeout`.
@@ -100,7 +100,7 @@ pub(crate) fn id_of_key(url: &DatabaseUrl, key: &[u8]) -> i64 {
 pub(crate) struct PostgresSession {
     address: Address,
     /// The connection, or the reason why there is none.
-    connection: Result<PostgresConnection, StoreError>,
+    connection: Result<PostgresConnection, PostgresError>,
     statements: Vec<Statement>,
     idle_timeout: Option<Duration>,
     change_notifier: ChangeNotifier,
@@ -132,7 +132,7 @@ impl PostgresSession {
         statement: Prepared,
         ids: &[i64],
         timeout: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
+    ) -> Result<Vec<Row>, PostgresError> {
         let params: Vec<Param> = vec![
             (Box::new(ids.to_vec()), Type::INT8_ARRAY),
             (Box::new(self.idle_timeout_ms().to_string()), Type::TEXT),
@@ -162,7 +162,7 @@ impl Session for PostgresSession {
             return Err(StoreError::new(StoreFault::Unusable, text));
         }
         if greeting.get(1) {
-            return Err(error::read_only());
+            return Err(error::read_only().into());
         }
         if greeting.get::<_, i32>(2) < MIN_VERSION {
             let text =
@@ -230,14 +230,15 @@ impl Session for PostgresSession {
     }
 
     fn unlock(&mut self, ids: &[i64], timeout: Duration) -> Result<(), StoreError> {
-        self.query(Prepared::Unlock, ids, timeout).map(drop)
+        self.query(Prepared::Unlock, ids, timeout)?;
+        Ok(())
     }
 
     fn owners(&mut self, ids: &[i64], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
         if ids.is_empty() {
             // The connection reports its own end, so the server need not be asked.
             return match self.has_ended() {
-                true => Err(error::closed()),
+                true => Err(error::closed().into()),
                 false => Ok(Vec::new()),
             };
         }

@@ -8,10 +8,11 @@
 
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, Command, Reply, StoreError};
+use tenure_client::engine::{Bytes, Command, Reply};
 use tokio_postgres::SimpleQueryRow;
 
 use crate::connection::PostgresConnection;
+use crate::error::PostgresError;
 use crate::key_row::{PostgresKeyRow, state};
 use crate::message::{Message, Parameter, bytes, execute, hex, number};
 use crate::row_locks::LOCK_ONE;
@@ -226,7 +227,7 @@ pub(crate) fn force_release(
     key: &[u8],
     by: &str,
     expected_token: Option<&[u8]>,
-) -> Result<Option<Bytes>, StoreError> {
+) -> Result<Option<Bytes>, PostgresError> {
     let note = format!("{by}.");
     let values = [
         bytes("KEY", Some(key)),

@@ -14,10 +14,11 @@ use tenure_client::{Capabilities, StoreFault};
 use crate::address::Address;
 use crate::batch::{self, SHORT_LOCK_TIMEOUT};
 use crate::connection::PostgresConnection;
+use crate::error::{self, Cause, PostgresError};
 use crate::login::Listener;
 use crate::message::{self, MAX_LOCK_TIMEOUT};
 use crate::table::{PostgresTable, unsigned};
-use crate::{error, facts, results, schema, shared, sweep};
+use crate::{facts, results, schema, shared, sweep};
 
 /// The largest number of commands in one round trip.
 const BATCH: usize = 1_000;
@@ -40,7 +41,7 @@ pub(crate) struct Postgres {
     /// Since when `tenure_results` has been missing, or since the last attempt to create it.
     lacks_results_since: Option<Instant>,
     /// The connection, or the reason why there is none.
-    connection: Result<PostgresConnection, StoreError>,
+    connection: Result<PostgresConnection, PostgresError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
     is_pooled: bool,
     /// Whether this client has ever seen all tables.
@@ -81,14 +82,14 @@ impl Postgres {
         }
     }
 
-    fn table(&self, timeout: Duration) -> Result<PostgresTable<'_>, StoreError> {
+    fn table(&self, timeout: Duration) -> Result<PostgresTable<'_>, PostgresError> {
         match &self.connection {
             Ok(connection) => Ok(PostgresTable {
                 connection,
                 clock: &self.clock,
                 timeout,
             }),
-            Err(error) => Err(StoreError {
+            Err(error) => Err(PostgresError {
                 maybe_executed: false,
                 ..error.clone()
             }),
@@ -96,7 +97,7 @@ impl Postgres {
     }
 
     /// Connects, creates the tables if they are missing, and subscribes to notifications.
-    fn connect(&mut self, timeout: Duration) -> Result<PostgresConnection, StoreError> {
+    fn connect(&mut self, timeout: Duration) -> Result<PostgresConnection, PostgresError> {
         let until = Instant::now() + timeout;
         let mut connection =
             PostgresConnection::open(&self.address, self.listener.clone(), timeout)?;
@@ -126,13 +127,12 @@ impl Postgres {
             let is_recent = |since: &mut Instant| since.elapsed() < RECREATE_AFTER;
             if self.had_tables && is_recent(self.incomplete_since.get_or_insert_with(Instant::now))
             {
-                let text = format!("{}; they are missing", error::INCOMPLETE_TABLES);
-                return Err(StoreError::new(StoreFault::Io, text));
+                return Err(error::missing_tables());
             }
             let created = schema::create_tables(&table, is_schema_named);
             created.map_err(|error| match self.had_tables {
                 // A restore may still bring them back.
-                true => StoreError {
+                true => PostgresError {
                     fault: StoreFault::Io,
                     ..error
                 },
@@ -158,11 +158,11 @@ impl Postgres {
 
     /// Closes the connection after most errors. The client opens the store again, and commands before that fail at once instead of after a
     /// timeout.
-    fn handle_error(&mut self, error: &mut StoreError) {
+    fn handle_error(&mut self, error: &mut PostgresError) {
         if self.is_pooled {
             error::explain_for_pooler(error);
         }
-        if error.text.starts_with(error::INCOMPLETE_TABLES) {
+        if error.cause == Cause::IncompleteTables {
             self.incomplete_since.get_or_insert_with(Instant::now);
         } else if error.fault == StoreFault::Denied
             && self.had_tables
@@ -185,8 +185,8 @@ impl Postgres {
     fn query<T>(
         &mut self,
         timeout: Duration,
-        query: impl FnOnce(PostgresTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        query: impl FnOnce(PostgresTable<'_>) -> Result<T, PostgresError>,
+    ) -> Result<T, PostgresError> {
         let result = query(self.table(timeout)?);
         result.map_err(|mut error| {
             self.handle_error(&mut error);
@@ -198,12 +198,12 @@ impl Postgres {
     fn query_results<T>(
         &mut self,
         timeout: Duration,
-        query: impl Fn(&PostgresTable<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        query: impl Fn(&PostgresTable<'_>) -> Result<T, PostgresError>,
+    ) -> Result<T, PostgresError> {
         let (creates_tables, mut since) = (self.creates_tables, self.lacks_results_since.take());
         let is_restoring = self.incomplete_since.is_some();
         let result = self.query(timeout, |table| match query(&table) {
-            Err(error) if error.text.starts_with(error::INCOMPLETE_TABLES) => {
+            Err(error) if error.cause == Cause::IncompleteTables => {
                 let greeting = table.greet()?;
                 if greeting.has_results_table || creates_tables && !greeting.has_tables {
                     return Err(error);
@@ -225,7 +225,7 @@ impl Postgres {
     }
 
     /// Returns whether the table of the locks is still missing.
-    fn still_lacks_table(&mut self, timeout: Duration) -> Result<bool, StoreError> {
+    fn still_lacks_table(&mut self, timeout: Duration) -> Result<bool, PostgresError> {
         if self.lacks_table {
             self.lacks_table = !self.query(timeout, |table| table.greet())?.has_locks_table;
         }
@@ -254,7 +254,7 @@ impl Postgres {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Result<Vec<Result<Reply, StoreError>>, StoreError> {
+    ) -> Result<Vec<Result<Reply, PostgresError>>, PostgresError> {
         let until = Instant::now() + timeout;
         let lock_timeout = self.lock_timeout(commands);
         let replies = batch::execute(&self.table(timeout)?, commands, lock_timeout);
@@ -271,7 +271,10 @@ impl Postgres {
             // A commit keeps its rows locked while it waits for a standby.
             let table = self.table(until.saturating_duration_since(Instant::now()))?;
             if facts::lacks_standby(&table).unwrap_or(false) {
-                cause = Some(StoreError::new(StoreFault::Busy, error::no_standby().text));
+                cause = Some(PostgresError::new(
+                    StoreFault::Busy,
+                    error::no_standby().text,
+                ));
             }
         }
         let blocked = || Err(cause.clone().unwrap_or_else(error::locked));
@@ -299,7 +302,8 @@ impl Engine for Postgres {
         if let (Err(error), true) = (&mut self.connection, self.is_pooled) {
             error::explain_for_pooler(error);
         }
-        self.table(timeout).map(drop)
+        self.table(timeout)?;
+        Ok(())
     }
 
     fn max_batch_size(&self) -> usize {
@@ -321,6 +325,10 @@ impl Engine for Postgres {
         for error in replies.iter_mut().filter_map(|reply| reply.as_mut().err()) {
             self.handle_error(error);
         }
+        let replies = replies
+            .into_iter()
+            .map(|reply| reply.map_err(StoreError::from))
+            .collect();
         let Ok(connection) = &self.connection else {
             return replies;
         };
@@ -345,7 +353,7 @@ impl Engine for Postgres {
         if self.still_lacks_table(timeout)? {
             return Ok(keys.iter().map(|_| KeyInfo::default()).collect());
         }
-        self.query(timeout, |table| table.inspect(keys))
+        Ok(self.query(timeout, |table| table.inspect(keys))?)
     }
 
     fn inspect_queues(
@@ -353,14 +361,14 @@ impl Engine for Postgres {
         keys: &[Bytes],
         timeout: Duration,
     ) -> Result<Vec<QueueInfo>, StoreError> {
-        self.query(timeout, |table| table.inspect_queues(keys))
+        Ok(self.query(timeout, |table| table.inspect_queues(keys))?)
     }
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
         if self.still_lacks_table(timeout)? {
             return Ok(Vec::new());
         }
-        self.query(timeout, |table| table.list(start))
+        Ok(self.query(timeout, |table| table.list(start))?)
     }
 
     fn force_release(
@@ -373,9 +381,9 @@ impl Engine for Postgres {
         if self.still_lacks_table(timeout)? {
             return Ok(None);
         }
-        self.query(timeout, |table| {
+        Ok(self.query(timeout, |table| {
             shared::force_release(table.connection, timeout, key, by, expected_token)
-        })
+        })?)
     }
 
     fn read_results(
@@ -383,7 +391,7 @@ impl Engine for Postgres {
         keys: &[Bytes],
         timeout: Duration,
     ) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.query_results(timeout, |table| results::read(table, keys))
+        Ok(self.query_results(timeout, |table| results::read(table, keys))?)
     }
 
     fn change_results(
@@ -391,7 +399,7 @@ impl Engine for Postgres {
         changes: &[(Bytes, ResultChange)],
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
-        self.query_results(timeout, |table| results::change(table, changes))
+        Ok(self.query_results(timeout, |table| results::change(table, changes))?)
     }
 
     fn capabilities(&self) -> Capabilities {

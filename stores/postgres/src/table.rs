@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, KeyInfo, QueueInfo, ServerClock, StoreError};
+use tenure_client::engine::{Bytes, KeyInfo, QueueInfo, ServerClock};
 use tokio_postgres::{Row, SimpleQueryRow};
 
 use crate::connection::PostgresConnection;
-use crate::error;
+use crate::error::{self, PostgresError};
 use crate::key_row::{PostgresKeyRow, state};
 use crate::message::{self, Parameter, Rows, bytes, hex, list};
 
@@ -187,12 +187,12 @@ pub(crate) struct PostgresTable<'a> {
 }
 
 impl PostgresTable<'_> {
-    pub(crate) fn greet(&self) -> Result<Greeting, StoreError> {
+    pub(crate) fn greet(&self) -> Result<Greeting, PostgresError> {
         let rows = self.query(GREETING)?;
         let row = rows.first().ok_or_else(error::closed)?;
         if row.get::<_, i32>(3) < MIN_VERSION {
             let text = "use PostgreSQL 12 or newer: this server is older";
-            return Err(StoreError::new(StoreFault::Unusable, text));
+            return Err(PostgresError::new(StoreFault::Unusable, text));
         }
         self.clock.handle_reply(row.get(4));
         Ok(Greeting {
@@ -206,7 +206,7 @@ impl PostgresTable<'_> {
     }
 
     /// Sets up a session that belongs to this client alone.
-    pub(crate) fn set_up_session(&self) -> Result<(), StoreError> {
+    pub(crate) fn set_up_session(&self) -> Result<(), PostgresError> {
         self.connection
             .message(
                 self.timeout,
@@ -216,7 +216,7 @@ impl PostgresTable<'_> {
     }
 
     /// Returns the state of each of these keys.
-    pub(crate) fn inspect(&self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, StoreError> {
+    pub(crate) fn inspect(&self, keys: &[Bytes]) -> Result<Vec<KeyInfo>, PostgresError> {
         let rows = self.execute(
             INSPECT,
             &[list("KEYS", keys.iter().map(|key| Some(&**key)))],
@@ -235,7 +235,7 @@ impl PostgresTable<'_> {
     }
 
     /// Returns the waiters and the limit of each of these keys.
-    pub(crate) fn inspect_queues(&self, keys: &[Bytes]) -> Result<Vec<QueueInfo>, StoreError> {
+    pub(crate) fn inspect_queues(&self, keys: &[Bytes]) -> Result<Vec<QueueInfo>, PostgresError> {
         let keys = list("KEYS", keys.iter().map(|key| Some(&**key)));
         let rows = self.execute(INSPECT_QUEUES, &[keys])?;
         let info = |row: &SimpleQueryRow| {
@@ -246,7 +246,7 @@ impl PostgresTable<'_> {
         Ok(rows.iter().map(info).collect())
     }
 
-    pub(crate) fn list(&self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    pub(crate) fn list(&self, start: &[u8]) -> Result<Vec<Bytes>, PostgresError> {
         let values = [
             bytes("START", Some(start)),
             bytes("END", Some(&end_of(start))),
@@ -258,7 +258,7 @@ impl PostgresTable<'_> {
     pub(crate) fn freed(
         &self,
         awaited: &[(Bytes, Option<Bytes>)],
-    ) -> Result<Vec<Bytes>, StoreError> {
+    ) -> Result<Vec<Bytes>, PostgresError> {
         let values = [
             list("KEYS", awaited.iter().map(|(key, _)| Some(&**key))),
             list("WAITING", awaited.iter().map(|(_, token)| token.as_deref())),
@@ -267,7 +267,7 @@ impl PostgresTable<'_> {
     }
 
     /// Executes a statement that does not use the tables.
-    pub(crate) fn query(&self, sql: &'static str) -> Result<Vec<Row>, StoreError> {
+    pub(crate) fn query(&self, sql: &'static str) -> Result<Vec<Row>, PostgresError> {
         self.clock.record_send_time();
         self.connection.query(self.timeout, sql, Vec::new())
     }
@@ -276,7 +276,7 @@ impl PostgresTable<'_> {
         &self,
         sql: &'static str,
         values: &[Parameter],
-    ) -> Result<Rows, StoreError> {
+    ) -> Result<Rows, PostgresError> {
         message::execute(self.connection, self.timeout, &[sql], values)
     }
 }

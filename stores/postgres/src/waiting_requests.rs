@@ -14,9 +14,10 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tenure_client::engine::{Action, Bytes, Command, KeyHolder, Reply, StoreError};
+use tenure_client::engine::{Action, Bytes, Command, KeyHolder, Reply};
 use tenure_core::names::{ALL_HOLDERS, Token};
 
+use crate::error::PostgresError;
 use crate::message::hex;
 
 /// After this time without an attempt, a request is woken to find out whether it still waits.
@@ -52,7 +53,7 @@ impl Awaited {
     pub(crate) fn remove_finished(
         &self,
         commands: &[Command<'_>],
-        replies: &[Result<Reply, StoreError>],
+        replies: &[Result<Reply, PostgresError>],
     ) -> bool {
         let (mut finished, mut refused) = (Vec::new(), HashSet::new());
         for (command, reply) in commands.iter().zip(replies) {
