@@ -135,6 +135,20 @@ impl Connection {
         Q: Message + Clone + 'static,
         R: Message + Default + 'static,
     {
+        let result = self.call_for_status(path, message).await?;
+        result.map_err(|status| self.explain(&status))
+    }
+
+    /// Like [`call`](Self::call), but returns etcd's own status if the request itself fails.
+    pub(crate) async fn call_for_status<Q, R>(
+        &self,
+        path: &'static str,
+        message: Q,
+    ) -> Result<Result<R, Status>, StoreError>
+    where
+        Q: Message + Clone + 'static,
+        R: Message + Default + 'static,
+    {
         let token = self.token.lock().await.clone();
         let mut result = self.send(path, message.clone(), token.clone()).await;
         if result.as_ref().is_err_and(error::needs_login) {
@@ -142,7 +156,7 @@ impl Connection {
             let token = self.token.lock().await.clone();
             result = self.send(path, message, token).await;
         }
-        result.map_err(|status| self.explain(&status))
+        Ok(result)
     }
 
     async fn send<Q: Message + 'static, R: Message + Default + 'static>(
@@ -177,7 +191,7 @@ impl Connection {
         Ok(grpc)
     }
 
-    fn explain(&self, status: &Status) -> StoreError {
+    pub(crate) fn explain(&self, status: &Status) -> StoreError {
         error::of_status(status, &self.host)
     }
 }

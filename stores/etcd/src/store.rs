@@ -310,14 +310,19 @@ impl Server for Etcd {
             revision: 1,
             ..Range::of(key)
         };
-        let oldest = connection.call::<_, RangeResponse>(RANGE, oldest).await;
+        let oldest = connection
+            .call_for_status::<_, RangeResponse>(RANGE, oldest)
+            .await?;
         let was_compacted = match oldest {
             Ok(_) => false,
-            Err(error) if error.text.contains("compacted") => true,
-            Err(error) => return Err(error),
+            Err(status) if status.message().contains("compacted") => true,
+            Err(status) => return Err(connection.explain(&status)),
         };
         facts.push(("was_compacted", was_compacted.to_string()));
-        match connection.call::<_, StatusResponse>(STATUS, ()).await {
+        match connection
+            .call_for_status::<_, StatusResponse>(STATUS, ())
+            .await?
+        {
             Ok(status) => facts.extend([
                 ("server_version", status.version),
                 ("db_size", status.db_size.to_string()),
@@ -325,8 +330,8 @@ impl Server for Etcd {
                 ("alarms", status.errors.join(", ")),
             ]),
             // Newer versions tell this only to the user root.
-            Err(error) if error.text.contains("permission denied") => {}
-            Err(error) => return Err(error),
+            Err(status) if status.message().contains("permission denied") => {}
+            Err(status) => return Err(connection.explain(&status)),
         }
         Ok(facts
             .into_iter()

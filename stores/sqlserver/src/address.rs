@@ -60,7 +60,7 @@ impl Address {
     }
 
     /// Connects and logs in. Also returns whether the connection is encrypted.
-    pub(crate) async fn log_in(&self) -> Result<(Client, bool), StoreError> {
+    pub(crate) async fn log_in(&self, has_logged_in: bool) -> Result<(Client, bool), StoreError> {
         let setting = |name| self.url.setting(name).unwrap_or_default();
         let mode = tls_mode(&self.url);
         let mut target = Target {
@@ -79,7 +79,7 @@ impl Address {
                 Err(error) if error::lacks_tls(&error) && mode == TlsMode::Prefer => {
                     target.is_encrypted = false;
                 }
-                Err(error) => return Err(error::of_login(&error)),
+                Err(error) => return Err(error::of_login(&error, has_logged_in)),
             }
         }
         let text = format!(

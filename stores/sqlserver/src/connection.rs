@@ -42,9 +42,13 @@ enum State {
 
 impl Connection {
     /// Connects and logs in.
-    pub(crate) fn open(server: &Address, until: Instant) -> Result<Connection, StoreError> {
+    pub(crate) fn open(
+        server: &Address,
+        has_logged_in: bool,
+        until: Instant,
+    ) -> Result<Connection, StoreError> {
         let (runtime, started_at) = (OwnRuntime::new()?, Instant::now());
-        let login = runtime.run(until, server.log_in());
+        let login = runtime.run(until, server.log_in(has_logged_in));
         let (client, is_encrypted) = login.ok_or_else(|| error::no_reply(started_at))??;
         Ok(Connection {
             state: State::Idle(Box::new(client)),

@@ -40,8 +40,8 @@ pub(crate) fn of_connect(error: &Error, address: &str) -> StoreError {
     }
 }
 
-/// Converts an error of the handshake or the login.
-pub(crate) fn of_login(error: &Error) -> StoreError {
+/// Converts an error of the handshake or the login. `has_logged_in` refers to earlier connections.
+pub(crate) fn of_login(error: &Error, has_logged_in: bool) -> StoreError {
     match error {
         Error::Tls(text) => {
             // The rest of the text is advice for programs that call the driver themselves.
@@ -70,6 +70,11 @@ pub(crate) fn of_login(error: &Error) -> StoreError {
             WrongSettings,
             "enable TLS on the server, or write tls=prefer (Encrypt=false): the server offers no encryption",
         ),
+        // The server also sends this error while a database starts or fails over.
+        Error::Server(error) if has_logged_in && is_missing_database(error.code()) => StoreError {
+            fault: Io,
+            ..of_server(error)
+        },
         Error::Protocol(text) => advise(Io, "check that this is the port of SQL Server", text),
         error => StoreError {
             maybe_executed: false,
@@ -94,7 +99,7 @@ fn of_server(error: &TokenError) -> StoreError {
             Denied,
             "let this user connect to the database, and execute sp_getapplock and sp_releaseapplock",
         ),
-        4060 | 4063 | 4064 => (WrongSettings, NO_DATABASE),
+        code if is_missing_database(code) => (WrongSettings, NO_DATABASE),
         976 | 978 | 983 => return secondary(),
         17750 => (
             Unusable,
@@ -126,12 +131,8 @@ fn of_server(error: &TokenError) -> StoreError {
     advise(fault, advice, &cause)
 }
 
-/// Makes the error for a missing database temporary. The server also sends it while a database starts or fails over.
-pub(crate) fn after_earlier_login(mut error: StoreError) -> StoreError {
-    if error.text.starts_with(NO_DATABASE) {
-        error.fault = Io;
-    }
-    error
+fn is_missing_database(code: u32) -> bool {
+    matches!(code, 4060 | 4063 | 4064)
 }
 
 /// Returns whether a status of `sp_getapplock` is a grant or a refusal. Every other status is an error.

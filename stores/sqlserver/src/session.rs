@@ -102,10 +102,7 @@ impl Session for SqlServerSession {
 
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let until = Instant::now() + timeout;
-        let mut connection = match Connection::open(&self.server, until) {
-            Err(error) if self.has_logged_in => Err(error::after_earlier_login(error)),
-            opened => opened,
-        }?;
+        let mut connection = Connection::open(&self.server, self.has_logged_in, until)?;
         self.has_logged_in = true;
         greet(&mut connection, until)?;
         self.connection = Some(connection);
