@@ -1,8 +1,7 @@
 //! Tests of shared locks and semaphores on real servers.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest};
 use tenure_support::race::race;

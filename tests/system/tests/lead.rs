@@ -29,7 +29,7 @@ fn at_most_one_of_three_processes_leads() -> Outcome {
     }
     for kind in ServerVersion::selected() {
         let (server, witness) = (Server::start(kind, &[])?, Witness::start());
-        let mut candidates = [(); PROCESSES].map(|()| Candidate::start(&server, &witness));
+        let candidates = [(); PROCESSES].map(|()| Candidate::start(&server, &witness));
         let mut hand_overs = Vec::new();
         for fault in [
             Fault::Shutdown,
